@@ -72,7 +72,7 @@ pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> Comman
             context.printer.print(&ChangeView::new(device, None, &args.user, changed))?;
         }
         DeviceUserCommand::List { device, installation } => {
-            let device = device.id(&client).await?;
+            let device = device.id_to_read(context, &client).await?;
             let found = match installation {
                 Some(id) => vec![select(&client, device, Some(&id)).await?],
                 None => client.device_users(device).await?,

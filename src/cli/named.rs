@@ -5,9 +5,9 @@ use std::str::FromStr as _;
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_client::people::PersonName;
-use holdfast_client::views::DeviceMatchView;
+use holdfast_client::views::{DeviceMatchView, describe_installation};
 use holdfast_client::{Client, ClientError};
-use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm, Text};
 use holdfast_proto::v1;
 
 use crate::values::guid;
@@ -40,10 +40,13 @@ impl NamedDevice {
     /// Returns the id of the device for a command that changes it. Any device can claim any name,
     /// so a term must match exactly one device in the caller's scope, and by a current attribute.
     pub(crate) async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
-        match self {
-            Self::Id(id) => Ok(*id),
-            Self::Term(term) => id_of(device_to_change(term, &client.search_devices(term).await?)?),
-        }
+        let term = match self {
+            Self::Id(id) => return Ok(*id),
+            Self::Term(term) => term,
+        };
+        let id = id_of(device_to_change(term, &client.search_devices(term).await?)?)?;
+        check_installations(term, id, &client.device_users(id).await?)?;
+        Ok(id)
     }
 
     /// Returns the id of the device for a command that only reads. Unless a host name matches one
@@ -94,6 +97,28 @@ fn device_to_change<'a>(
         }
         _ => Err(not_unique(term, found)),
     }
+}
+
+/// Refuses a term for a device with several installations, unless it is the host name of each. Any
+/// token holder can enrol under another machine's id, and report their own name or serial number.
+fn check_installations(
+    term: &SearchTerm,
+    id: DeviceId,
+    installations: &[v1::Installation],
+) -> Result<(), CliError> {
+    let has_name = |one: &v1::Installation| {
+        Text::name("host_name", &*one.host_name).is_ok_and(|name| term.matches_host_name(&name))
+    };
+    if installations.len() <= 1 || installations.iter().all(has_name) {
+        return Ok(());
+    }
+    let each: Vec<_> =
+        installations.iter().take(MAX_DESCRIBED).map(describe_installation).collect();
+    let what = format!(
+        "\"{term}\" matches device {id}, whose installations may be different machines: {}. If this is the device that you mean, give its id",
+        each.join("; ")
+    );
+    Err(CliError::new(Exit::Conflict, what))
 }
 
 /// Returns the only device in `found`, the matches of `term`, that is not outdated, or else the
@@ -230,12 +255,26 @@ mod tests {
     }
 
     #[test]
+    fn term_is_refused_if_another_installation_of_the_device_has_another_name() {
+        let term = SearchTerm::new("device", "pc-1").unwrap();
+        let accepts = |names: &[&str]| {
+            let named =
+                |name: &&str| v1::Installation { host_name: (*name).into(), ..Default::default() };
+            let installations: Vec<_> = names.iter().map(named).collect();
+            check_installations(&term, ID.parse().unwrap(), &installations).is_ok()
+        };
+        assert!(accepts(&[]) && accepts(&["other"]) && accepts(&["PC-1", "pc-1.corp.example"]));
+        assert!(!accepts(&["victim", "pc-1"]));
+    }
+
+    #[test]
     fn denial_subject_accepts_agent_with_host_name() {
         assert!(matches!(subject(&format!("agent/{ID}")), Ok(NamedSubject::Known(_))));
         assert!(matches!(subject("node/2"), Ok(NamedSubject::Known(_))));
         assert!(matches!(subject("node/keys2"), Ok(NamedSubject::Node(_))));
         assert!(matches!(subject("agent/PC-123"), Ok(NamedSubject::Device(_))));
-        for wrong in ["PC-123", "agent/", "node/", "node/0", "sha256:12"] {
+        assert!(matches!(subject("hugo"), Ok(NamedSubject::Person(_))));
+        for wrong in ["agent/", "node/", "node/0", "sha256:12"] {
             assert!(subject(wrong).is_err(), "{wrong}");
         }
     }

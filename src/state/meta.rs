@@ -73,6 +73,9 @@ pub struct StateMeta {
     pub mass_recovery_until: Timestamp,
     /// Number of the last pending change that was proposed.
     pub changes_proposed: u64,
+    /// When a link, a change of the login settings or the end of a denial last took effect without
+    /// two established administrators; zero if never.
+    pub identities_changed_at: Timestamp,
     /// The last restore from a backup, if there was one.
     pub restored: Option<RestoreStatus>,
     /// When a restore was last rehearsed successfully; zero if never.

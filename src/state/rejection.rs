@@ -488,8 +488,11 @@ rejections! {
     #[error("{0} deletions are scheduled, the maximum: wait until some are done, or cancel some")]
     TooManyDeletions(count: u64) => "TOO_MANY_DELETIONS", Limit("deletions");
     /// One of the two administrators of a change that only an approval applies may be a second identity of the other.
-    #[error("{0} has been an administrator, or has had a link without an approval, for less than 7 days, and cannot take part in a change that needs an approval yet: ask another administrator")]
+    #[error("{0} has been an administrator for less than 7 days, and cannot take part in a change that needs an approval yet: ask another administrator")]
     AdministratorTooNew(actor: Actor) => "ADMINISTRATOR_TOO_NEW", Permission;
+    /// One administrator may recently have gained a second identity that has an old grant.
+    #[error("a link, a change of the login settings or the end of a denial recently took effect without the approval of two established administrators, so changes that need an approval cannot be approved before {0}")]
+    IdentitiesChanged(until: Timestamp) => "IDENTITIES_CHANGED", Permission;
     /// The key was deleted deliberately, together with its device.
     #[error("the key was deleted deliberately with its retired device (audit record {0})")]
     KeyDeleted(record: u64) => "KEY_DELETED", NotFound;

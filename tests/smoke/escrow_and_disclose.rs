@@ -185,7 +185,7 @@ async fn command_line_runs_the_main_workflow_with_documented_exit_codes() {
     let unknown = uuid::Uuid::new_v4().to_string();
     harness.run(&harness.reader, &["device", "show", &unknown]).await.assert_code(4);
     let grants = harness.run(&harness.administrator, &["user", "list", "-o", "json"]).await;
-    assert_eq!(grants.assert_code(0).json()["grants"].as_array().unwrap().len(), 4);
+    assert_eq!(grants.assert_code(0).json()["grants"].as_array().unwrap().len(), 5);
     grants_report_whether_they_changed_anything(&harness).await;
     let last = ["user", "revoke", "admin", "administrator"];
     harness.run(&harness.administrator, &last).await.assert_code(6);

@@ -242,6 +242,10 @@ fn without_the_second_factor_only_operations_that_read_are_permitted() {
     let person = Caller::from_token(subject, Timestamp::from_millis(u64::MAX), claims, None);
     let mut others = allowed(&person, &Role::ALL);
     others.retain(|name| !["List", "Get", "Run"].iter().any(|verb| name.starts_with(verb)));
-    // A cluster that is not initialised has no settings, and so no logins.
-    assert_eq!(others, ["ExportReports", "FindKeys", "PreviewErasure", "InitCluster"]);
+    // A cluster that is not initialised has no settings, and so no logins. The state machine
+    // creates a login link only for a certificate.
+    assert_eq!(
+        others,
+        ["CreateLoginLink", "ExportReports", "FindKeys", "PreviewErasure", "InitCluster"]
+    );
 }

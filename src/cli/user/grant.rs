@@ -138,7 +138,16 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
             }
             let what = format!("role {} revoked from {shown}", args.role);
             let changed = ChangedView { what, changed };
+            // A script that removes a person must not see success while the role remains.
+            let keeps_role = !notes.is_empty();
             context.printer.print(&RoleChangeView { changed, change_id: None, notes })?;
+            if keeps_role {
+                let what = format!(
+                    "{shown} keeps the role through a group: remove them from the group at the \
+                     identity provider, or deny them with `holdfast cert deny`"
+                );
+                return Err(CliError::new(Exit::Conflict, what));
+            }
         }
         GrantCommand::Link { names, no_login } => {
             context.printer.print(&link(&client, &names, no_login).await?)?;

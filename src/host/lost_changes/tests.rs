@@ -156,6 +156,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
         Body::Rekey(Rekey { shares: None, ..split }),
         grant_for("-bea", Role::HelpDesk, &["berlin", "munich"]),
         revoke(HUGO, Role::HelpDesk),
+        link(&[operator("-bea"), operator(HUGO)]),
         seal(HOSTILE),
         rekey(1, 2, 1),
         rotate(2),

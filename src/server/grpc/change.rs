@@ -60,6 +60,8 @@ impl Api {
             match (actor, self.context.login_name(actor)?.as_str()) {
                 (Actor::Oidc(_), "") => lines.push(format!("{actor} has no known name")),
                 (Actor::Oidc(_), name) => lines.push(format!("{actor} has the name {name}")),
+                // The summary of a link may be too short for all of its credentials.
+                (Actor::Operator(_), _) => lines.push(format!("{actor} is a certificate")),
                 _ => {}
             }
         }

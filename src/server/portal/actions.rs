@@ -159,7 +159,7 @@ impl<'a> Request<'a> {
         let change = changes.into_iter().find(|change| change.change_id.to_string() == number);
         let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
         page.facts([
-            ("Change", Cell::text(change.summary)),
+            ("Change", Cell::prose(change.summary)),
             ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
             ("Proposed", page.frame.ago(change.proposed_at_ms)),
         ]);
@@ -175,6 +175,9 @@ impl<'a> Request<'a> {
                     [one.callers, one.subjects, one.kept].map(Cell::number);
                 Row::new([Cell::text(super::cell::sentence(&one.action)), callers, subjects, kept])
             };
+            let note = "An erasure cannot be undone. A name is kept under a legal hold, and where the person recently used a role.";
+            page.heading("Effect on the audit log", None);
+            page.text(note);
             let columns = ["Audit records", "Caller erased", "Subject erased", "Name kept"];
             page.table(Table::new("Audit records", columns, counts.into_iter().map(row)));
         }

@@ -130,7 +130,7 @@ pub(super) async fn changes(
         let number = change.change_id.to_string();
         let approve = page.frame.action(Action::CHANGE_APPROVE, [("number", &number)]);
         Row::new([
-            Cell::text(sentence(&change.summary)),
+            Cell::prose(sentence(&change.summary)),
             Cell::person(&change.proposer_name, &change.proposed_by),
             page.frame.ago(change.proposed_at_ms),
             Cell::text(if change.needs_approval { "Expires" } else { "Takes effect" }),

@@ -13,7 +13,7 @@ use holdfast_proto::v1;
 
 use super::Portal;
 use super::catalogue::Action;
-use super::cell::{Cell, Status, Tone, grouped, sentence};
+use super::cell::{Cell, Link, Status, Tone, grouped, sentence};
 use super::frame::Frame;
 use super::layout::Page;
 use super::params::Params;
@@ -83,10 +83,16 @@ pub(super) async fn access(
             if grant.groups.is_empty() { "All".to_owned() } else { grant.groups.join(", ") };
         // The name in a certificate could also be the name of a login.
         let credential = grant.grantee.parse().ok().as_ref().and_then(Grantee::credential);
+        let kind = match credential {
+            Some(Actor::Operator(_)) => "Certificate",
+            Some(_) => "Login",
+            None => "Group",
+        };
         let grantee = credential.map_or_else(|| grant.grantee.clone(), |one| one.to_string());
         let values = [("grantee", grantee.as_str()), ("role", role(grant.role))];
         Row::new([
             Cell::person(&grant.grantee_name, &grantee),
+            Cell::text(kind),
             Cell::text(sentence(role(grant.role))),
             Cell::text(groups),
             match grant.confirmed {
@@ -98,7 +104,8 @@ pub(super) async fn access(
         ])
         .action(page.frame.action(Action::REVOKE, values))
     };
-    let columns = ["Person or group", "Role", "Devices", "Confirmed", "Granted by", "Granted"];
+    let columns =
+        ["Person or group", "Kind", "Role", "Devices", "Confirmed", "Granted by", "Granted"];
     let table = Table::new("Role grants", columns, grants.iter().map(row));
     page.list(table, &params)
 }
@@ -131,13 +138,14 @@ pub(super) async fn people(
             },
             match one.needs_link {
                 true => Cell::badge("Not linked", Tone::Warning),
+                false if is_certificate && one.linked_to.is_empty() => Cell::text("No login"),
                 false => {
                     Cell::text(one.linked_to.iter().map(name_of).collect::<Vec<_>>().join(", "))
                 }
             },
             page.frame.ago(one.seen_at_ms),
         ])
-        .action(deny.filter(|_| !one.denied))
+        .action(deny.filter(|_| !one.denied).map(|link| Link::new("Deny", link.href)))
     };
     let columns = ["Name", "Credential", "Roles", "Same person as", "Last login"];
     let table = Table::new("Credentials", columns, found.credentials.iter().map(row));

@@ -73,7 +73,7 @@ async fn disclose(bench: &Bench, id: u8) {
 async fn new_disclosures_are_mailed_and_a_bad_address_blocks_no_other_mail() {
     let (server, taken) = mail_server().await;
     let bench = Bench::ready().await;
-    bench.grant(60, "alice", Role::HelpDesk).await;
+    bench.grant(60, super::settings::APPROVER, Role::Administrator).await;
     bench.escrow(b"secret").await;
     disclose(&bench, 70).await;
     let mail = "from = 'Holdfast <holdfast@example.org>'\naddresses.corp = '{name}@corp.example'";

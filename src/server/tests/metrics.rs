@@ -34,6 +34,7 @@ async fn all_metrics() -> String {
     );
     configure(&bench, &oidc::settings(&provider)).await;
     configure(&bench, &more).await;
+    oidc::grant_groups(&bench).await;
     bench.node.take_snapshot().await.unwrap();
     let running = TestServer::start_with(bench, config).await;
     // A call with a token creates the first series of the RPC and OIDC metrics.

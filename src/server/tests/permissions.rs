@@ -37,11 +37,11 @@ AdminService/CreateLoginLink          H A R U X M . . .
 AdminService/DenyCertificate          . . . . X . . . .
 AdminService/GetDevice                H A R . X . . . .
 AdminService/GrantRole                . . . . X . . . .
+AdminService/LinkCredentials          . . . . X . . . .
+AdminService/ListCredentials          . . . U X . . . .
 AdminService/ListDenials              . . . U X . . . .
 AdminService/ListDeviceGroups         H A R . X . . . .
 AdminService/ListDevices              H A R . X . . . .
-AdminService/ListCredentials          . . . U X . . . .
-AdminService/LinkCredentials          . . . . X . . . .
 AdminService/ListGrants               . . . U X . . . .
 AdminService/ListHostNameMatches      . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .

@@ -373,7 +373,7 @@ async fn user_finds_their_own_device_in_their_language_and_gets_its_key() {
     assert!(refused.status == 404 && refused.body.contains("UNKNOWN_KEY"), "{}", refused.body);
     let page = eve.get("/?q=03030303").await;
     assert!(page.status == 403 && page.body.contains("ROLE_MISSING"), "{}", page.body);
-    let expected = "You may not search for recovery keys: this requires the role help-desk or advanced-help-desk. Your roles come from your groups";
+    let expected = "You may not search for recovery keys: this requires the role help-desk or advanced-help-desk. An administrator can grant it";
     assert!(page.body.contains(expected) && page.body.contains("href=\"/me\""), "{}", page.body);
 }
 

@@ -25,8 +25,20 @@ pub(super) async fn configure(bench: &Bench, text: &str) {
     let permit = bench.permit(&alice(), Operation::SetSettings).unwrap();
     let (_, edits) = bench.context.prepare_settings(&permit, &change, None).await.unwrap();
     let (id, body) = (RequestId::new(uuid::Uuid::new_v4()), CommandBody::EditSettings(edits));
-    bench.context.change(&permit, id, body).await.unwrap();
+    let changed = bench.context.change(&permit, id, body).await;
+    let Err(holdfast_service::ServiceError::ChangePending(held)) = changed else {
+        changed.unwrap();
+        return;
+    };
+    let approver =
+        holdfast_service::testing::caller(holdfast_core::crypto::testing::operator(APPROVER));
+    let permit = bench.permit(&approver, Operation::ApproveChange).unwrap();
+    let id = RequestId::new(uuid::Uuid::new_v4());
+    bench.context.change(&permit, id, CommandBody::ApproveChange(held.id)).await.unwrap();
 }
+
+/// The administrator who approves a change of [`configure`] that waits. A test grants the role.
+pub(super) const APPROVER: &str = "ada";
 
 #[tokio::test]
 async fn invalid_settings_are_reported_stop_nothing_and_can_be_undone_with_a_certificate() {

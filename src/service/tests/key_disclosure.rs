@@ -46,8 +46,8 @@ async fn disclosed_key_equals_the_escrowed_key() {
 #[tokio::test]
 async fn over_quota_and_unapproved_disclosures_are_refused_and_counted() {
     let bench = Bench::ready().await;
-    bench.escrow(luks2_key().as_bytes()).await;
     bench.grant(120, "bob", Role::AdvancedHelpDesk).await;
+    bench.escrow(luks2_key().as_bytes()).await;
     let mut parts = DisclosurePolicy::default().parts();
     parts.requester_hour = 1;
     let policy = DisclosurePolicy::new(parts).unwrap();

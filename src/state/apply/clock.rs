@@ -12,7 +12,7 @@ use crate::codec::TableValue;
 use crate::query::{SCAN_RECORDS, Source as _, corruption_error, key_successor};
 use crate::records::{
     Approval, Deletion, Device, ExemptionRecord, Grant, LoginAttempts, MassRecovery, PendingChange,
-    Person, QuotaWindow, Session, Syncs, Tallies, Token, keys,
+    QuotaWindow, Session, Syncs, Tallies, Token, keys,
 };
 use crate::{Accepted, ClockReading, ClockStatus, CommandBody, Store, StoreError, Table, codec};
 
@@ -216,13 +216,11 @@ impl<S: Store> Batch<'_, S> {
     fn correct_starts(&mut self, step: Correction) -> Result<(), StoreError> {
         step.clamp(&mut self.meta.waiting_day_began);
         step.clamp(&mut self.meta.rehearsed_at);
+        step.clamp(&mut self.meta.identities_changed_at);
         self.update_all(Table::Controls, keys::CHANGE_PREFIX, |change: &mut PendingChange| {
             step.clamp(&mut change.proposed_at);
         })?;
         self.update_all(Table::Grants, &[], |grant: &mut Grant| step.clamp(&mut grant.granted_at))?;
-        self.update_all(Table::Controls, keys::PERSON_PREFIX, |person: &mut Person| {
-            step.clamp(&mut person.linked_at);
-        })?;
         self.update_all(Table::Deletions, keys::DELETION_PREFIX, |deletion: &mut Deletion| {
             step.clamp(&mut deletion.scheduled_at);
         })?;

@@ -163,6 +163,7 @@ impl<S: Store> Batch<'_, S> {
             self.inherit_groups(context, shared, (renew.device, enrolment.installation))?;
             self.meta.enrolled += 1;
             self.copy_removed_users(shared, renew.device)?;
+            self.copy_users(enrolment.installation, shared, renew.device)?;
         }
         self.put_enrolment(&enrolment)?;
         let details = issued(&renew.certificate)

@@ -157,7 +157,9 @@ impl<S: Store> Batch<'_, S> {
                 if !policy.requires_dual_control(group)
                     && self.ends_approvals(*device, *installation)? =>
             {
-                Some(format!("place device {device} in group {group}, without dual control"))
+                let which = installation.map(|id| format!("installation {id} of "));
+                let which = which.unwrap_or_default();
+                Some(format!("place {which}device {device} in group {group}, without dual control"))
             }
             // Grants that are limited to the new group could then request and approve its keys.
             // Assigning a marked group that a token gave only extends it to the earlier keys.
@@ -203,7 +205,9 @@ impl<S: Store> Batch<'_, S> {
             DenialSubject::Identity(actor) => last_known_grants(&self.txn, actor)?
                 .iter()
                 .any(|grant| grant.role == Role::Administrator),
-            DenialSubject::Certificate(_) | DenialSubject::AgentCa(_) => false,
+            // The owner of a fingerprint is unknown.
+            DenialSubject::Certificate(_) => true,
+            DenialSubject::AgentCa(_) => false,
         };
         let is_guarded = is_administrator || self.policy()?.policy.has_dual_control();
         Ok(is_guarded && !self.is_before_first_key()?

@@ -84,14 +84,29 @@ impl<S: Store> Batch<'_, S> {
         let change = self.pending_change(id)?;
         self.check_two_administrators(&change.command, context.command)?;
         if change.needs_approval() {
-            self.check_established(&change.command, &context.command.actor)?;
-            self.check_established(context.command, &change.command.actor)?;
+            self.check_established([&change.command, context.command])?;
         }
-        let approver = Some(&context.command.actor);
-        self.run_rule(&Context { approver, ..released_context(context, &change) })?;
+        self.release(context, &change, Some(context.command))?;
         self.end_change(context, &change, (AuditAction::ChangeApprove, AuditOutcome::Ok), None)?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
+    }
+
+    /// Runs the rule of a pending change, after an approval or after its delay.
+    fn release(
+        &mut self,
+        context: &Context<'_>,
+        change: &PendingChange,
+        approval: Option<&Command>,
+    ) -> RuleResult<()> {
+        // This is decided first, because the change must not vouch for its own approver.
+        let changes_identities = self.changes_identities_alone(&change.command, approval)?;
+        let approver = approval.map(|approval| &approval.actor);
+        self.run_rule(&Context { approver, ..released_context(context, change) })?;
+        if changes_identities {
+            self.meta.identities_changed_at = self.meta.time;
+        }
+        Ok(())
     }
 
     /// Discards a pending change. Any administrator may do this, including the proposer.
@@ -119,10 +134,10 @@ impl<S: Store> Batch<'_, S> {
             let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
             let applied = match change.needs_approval() {
                 true => Err(Rejection::SecondPersonRequired.into()),
-                false => self.run_rule(&released_context(context, change)),
+                false => self.release(context, change, None),
             };
             let outcome = match applied {
-                Ok(_) => AuditOutcome::Ok,
+                Ok(()) => AuditOutcome::Ok,
                 Err(RuleError::Refused(rejection)) => refused(rejection),
                 Err(RuleError::OutOfScope(_)) => refused(Rejection::OutsideGroups),
                 Err(fault @ RuleError::Fault(_)) => return Err(fault),

@@ -46,12 +46,7 @@ impl<S: Store> Batch<'_, S> {
         for credential in earlier.difference(credentials) {
             self.txn.remove(Table::Controls, &keys::person(credential))?;
         }
-        let person = codec::encode(&Person {
-            credentials: credentials.clone(),
-            provider,
-            linked_at: self.meta.time,
-            is_approved: context.approver.is_some(),
-        });
+        let person = codec::encode(&Person { credentials: credentials.clone(), provider });
         for credential in credentials {
             self.txn.put(Table::Controls, &keys::person(credential), person.clone())?;
         }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, GroupName, Right, Role, Timestamp, limits};
+use holdfast_core::domain::{Actor, GroupName, Right, Role, SettingGroup, Timestamp, limits};
 
-use super::{Batch, RuleResult};
-use crate::query::{applicable_grants, credentials_from, is_linked_from, person_from};
+use super::settings::changes_who_logs_in;
+use super::{Batch, RuleError, RuleResult};
+use crate::query::{applicable_grants, credentials_from, is_linked_from, settings_from};
 use crate::records::Grant;
-use crate::{Command, Rejection, Store};
+use crate::{Command, CommandBody, Rejection, Store};
 
 impl<S: Store> Batch<'_, S> {
     /// Checks that two credentials belong to different people. A certificate counts as another
@@ -51,28 +52,51 @@ impl<S: Store> Batch<'_, S> {
         self.check_confirmed(proposal, Right::DecidePendingChanges, &BTreeSet::new())
     }
 
-    /// Rejects an administrator whom the administrator `other` may have created for this purpose:
-    /// by a recent grant, or by a recent link that no second person has approved. The check is for
-    /// changes whose delay never replaces the approval.
-    pub(super) fn check_established(&self, command: &Command, other: &Actor) -> RuleResult<()> {
-        let (actor, days) = (&command.actor, limits::MIN_ADMINISTRATOR_DAYS);
+    /// Checks that neither of two administrators can have created the other within the last days:
+    /// by a grant, or by a change of who counts as which person. The check is for changes whose
+    /// delay never replaces the approval.
+    pub(super) fn check_established(&self, pair: [&Command; 2]) -> RuleResult<()> {
+        let days = limits::MIN_ADMINISTRATOR_DAYS;
         let now = self.meta.verified_days(self.meta.time, days);
         let is_old = |since: Timestamp| now >= since.plus_days(days);
-        let has_new_link = person_from(&self.txn, actor)?
-            .is_some_and(|person| !person.is_approved && !is_old(person.linked_at));
         let is_established = |grant: &Grant| {
-            let is_through_link = grant.grantee.credential().is_some_and(|own| own != *actor);
             grant.role == Role::Administrator
                 && grant.is_confirmed()
                 && (grant.before_first_key || is_old(grant.granted_at))
-                && !(has_new_link && is_through_link)
         };
-        let relies_on_link = certificate_of_mixed_pair(actor, other) == Some(actor);
-        let grants = applicable_grants(&self.txn, actor, &command.claims)?;
-        if has_new_link && relies_on_link || !grants.iter().any(is_established) {
-            return Err(Rejection::AdministratorTooNew(actor.clone()).into());
+        for Command { actor, claims, .. } in pair {
+            if !applicable_grants(&self.txn, actor, claims)?.iter().any(is_established) {
+                return Err(Rejection::AdministratorTooNew(actor.clone()).into());
+            }
+        }
+        let changed_at = self.meta.identities_changed_at;
+        if changed_at != Timestamp::default() && !is_old(changed_at) {
+            return Err(Rejection::IdentitiesChanged(changed_at.plus_days(days)).into());
         }
         Ok(())
+    }
+
+    /// Returns whether applying a pending change may let one administrator act as another person
+    /// with an old grant, although no established second administrator has agreed.
+    pub(super) fn changes_identities_alone(
+        &self,
+        proposal: &Command,
+        approval: Option<&Command>,
+    ) -> RuleResult<bool> {
+        let changes_identities = if let CommandBody::EditSettings(edits) = &proposal.body {
+            let old = settings_from(&self.txn, &SettingGroup::ALL)?;
+            changes_who_logs_in(&old, &old.clone().with(edits))
+        } else {
+            matches!(proposal.body, CommandBody::LinkCredentials { .. } | CommandBody::Allow { .. })
+        };
+        if !changes_identities || self.is_before_first_key()? {
+            return Ok(false);
+        }
+        match approval.map(|approval| self.check_established([proposal, approval])) {
+            Some(Ok(())) => Ok(false),
+            Some(Err(fault @ RuleError::Fault(_))) => Err(fault),
+            Some(Err(RuleError::Refused(_) | RuleError::OutOfScope(_))) | None => Ok(true),
+        }
     }
 }
 

@@ -121,7 +121,7 @@ fn describe_groups(groups: BTreeSet<SettingGroup>) -> String {
 }
 
 /// Returns whether the identities, groups or accounts that sessions have stored may be outdated.
-fn changes_who_logs_in(old: &Settings, new: &Settings) -> bool {
+pub(super) fn changes_who_logs_in(old: &Settings, new: &Settings) -> bool {
     let prefixes = ["oidc.", "directory.", "self_service.claims", "portal.client_id"];
     old.changed_keys(new).any(|key| {
         key != "directory.password" && prefixes.iter().any(|prefix| key.starts_with(prefix))

@@ -10,7 +10,8 @@ use super::audit_fields::{AuditFields, event};
 use super::{Batch, Context, RuleResult};
 use crate::query::{
     SCAN_RECORDS, Source as _, enrolment_from, installation_from, installation_key,
-    observed_domains_from, removed_users_from, setting_from, user_domains_from, with_merged,
+    installation_records, observed_domains_from, removed_users_from, setting_from,
+    user_domains_from, with_merged,
 };
 use crate::records::{
     Claim, Device, Installation, InstallationId, InstallationUsers, RemovedUser, ReportInput, keys,
@@ -36,23 +37,31 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
-        let old = self.named_installation(change)?;
+        self.named_installation(change)?;
         let domains = user_domains_from(&self.txn)?;
         if change.user.domain().is_empty() && domains.is_bare_name_ambiguous() {
             return Err(Rejection::AmbiguousUser.into());
         }
-        let mut new = old.clone();
-        let changed = new.users.assign(&change.user, context.position.index);
-        if changed {
-            if new.users.assignments() > limits::MAX_DEVICE_USERS {
-                return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
+        // The installation may have left a shared id, even while this change was pending.
+        let mut edits = Vec::new();
+        for (device, old) in installation_records(&self.txn, change.device, change.installation)? {
+            let mut new = old.clone();
+            if new.users.assign(&change.user, context.position.index) {
+                if new.users.assignments() > limits::MAX_DEVICE_USERS {
+                    return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
+                }
+                edits.push((device, old, new));
             }
-            if let Some(held) = self.hold_if_loosening(context)? {
-                return Ok(held);
-            }
-            self.store_users((change.device, change.installation), &old, &new)?;
         }
-        self.finish_change(context, changed)
+        if !edits.is_empty()
+            && let Some(held) = self.hold_if_loosening(context)?
+        {
+            return Ok(held);
+        }
+        for (device, old, new) in &edits {
+            self.store_users((*device, change.installation), old, new)?;
+        }
+        self.finish_change(context, !edits.is_empty())
     }
 
     /// Removes a user at once from all present and future installations of a device, and cancels
@@ -68,12 +77,17 @@ impl<S: Store> Batch<'_, S> {
         let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
         let ids = self.ids_of_machine(&device)?;
         let (user, domains) = (&removal.user, setting_from(&self.txn, "user.domains")?);
-        let mut pending = self.pending_changes()?;
-        pending.retain(|change| {
-            matches!(&change.command.body, CommandBody::AssignUser(assignment)
-                if ids.contains(&assignment.device)
-                    && UserDomains::may_be_same_person(&domains, user, &assignment.user))
-        });
+        let mut pending = Vec::new();
+        for change in self.pending_changes()? {
+            if let CommandBody::AssignUser(one) = &change.command.body
+                && UserDomains::may_be_same_person(&domains, user, &one.user)
+                && installation_records(&self.txn, one.device, one.installation)?
+                    .iter()
+                    .any(|(id, _)| ids.contains(id))
+            {
+                pending.push(change);
+            }
+        }
         let mut changed = !pending.is_empty();
         for id in &ids {
             changed |= self.may_have_user(*id, user, &domains)?;
@@ -102,8 +116,13 @@ impl<S: Store> Batch<'_, S> {
     /// Any token holder can make an id shared.
     fn ids_of_machine(&self, device: &Device) -> Result<BTreeSet<DeviceId>, StoreError> {
         let merged = with_merged(&self.txn, device.clone())?.into_iter().map(|record| record.id);
-        let replaced = enrolment_from(&self.txn, device.id)?.map(|known| known.replaced);
-        Ok(merged.chain(replaced.into_iter().flatten().filter_map(|one| one.became)).collect())
+        let (mut ids, mut unread): (BTreeSet<_>, _) = (merged.collect(), vec![device.id]);
+        while let Some(id) = unread.pop().filter(|_| ids.len() < SCAN_RECORDS) {
+            let replaced = enrolment_from(&self.txn, id)?.map(|known| known.replaced);
+            let taken = replaced.into_iter().flatten().filter_map(|one| one.became);
+            unread.extend(taken.filter(|id| ids.insert(*id)));
+        }
+        Ok(ids)
     }
 
     /// Returns true if an installation of the device has the user, who is not removed, or if too
@@ -126,6 +145,25 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         Ok(claims.len() == SCAN_RECORDS)
+    }
+
+    /// Gives an installation that leaves a shared id its users under the new id. Any token holder
+    /// can force that move, which must not end an assignment or restart the count of active days.
+    pub(super) fn copy_users(
+        &mut self,
+        id: InstallationId,
+        from: DeviceId,
+        to: DeviceId,
+    ) -> Result<(), StoreError> {
+        let Some(old) = installation_from(&self.txn, from, id)? else { return Ok(()) };
+        // The device record of the new id does not exist yet, so no name or key id may lead to it.
+        let new = Installation {
+            host_name: Text::default(),
+            recovery_keys: BTreeSet::new(),
+            former_claims: BTreeSet::new(),
+            ..old
+        };
+        self.put_installation((to, id), None, &new)
     }
 
     /// Applies the removals of one device id to another id of the same machine.

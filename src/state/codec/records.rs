@@ -113,6 +113,7 @@ message! {
         waiting_day_began: waiting_day_began_ms, rehearsed_at: rehearsed_at_ms,
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
         mass_recovery_until: mass_recovery_until_ms,
+        identities_changed_at: identities_changed_at_ms,
     } check check_counter_bounds;
     ClusterClock = ClusterClock {
         elapsed_ms, steady_since, max_lag_ms, steps;
@@ -134,7 +135,7 @@ message! {
     RequestRecord = Request { actor, request_id, body_digest, answer; time: time_ms };
     Seal = SealRecord { sealed_by, reason; sealed_at: sealed_at_ms };
     Replaced = ReplacedEnrolment { installation, membership, certificates, reported, became };
-    Person = Person { credentials, provider, is_approved; linked_at: linked_at_ms }
+    Person = Person { credentials, provider }
         check |person| Person::check(&person.credentials);
     KnownLogin = KnownLogin { display_name, account_name, groups, accounts; seen_at: seen_at_ms };
     Mark = Mark { by, reason; at: at_ms };

@@ -92,8 +92,10 @@ fn is_privileged(record: &AuditRecord) -> bool {
         record.caller_kind,
         CallerKind::Operator | CallerKind::Oidc | CallerKind::Directory
     );
+    // The record of a login by link lists no roles, but only staff have a certificate.
+    let has_role = record.details.has(Detail::Roles) || record.caller_kind == CallerKind::Operator;
     let is_routine = matches!(record.action, AuditAction::Refuse | AuditAction::Logout)
-        || record.action == AuditAction::Login && !record.details.has(Detail::Roles);
+        || record.action == AuditAction::Login && !has_role;
     is_staff && !is_routine
 }
 

@@ -9,8 +9,8 @@ use holdfast_core::domain::{
 };
 
 use super::{
-    Source, assigned_groups_from, device_groups_from, enrolment_from, key_record, read_record,
-    referenced_key, restrictions, setting_from, user_domains_from,
+    SCAN_RECORDS, Source, assigned_groups_from, device_groups_from, enrolment_from, key_record,
+    read_record, referenced_key, restrictions, setting_from, user_domains_from,
 };
 use crate::records::{
     Claim, Device, Identity, Installation, InstallationId, KeyRecord, KeyRef, RemovedUsers, keys,
@@ -35,6 +35,26 @@ pub(crate) fn installation_from(
     let domains = (!removed.entries.is_empty()).then(|| setting_from(source, "user.domains"));
     found.users.mark_removed(&removed, &domains.transpose()?.unwrap_or_default());
     Ok(Some(found))
+}
+
+/// Returns the record of an installation under `device`, and its records under the ids that it has
+/// taken since because an id was shared. The list is empty before the installation's first report.
+pub(crate) fn installation_records(
+    source: &impl Source,
+    mut device: DeviceId,
+    id: InstallationId,
+) -> Result<Vec<(DeviceId, Installation)>, StoreError> {
+    let mut records = Vec::new();
+    while records.len() < SCAN_RECORDS
+        && let Some(record) = installation_from(source, device, id)?
+    {
+        records.push((device, record));
+        let replaced = enrolment_from(source, device)?.map(|known| known.replaced);
+        let own = replaced.into_iter().flatten().find(|one| one.installation == id);
+        let Some(next) = own.and_then(|own| own.became) else { break };
+        device = next;
+    }
+    Ok(records)
 }
 
 /// Returns the users that administrators have removed from a device.

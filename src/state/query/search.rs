@@ -10,14 +10,21 @@ use holdfast_core::domain::{
     DeviceId, DeviceScope, GroupName, MatchKind, SearchTerm, Text, VolumeId, limits,
 };
 
-use super::{SCAN_RECORDS, Source, device_from, groups_from, merge_targets_from, volume_holders};
+use super::ownership::claimants;
+use super::{
+    SCAN_RECORDS, Source, device_from, groups_from, installation_from, merge_targets_from,
+    volume_holders,
+};
 use crate::records::{Claim, Device, keys};
 use crate::{StoreError, Table};
 
 impl Device {
     /// Returns the attribute by which a search for `term` has found this device.
     pub fn matched_by(&self, term: &SearchTerm) -> MatchKind {
-        self.matching_text(term).unwrap_or(MatchKind::VolumeId)
+        // The only other match is the name of an installation that did not report last.
+        let other =
+            term.volume_id_bytes().map_or(MatchKind::FormerHostName, |_| MatchKind::VolumeId);
+        self.matching_text(term).unwrap_or(other)
     }
 
     /// Returns which of the names and the serial number `term` matches; `None` if none.
@@ -57,6 +64,9 @@ pub(super) struct Candidates<'a> {
     term: &'a SearchTerm,
     /// Each device, with those of its volumes that match the term.
     devices: BTreeMap<DeviceId, Vec<VolumeId>>,
+    /// The devices that have an installation with the term as its host name. Another installation
+    /// can push that name out of the device record, but not out of the installation's own.
+    with_installation: BTreeSet<DeviceId>,
     /// Whether an index has more entries for the term than were read.
     is_incomplete: bool,
 }
@@ -72,7 +82,10 @@ impl<'a> Candidates<'a> {
         let named = source.range(Table::Claims, &claim.0, &[], limit)?;
         let holders = term.volume_id_bytes().map(|bytes| volume_holders(source, &bytes, limit));
         let holders = holders.transpose()?.unwrap_or_default();
-        let is_incomplete = named.len().max(holders.len()) >= limit;
+        let name = Text::name("term", term.as_str()).ok().as_ref().and_then(Claim::host_name);
+        let reporters = name.map(|name| claimants(source, name, limit)).transpose()?;
+        let reporters = reporters.unwrap_or_default();
+        let is_incomplete = named.len().max(holders.len()).max(reporters.len()) >= limit;
         let mut devices: BTreeMap<DeviceId, Vec<VolumeId>> = BTreeMap::new();
         // A device chooses its key ids, so the entry of an installation may have the same hash.
         for (key, _) in named.iter().filter(|(key, _)| keys::claimant(key).is_none()) {
@@ -86,7 +99,15 @@ impl<'a> Candidates<'a> {
         for (volume, id) in holders {
             devices.entry(id).or_default().push(volume);
         }
-        Ok(Self { term, devices, is_incomplete })
+        let mut with_installation = BTreeSet::new();
+        for (device, id) in reporters {
+            let installation = installation_from(source, device, id)?;
+            if installation.is_some_and(|one| term.matches_host_name(&one.host_name)) {
+                devices.entry(device).or_default();
+                with_installation.insert(device);
+            }
+        }
+        Ok(Self { term, devices, with_installation, is_incomplete })
     }
 
     /// Returns the records of at most `limit` candidates in id order, starting after `after`.
@@ -102,6 +123,7 @@ impl<'a> Candidates<'a> {
 
     fn matches(&self, device: &Device) -> bool {
         device.matching_text(self.term).is_some()
+            || self.with_installation.contains(&device.id)
             || self.devices.get(&device.id).is_some_and(|volumes| !volumes.is_empty())
     }
 
@@ -168,7 +190,7 @@ mod tests {
     use super::*;
     use crate::Record;
 
-    /// A state in which every range has these records.
+    /// A state whose only records are these.
     struct Fixed(Vec<Record>);
 
     impl Source for Fixed {
@@ -176,8 +198,14 @@ mod tests {
             Ok(None)
         }
 
-        fn range(&self, _: Table, _: &[u8], _: &[u8], _: usize) -> Result<Vec<Record>, StoreError> {
-            Ok(self.0.clone())
+        fn range(
+            &self,
+            _: Table,
+            of: &[u8],
+            _: &[u8],
+            _: usize,
+        ) -> Result<Vec<Record>, StoreError> {
+            Ok(self.0.iter().filter(|(key, _)| key.starts_with(of)).cloned().collect())
         }
     }
 

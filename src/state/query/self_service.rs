@@ -6,10 +6,10 @@ use holdfast_core::domain::{DeviceId, GroupName, Text, Timestamp, User, UserDoma
 
 use super::ownership::{claimants, is_device_denied, is_installation_forgotten};
 use super::{
-    SCAN_RECORDS, Source, device_from, installation_from, needs_approval, referenced_key,
+    SCAN_RECORDS, Source, device_from, installation_records, needs_approval, referenced_key,
     restrictions, setting_from, summary_of, trusted_user_domains_from,
 };
-use crate::records::{Claim, InstallationId, KeyRecord};
+use crate::records::{Claim, Installation, InstallationId, KeyRecord};
 use crate::{KeySummary, StateMeta, Store, StoreError};
 
 /// Maximum number of installations whose keys self-service lists for one user account.
@@ -107,11 +107,15 @@ fn entitled_account<'a>(
     domains: &UserDomains,
     now: Timestamp,
 ) -> Result<Option<&'a User>, StoreError> {
-    let Some(installation) = installation_from(source, device, id)? else { return Ok(None) };
+    let records = installation_records(source, device, id)?;
     let who = setting_from(source, "self_service.users")?;
-    let entitled = installation.users.with_self_service(who, now);
-    let entitled: Vec<_> = entitled.filter(|entry| key_index > entry.keys_after_index).collect();
-    Ok(accounts
-        .iter()
-        .find(|account| entitled.iter().any(|entry| domains.is_same_person(account, &entry.user))))
+    let is_entitled = |account: &User, installation: &Installation| {
+        installation.users.with_self_service(who, now).any(|entry| {
+            key_index > entry.keys_after_index && domains.is_same_person(account, &entry.user)
+        })
+    };
+    // A user whom the installation has lost under a later id has lost its earlier keys too.
+    Ok(accounts.iter().find(|account| {
+        !records.is_empty() && records.iter().all(|(_, record)| is_entitled(account, record))
+    }))
 }

@@ -50,9 +50,6 @@ pub struct Person {
     /// The result of `Settings::provider_digest` when the link took effect. With another provider,
     /// the person may have a login that the link does not list.
     pub provider: [u8; 32],
-    pub linked_at: Timestamp,
-    /// Whether a second administrator approved the link; otherwise its delay applied it.
-    pub is_approved: bool,
 }
 
 impl Person {

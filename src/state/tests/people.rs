@@ -238,7 +238,12 @@ fn a_mark_that_only_the_delay_applied_does_not_count_for_an_erasure_for_a_week()
         rig.accept(operator(ROOT), super::erasure::erase("eve", &[]));
         run(rig, &person("root"), ApproveChange(last_change(rig))).map(drop)
     };
-    assert_eq!(erase(&mut rig), Err(Rejection::AdministratorTooNew(operator(ROOT))));
+    assert!(matches!(erase(&mut rig), Err(Rejection::IdentitiesChanged(_))));
+    // The two identities cannot vouch for each other by approving another link.
+    rig.accept(operator(ROOT), link(&[operator(ROOT), operator("spare")]));
+    let id = last_change(&rig);
+    run(&mut rig, &person("root"), ApproveChange(id)).unwrap();
+    assert!(matches!(erase(&mut rig), Err(Rejection::IdentitiesChanged(_))));
     rig.now += u64::from(limits::MIN_ADMINISTRATOR_DAYS) * DAY_MS;
     rig.accept(node(1), ApplyDueChanges);
     assert_eq!(erase(&mut rig), Ok(()));
@@ -343,5 +348,29 @@ proptest! {
             );
             prop_assert!(!(is_guarded && outcome.is_ok()), "{body:?}: {outcome:?}");
         }
+    }
+}
+
+#[test]
+fn a_new_provider_or_a_lifted_denial_suspends_erasures_unless_it_was_approved() {
+    let subject = || DenialSubject::Certificate(Fingerprint::of(b"returned"));
+    let provider = || super::settings::edit("oidc.issuer=https://own.example");
+    for (body, is_approved) in [provider(), CommandBody::Allow { subject: subject() }]
+        .into_iter()
+        .flat_map(|body| [(body.clone(), false), (body, true)])
+    {
+        let mut rig = rig();
+        rig.accept(operator(ROOT), CommandBody::Deny { subject: subject(), reason: name("left") });
+        if is_approved {
+            approve(&mut rig, body);
+        } else {
+            assert!(matches!(rig.accept(operator(ROOT), body), Accepted::Held(_)));
+            wait_a_day(&mut rig);
+        }
+        rig.accept(operator(ROOT), super::erasure::erase("eve", &[]));
+        let id = last_change(&rig);
+        let outcome = run(&mut rig, &operator(RUTH), ApproveChange(id));
+        let is_suspended = matches!(outcome, Err(Rejection::IdentitiesChanged(_)));
+        assert_eq!((outcome.is_ok(), is_suspended), (is_approved, !is_approved), "{outcome:?}");
     }
 }

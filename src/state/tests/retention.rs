@@ -104,7 +104,7 @@ fn a_stricter_setting_applies_at_once_and_is_audited_with_both_values() {
 #[test]
 fn a_looser_setting_waits_and_the_delay_never_enables_deletion() {
     let mut rig = rig_with_keys();
-    assert!(!held(&mut rig, set("retention.audit_days", "400")).needs_approval);
+    assert!(held(&mut rig, set("retention.audit_days", "400")).needs_approval);
     assert!(held(&mut rig, set("retention.retired_device_days", "400")).needs_approval);
     held(&mut rig, set("self_service.users", "recent"));
     rig.accept(operator(RUTH), set("self_service.users", "primary"));

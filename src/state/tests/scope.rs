@@ -167,7 +167,7 @@ fn new_grant_replaces_the_scope_of_the_same_role() {
     assert!(disclosed(&mut rig, BEA, 3, Some("eve")).is_ok());
     let all = grant(BEA, Role::HelpDesk);
     assert_eq!(changed(&mut rig, all), Ok(Accepted::Done { changed: true }));
-    assert_eq!(rig.last_audit().details.to_string(), "role help-desk of bea");
+    assert_eq!(rig.last_audit().details.to_string(), "change 2: grant, role help-desk of bea");
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(DeviceScope::ALL));
     rig.accept(operator(ROOT), revoke(BEA, Role::HelpDesk));
     assert_eq!(granted(&rig), Grants::default());

@@ -147,7 +147,7 @@ async fn invalid_id_token_is_refused_with_what_it_contained() {
         assert!(error.to_string().contains(named), "{named}: {error}");
     }
     let found = bench.redeem(json!({ "groups": ["sales"] }), userinfo()).await.unwrap();
-    let error = bench.login().caller(&found, now()).unwrap_err().error.to_string();
+    let error = bench.login().caller(&found, now()).unwrap().no_role_error().unwrap().to_string();
     assert!(error.contains(r#"the claim "groups" has "sales""#), "{error}");
 }
 

@@ -160,7 +160,8 @@ catalogue! {
             "Days for which a device can still renew its expired certificate";
     }
     Retention {
-        "retention.audit_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "off", Shorter,
+        "retention.audit_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "off",
+            ShorterOnApproval,
             "Days until audit records are archived and dropped";
         "retention.privileged_caller_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "730",
             ShorterOnApproval,

@@ -112,6 +112,7 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Key versions that a search shows", MAX_REPLY_KEYS.to_string()),
         ("Devices that a search shows", MAX_REPLY_DEVICES.to_string()),
         ("Former host names of a device", MAX_FORMER_HOST_NAMES.to_string()),
+        ("Withdrawn host names and key ids of an installation", MAX_FORMER_CLAIMS.to_string()),
         ("Serial number", size(MAX_SERIAL_NUMBER_BYTES)),
         ("Items on a page", MAX_PAGE_ITEMS.to_string()),
         ("Open streams on a connection", MAX_CONNECTION_STREAMS.to_string()),

@@ -133,17 +133,24 @@ async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
     use holdfast_auth::Operation;
     use holdfast_state::{CommandBody, ProposeMassRecovery};
 
+    use holdfast_core::crypto::testing::days_from_now;
+    use holdfast_core::domain::Actor;
     use holdfast_service::testing as harness;
 
     let portal = Portal::start().await;
     let bench = &portal.running.bench;
-    bench.grant(60, "ada", Role::Administrator).await;
+    let [root, ada] = ["root", "ada"].map(|name| {
+        let Ok(Actor::Oidc(login)) = format!("oidc/https://idp.example#{name}").parse() else {
+            panic!("{name}")
+        };
+        let claims = holdfast_core::domain::LoginClaims::new("", name, ["administrator"]);
+        holdfast_auth::Caller::from_token(login, days_from_now(1), claims, None)
+    });
     let reason = holdfast_core::domain::Text::name("reason", "INC-9000".to_owned()).unwrap();
     let propose = ProposeMassRecovery { duration_ms: 3_600_000, reason };
-    let permit = bench.permit(&harness::alice(), Operation::ProposeMassRecovery).unwrap();
+    let permit = bench.permit(&root, Operation::ProposeMassRecovery).unwrap();
     let body = CommandBody::ProposeMassRecovery(propose);
     bench.context.propose(&permit, harness::request(61), body).await.unwrap();
-    let ada = harness::caller(operator("ada"));
     let permit = bench.permit(&ada, Operation::ConfirmMassRecovery).unwrap();
     let body = CommandBody::ConfirmMassRecovery(1);
     bench.context.propose(&permit, harness::request(62), body).await.unwrap();

@@ -105,3 +105,66 @@ fn at_most_256_users_are_removed_from_a_device() {
     run_erasure(&mut rig, "u7");
     rig.accept(operator(ROOT), remove("CORP\\ivan"));
 }
+
+/// Returns a cluster in which the installation with certificate 2 has key 2 and the configured user
+/// ivan, and a token holder has made its device id shared. Also returns the installation's id.
+fn shared_by_a_decoy() -> (Rig, InstallationId) {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+    rig.accept(operator(ROOT), agent_ca(1, 0xca));
+    rig.accept(operator(ROOT), issue_for(1, group("berlin", 9)));
+    rig.accept(node(1), enrol_of(1, 1, 2, 2));
+    let id = query::enrolment(rig.store(), device(1)).unwrap().unwrap().installation;
+    install(&mut rig, (1, 2), "CORP\\ivan");
+    rig.accept(node(1), enrol_of(1, 1, 3, 3));
+    send(&mut rig, (1, 2), report(1, &["CORP\\ivan"], &[]));
+    send(&mut rig, (1, 3), report(1, &[], &[]));
+    (rig, id)
+}
+
+/// Moves the installation to the id of device 2, where it escrows key 4.
+fn take_new_id(rig: &mut Rig) {
+    send(rig, (1, 2), renew_of(2, 4, 4, 0));
+    install(rig, (2, 4), "CORP\\ivan");
+}
+
+#[test]
+fn assignment_follows_a_machine_that_takes_a_new_id_before_or_after_the_approval() {
+    for moves_first in [false, true] {
+        let (mut rig, installation) = shared_by_a_decoy();
+        let body = CommandBody::AssignUser(UserChange { installation, ..change("CORP\\olga") });
+        let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("not held") };
+        if moves_first {
+            take_new_id(&mut rig);
+        }
+        rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+        if !moves_first {
+            take_new_id(&mut rig);
+        }
+        assert_eq!(own_keys(&rig, "CORP\\olga", &["CORP"]), [protector(2), protector(4)]);
+        assert_eq!(keys(&rig), []);
+    }
+}
+
+#[test]
+fn removal_under_the_new_id_covers_the_keys_under_the_shared_id() {
+    let (mut rig, _) = shared_by_a_decoy();
+    take_new_id(&mut rig);
+    assert_eq!(keys(&rig), [protector(2), protector(4)]);
+    let removal = UserRemoval { device: device(2), user: user("ivan") };
+    rig.accept(operator(ROOT), CommandBody::RemoveUser(removal));
+    assert_eq!(keys(&rig), []);
+}
+
+#[test]
+fn decoy_cannot_make_a_search_forget_the_name_of_another_installation() {
+    let mut rig = rig();
+    for n in 0..=limits::MAX_FORMER_HOST_NAMES + 1 {
+        let report = ReportCompliance { host_name: name(&format!("x{n}")), ..report_of(1, vec![]) };
+        send(&mut rig, (1, 3), CommandBody::ReportCompliance(report));
+    }
+    let term = SearchTerm::new("term", "pc-1").unwrap();
+    let (found, _) = query::matching_devices(rig.store(), &term, &DeviceScope::ALL).unwrap();
+    let found: Vec<_> = found.iter().map(|one| (one.device.id, one.kind)).collect();
+    assert_eq!(found, [(device(1), MatchKind::FormerHostName)]);
+}
