@@ -94,7 +94,10 @@ fn leader_that_sends_heartbeats_but_no_entries_is_replaced() {
         let mut client = ClusterServiceClient::new(ops.channel(first));
         client.transfer_leadership(request).await.unwrap();
         let began = ops.world.millis();
-        assert_eq!(leader(&mut ops, victim).await, victim, "elected over what it had");
+        // A new leader names itself only after a majority has acknowledged it.
+        while leader(&mut ops, victim).await != victim {
+            assert!(ops.world.millis() < began + 200, "not elected over its open connections");
+        }
         while [0, victim].contains(&leader(&mut ops, first).await) {
             if ops.world.millis() > began + REPLACEMENT_TIMEOUT_MS {
                 ops.world.violation(

@@ -187,6 +187,8 @@ async fn command_line_runs_the_main_workflow_with_documented_exit_codes() {
     let grants = harness.run(&harness.administrator, &["user", "list", "-o", "json"]).await;
     assert_eq!(grants.assert_code(0).json()["grants"].as_array().unwrap().len(), 5);
     grants_report_whether_they_changed_anything(&harness).await;
+    let other = ["user", "revoke", "admin2", "administrator"];
+    harness.run(&harness.administrator, &other).await.assert_code(0);
     let last = ["user", "revoke", "admin", "administrator"];
     harness.run(&harness.administrator, &last).await.assert_code(6);
 }

@@ -100,8 +100,8 @@ DisclosureControlService/SetDisclosurePolicy . . . . X . . . .
 EnrolmentService/Enrol                - - - - - - - - -
 EnrolmentService/RenewExpiredCertificate - - - - - - - - -
 ErasureService/EraseUser              . . . . X . . . .
-ErasureService/PreviewErasure         . . . U X . . . .
 ErasureService/ListErasures           . . . U X . . . .
+ErasureService/PreviewErasure         . . . U X . . . .
 EscrowService/EscrowRecoveryKey       . . . . . M . a .
 EscrowService/GetEscrowKey            . . . . . M . a o
 EscrowService/ImportKeys              . . . . . M . . .

@@ -162,7 +162,6 @@ impl<S: Store> Batch<'_, S> {
             self.put_enrolment(&known)?;
             self.inherit_groups(context, shared, (renew.device, enrolment.installation))?;
             self.meta.enrolled += 1;
-            self.copy_removed_users(shared, renew.device)?;
             self.copy_users(enrolment.installation, shared, renew.device)?;
         }
         self.put_enrolment(&enrolment)?;

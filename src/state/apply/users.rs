@@ -155,6 +155,7 @@ impl<S: Store> Batch<'_, S> {
         from: DeviceId,
         to: DeviceId,
     ) -> Result<(), StoreError> {
+        self.copy_removed_users(from, to)?;
         let Some(old) = installation_from(&self.txn, from, id)? else { return Ok(()) };
         // The device record of the new id does not exist yet, so no name or key id may lead to it.
         let new = Installation {

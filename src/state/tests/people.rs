@@ -235,8 +235,9 @@ fn a_mark_that_only_the_delay_applied_does_not_count_for_an_erasure_for_a_week()
     rig.accept(operator(ROOT), link(&[operator(ROOT)]));
     wait_a_day(&mut rig);
     let erase = |rig: &mut Rig| {
-        rig.accept(operator(ROOT), super::erasure::erase("eve", &[]));
-        run(rig, &person("root"), ApproveChange(last_change(rig))).map(drop)
+        let proposed = rig.accept(operator(ROOT), super::erasure::erase("eve", &[]));
+        let Accepted::Held(held) = proposed else { panic!("{proposed:?}") };
+        run(rig, &person("root"), ApproveChange(held.id)).map(drop)
     };
     assert!(matches!(erase(&mut rig), Err(Rejection::IdentitiesChanged(_))));
     // The two identities cannot vouch for each other by approving another link.

@@ -111,9 +111,7 @@ fn a_looser_setting_waits_and_the_delay_never_enables_deletion() {
     assert_eq!(settings(&rig), Settings::default());
     rig.now += limits::CHANGE_DELAY_MS;
     rig.accept(node(1), ApplyDueChanges);
-    let expected =
-        Settings::default().with(&[SettingEdit::new("retention.audit_days", "400").unwrap()]);
-    assert_eq!(settings(&rig), expected);
+    assert_eq!(settings(&rig), Settings::default());
     assert_eq!(rig.last_audit().outcome.as_str(), "SECOND_PERSON_REQUIRED");
     assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
 }
