@@ -22,6 +22,8 @@ pub struct NewImport {
     pub device: DeviceId,
     /// The device's host name, with its domain if known.
     pub host_name: Text,
+    /// The device's serial number; empty if unknown.
+    pub serial_number: Text,
     pub protector: ProtectorId,
     pub volume_kind: VolumeKind,
     pub key: RecoveryKey,
@@ -67,6 +69,7 @@ impl NewImport {
             sealed_key: Some(sealed_message(&key)),
             sealed_key_package: package.transpose()?.as_ref().map(sealed_message),
             host_name: self.host_name.to_string(),
+            serial_number: self.serial_number.to_string(),
             created_ms: self.created.as_millis(),
             disclosed: self.disclosed,
             source_volume_id: self.source_volume.map(|id| id.to_string()).unwrap_or_default(),

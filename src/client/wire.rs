@@ -13,6 +13,7 @@ pub const fn protector_kind(kind: ProtectorKind) -> v1::ProtectorKind {
         ProtectorKind::BitLockerRecoveryPassword => v1::ProtectorKind::BitlockerRecoveryPassword,
         ProtectorKind::Luks2RecoveryKey => v1::ProtectorKind::Luks2RecoveryKey,
         ProtectorKind::SnapdRecoveryKey => v1::ProtectorKind::SnapdRecoveryKey,
+        ProtectorKind::FleetPassphrase => v1::ProtectorKind::FleetPassphrase,
     }
 }
 

@@ -18,6 +18,7 @@ enum ProtectorKindCodec {
     BitLockerRecoveryPassword,
     Luks2RecoveryKey,
     SnapdRecoveryKey,
+    FleetPassphrase,
 }
 
 /// Borrowed secret bytes. Text formats are refused, so that no secret can reach the JSON output.

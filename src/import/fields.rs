@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{Timestamp, VolumeKind};
+use holdfast_core::domain::{Text, VolumeKind};
 
-use super::key::{is_cut_off, is_key, is_scientific_notation};
+use super::dates::{self, CellTime};
+use super::key::{FLEET_KEY_BYTES, is_cut_off, is_key, is_scientific_notation};
 use super::unread::holds_key;
 use super::{Computer, Row, names};
 
 /// The fields that the table importer reads, each with the column names that hold it in known
 /// exports, in order of preference. The names are in lower case, with only letters and digits.
-pub(super) const FIELDS: [(&str, &[&str]); 19] = [
+pub(super) const FIELDS: [(&str, &[&str]); 20] = [
     (
         "key",
         &[
@@ -68,6 +69,7 @@ pub(super) const FIELDS: [(&str, &[&str]); 19] = [
         ],
     ),
     ("domain", &["domainname", "domain"]),
+    ("serial", &["serialnumber", "serial", "hardwareserial", "serialnumber0", "servicetag"]),
     (
         "time",
         &[
@@ -105,8 +107,8 @@ pub(super) const FIELDS: [(&str, &[&str]); 19] = [
 const MAX_KEYS_PER_CELL: usize = 100;
 
 /// Overrides for columns that cannot be recognised by name. Maps a field (`id`, `key`, `computer`,
-/// `domain`, `time`, `kind`, `volume` or `disclosed`) to a column's name, or to its number if the
-/// table has no header.
+/// `domain`, `serial`, `time`, `kind`, `volume` or `disclosed`) to a column's name, or to its number
+/// if the table has no header. An empty name means that no column holds the field.
 pub type ColumnOverrides = BTreeMap<String, String>;
 
 /// Returns the field that a column holds, given its [`plain`] name.
@@ -118,9 +120,9 @@ pub(super) fn field_of(name: &str) -> Option<&'static str> {
 /// not count, because the output of any command may have them.
 pub(super) fn names_columns(names: &[String], overrides: &ColumnOverrides) -> bool {
     names.iter().map(|name| plain(name)).any(|name| {
-        overrides.values().any(|chosen| plain(chosen) == name)
+        overrides.values().any(|chosen| !chosen.is_empty() && plain(chosen) == name)
             || field_of(&name).is_some()
-                && !["name", "id", "date", "time", "gmt"].contains(&name.as_str())
+                && !["name", "id", "date", "time", "gmt", "serial"].contains(&name.as_str())
     })
 }
 
@@ -132,7 +134,7 @@ pub(super) fn is_guid(text: &str) -> bool {
 /// Returns true if the text holds a key or a GUID, so that it is neither a header nor a message.
 pub(super) fn is_record(text: &str) -> bool {
     let mut words = text.split(|c: char| !c.is_ascii_hexdigit() && c != '-');
-    text.len() >= 36 && (words.any(is_guid) || holds_key(text))
+    text.len() >= FLEET_KEY_BYTES && (words.any(is_guid) || holds_key(text))
 }
 
 /// Returns the fields that the cells of a row evidently hold, for a table without a header. The id
@@ -164,7 +166,7 @@ pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
         ("computer", computer),
         ("domain", domain),
         ("kind", find(&is_kind)),
-        ("time", find(&|cell| cell.contains(':') && names::time(cell).is_some())),
+        ("time", find(&|cell| cell.contains(':') && dates::parse(cell).is_some())),
     ];
     guesses.into_iter().filter_map(|(field, at)| Some((field, at?))).collect()
 }
@@ -195,9 +197,9 @@ pub(super) fn cell<'r>(
 }
 
 /// Returns the time of a row, whose date, time of day and zone may be in separate columns.
-pub(super) fn time<'r>(cell: &impl Fn(&str) -> Option<&'r str>) -> Option<Timestamp> {
+pub(super) fn time<'r>(cell: &impl Fn(&str) -> Option<&'r str>) -> Option<CellTime> {
     let parts: Vec<&str> = ["time", "clock", "zone"].into_iter().filter_map(cell).collect();
-    (1..=parts.len()).rev().find_map(|count| names::time(&parts.get(..count)?.join(" ")))
+    (1..=parts.len()).rev().find_map(|count| dates::parse(&parts.get(..count)?.join(" ")))
 }
 
 /// Splits a cell that holds several keys or ids. PowerShell joins them with spaces, and scripts
@@ -226,7 +228,21 @@ pub(super) fn placeholder_computer(device: &str) -> Computer {
     Computer { name: names::displayable(device).to_lowercase(), ..Computer::default() }
 }
 
+/// Returns the serial number in a cell, in upper case. It is empty for a manufacturer's placeholder,
+/// and `None` if the text cannot be a serial number.
+pub(super) fn serial_number(text: &str) -> Option<String> {
+    let serial = Text::serial_number("serial_number", text).ok();
+    let serial = serial.filter(|_| !is_cut_off(text) && !holds_key(text) && !is_key(text))?;
+    Some(serial.as_str().to_ascii_uppercase())
+}
+
+/// Returns the computer of a row.
 pub(super) fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
+    let serial_number = cell("serial").and_then(serial_number).unwrap_or_default();
+    Computer { serial_number, ..named_computer(cell, dn) }
+}
+
+fn named_computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
     // Prefer the distinguished name: a directory's "name" column may refer to any object.
     if !dn.name.is_empty() {
         return dn.clone();

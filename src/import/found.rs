@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::codec::{self, VolumeKindCodec};
+use super::dates::{AmbiguousDate, DateColumn};
 use super::spill::{SortKey, SpillList};
 use super::unread::HandledKeys;
 
@@ -31,6 +32,8 @@ pub struct ImportResult {
     pub listed: SpillList<ListedKey>,
     /// The number of recovery objects that were created more than a day from their key's time.
     pub(super) redated: u64,
+    /// The time columns of the tables, which decide the order of their ambiguous dates.
+    pub(super) date_columns: Vec<DateColumn>,
     /// Pairs of a source's alias for a computer, such as an Entra device id, and the computer's
     /// name, sorted by alias.
     pub(super) aliases: SpillList<(Computer, Computer)>,
@@ -52,6 +55,7 @@ impl Default for ImportResult {
                 _ = key.id(Some(listed.protector))
             }),
             redated: 0,
+            date_columns: Vec::new(),
             aliases: SpillList::<(Computer, Computer)>::sorted(|(alias, _), key| alias.order(key)),
             handled: HandledKeys::default(),
         }
@@ -101,6 +105,8 @@ pub struct FoundKey {
     pub deleted: bool,
     /// When the found key was made, or else stored in the import source; `None` if unknown.
     pub created: Option<Timestamp>,
+    /// Both meanings of the key's date, until the merge has chosen one for `created`.
+    pub(super) ambiguous_date: Option<AmbiguousDate>,
     #[serde(with = "codec::key")]
     pub key: RecoveryKey,
     /// Describes the damage to the key's text that the importer repaired; `None` if the key was
@@ -134,7 +140,8 @@ pub struct SharedKey {
     pub other: Computer,
 }
 
-/// A computer as identified by an import source: its domain, host name and optional firmware UUID.
+/// A computer as identified by an import source: its domain and host name, and its serial number
+/// and firmware UUID if the source has them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Computer {
     /// The computer's domain as the import source writes it (`corp.example` or `CORP`); empty if
@@ -142,6 +149,8 @@ pub struct Computer {
     pub domain: String,
     /// The computer's host name without the domain; empty if unknown.
     pub name: String,
+    /// The computer's serial number in upper case; empty if unknown.
+    pub serial_number: String,
     /// The computer's firmware UUID, used as its device id; `None` if the import source lacks it.
     pub device: Option<DeviceId>,
     /// True if the computer was deleted in the source.
@@ -156,8 +165,9 @@ impl Computer {
 
     /// Adds all fields to a sort key, which then agrees with the computer's [`Ord`].
     pub(super) fn order(&self, key: &mut SortKey<'_>) {
-        let Self { domain, name, device, deleted } = self;
-        key.text(domain).text(name).uuid(device.as_ref().map(DeviceId::as_bytes)).flag(*deleted);
+        let Self { domain, name, serial_number, device, deleted } = self;
+        key.text(domain).text(name).text(serial_number);
+        key.uuid(device.as_ref().map(DeviceId::as_bytes)).flag(*deleted);
     }
 
     /// Returns the computer's host name as agents report it, with the domain appended.
@@ -178,11 +188,30 @@ pub struct SourceLocation {
     pub source: Arc<str>,
     /// The 1-based line number in a text file, or the record number if the source has no lines.
     pub line: u64,
+    /// Whether `line` is a record number.
+    pub is_record: bool,
+}
+
+impl SourceLocation {
+    /// Returns the location of a line in a text file, counted from 1.
+    pub fn of_line(source: &Arc<str>, line: u64) -> Self {
+        Self { source: Arc::clone(source), line, is_record: false }
+    }
+
+    /// Returns the location of a JSON object or of a server's result, counted from 1.
+    pub fn of_record(source: &Arc<str>, number: u64) -> Self {
+        Self { source: Arc::clone(source), line: number, is_record: true }
+    }
+
+    /// Returns the position within the source, such as `line 3` or `record 3`.
+    pub(super) fn position(&self) -> String {
+        format!("{} {}", if self.is_record { "record" } else { "line" }, self.line)
+    }
 }
 
 impl fmt::Display for SourceLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, line {}", self.source, self.line)
+        write!(f, "{}, {}", self.source, self.position())
     }
 }
 

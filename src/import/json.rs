@@ -58,7 +58,7 @@ pub(super) fn read(
     let mut input = serde_json::Deserializer::from_reader(text);
     while input.end().is_err() {
         let read = DocumentVisitor { objects: &mut objects, is_top: true }.deserialize(&mut input);
-        let location = |line| SourceLocation { source: Arc::clone(source), line };
+        let location = |line| SourceLocation::of_record(source, line);
         if let Some(what) = objects.fault.take() {
             return Err(ReadError::Format { place: location(objects.number), what });
         }
@@ -213,7 +213,7 @@ impl ObjectImporter<'_> {
             return Ok(());
         }
         self.number = self.number.saturating_add(1);
-        let location = SourceLocation { source: Arc::clone(&self.source), line: self.number };
+        let location = SourceLocation::of_record(&self.source, self.number);
         if let (Some(Value::String(dn)), Some(Value::Object(attributes))) =
             (object.get("dn"), object.get("attributes"))
         {

@@ -6,10 +6,13 @@ use holdfast_core::domain::{
 };
 use zeroize::Zeroizing;
 
+use super::dates::AmbiguousDate;
 use super::{Computer, FoundKey, ImportResult, ListedKey, RefusedKey, SourceLocation, VolumeName};
 
 const BITLOCKER: ProtectorKind = ProtectorKind::BitLockerRecoveryPassword;
 const SNAPD: ProtectorKind = ProtectorKind::SnapdRecoveryKey;
+/// The length of a passphrase of Fleet.
+pub(super) const FLEET_KEY_BYTES: usize = 35;
 const GROUPS: usize = 8;
 const GROUP_DIGITS: usize = 6;
 const DIGITS: usize = GROUPS * GROUP_DIGITS;
@@ -33,6 +36,7 @@ pub(super) struct KeyMetadata {
     pub(super) volume: Option<VolumeName>,
     pub(super) deleted: bool,
     pub(super) created: Option<Timestamp>,
+    pub(super) ambiguous_date: Option<AmbiguousDate>,
     pub(super) package: Option<Zeroizing<Vec<u8>>>,
     pub(super) disclosed: bool,
 }
@@ -53,6 +57,7 @@ impl KeyMetadata {
             volume_kind: VolumeKind::OperatingSystem,
             volume: None,
             created: None,
+            ambiguous_date: None,
             package: None,
             disclosed: false,
         }
@@ -107,6 +112,7 @@ impl KeyMetadata {
             volume: self.volume,
             deleted: self.deleted,
             created: self.created,
+            ambiguous_date: self.ambiguous_date,
             key,
             repaired: repaired.map(str::to_owned),
             package: self.package,
@@ -170,6 +176,15 @@ pub(super) fn is_snapd(text: &str) -> bool {
     let is_group =
         |group: &str| group.len() == 5 && group.bytes().all(|byte| byte.is_ascii_digit());
     text.split('-').count() == GROUPS && text.split('-').all(is_group)
+}
+
+/// Returns true if `text` is evidently a passphrase of Fleet. It has no checksum, so only its mixed
+/// case distinguishes it from an id.
+pub(super) fn is_fleet(text: &str) -> bool {
+    text.len() == FLEET_KEY_BYTES
+        && text.contains(|c: char| c.is_ascii_lowercase())
+        && text.contains(|c: char| c.is_ascii_uppercase())
+        && RecoveryKey::parse(ProtectorKind::FleetPassphrase, text).is_ok()
 }
 
 /// Returns true if PowerShell has shortened a value to the width of its column.
@@ -286,6 +301,12 @@ fn parse_non_numeric(text: &str, groups: &[&str]) -> Result<ParsedKey, String> {
     if let Ok(key) = RecoveryKey::parse_lenient(ProtectorKind::Luks2RecoveryKey, text) {
         return Ok((key, None));
     }
+    // A passphrase that is in one case only has been converted, or is an id.
+    if let Ok(key) = RecoveryKey::parse(ProtectorKind::FleetPassphrase, text)
+        && is_fleet(text)
+    {
+        return Ok((key, None));
+    }
     Err(if is_scientific_notation(text) {
         NUMBER_REASON
     } else if text.starts_with("gAAAA") {
@@ -295,7 +316,7 @@ fn parse_non_numeric(text: &str, groups: &[&str]) -> Result<ParsedKey, String> {
     } else if groups.len() == 6 && groups.iter().all(|group| group.len() == 4) {
         "is a recovery key of FileVault (macOS), which is not supported"
     } else {
-        "is neither a recovery password of BitLocker nor a recovery key of systemd or snapd for LUKS2"
+        "is neither a recovery password of BitLocker nor a recovery key of systemd, snapd or Fleet for LUKS2"
     }
     .to_owned())
 }

@@ -306,6 +306,6 @@ fn join(
 }
 
 fn entry(source: &Arc<str>) -> Entry {
-    let location = SourceLocation { source: Arc::clone(source), line: 0 };
+    let location = SourceLocation::of_line(source, 0);
     Entry { location, dn: String::new(), attributes: Vec::new() }
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use holdfast_core::domain::{ProtectorId, Timestamp, VolumeId, VolumeKind};
 
+use super::dates::DateColumn;
 use super::directory::REQUIRED_RIGHTS;
 use super::spill::{Records, SortKey, SpillError, SpillList};
 use super::{
@@ -55,6 +56,7 @@ struct Counts {
 pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
     let ImportResult { keys, computers, refused, incomplete, notes, listed, aliases, .. } = results;
     let mut counts = Counts { redated: results.redated, ..Counts::default() };
+    let keys = resolve_dates(keys, &results.date_columns)?;
     let (keys, listed) = resolve_listed(keys, listed, &refused)?;
     let keys =
         apply_aliases(keys, &aliases, |key| key.computer.clone(), |key, to| key.computer = to)?;
@@ -83,6 +85,25 @@ pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
     Ok(merged)
 }
 
+/// Gives each key with an ambiguous date the time that its column's order implies, if any.
+fn resolve_dates(
+    keys: SpillList<FoundKey>,
+    columns: &[DateColumn],
+) -> Result<SpillList<FoundKey>, SpillError> {
+    if !columns.iter().any(DateColumn::has_ambiguous_dates) {
+        return Ok(keys);
+    }
+    let mut resolved = keys.empty_like();
+    for found in keys.iter() {
+        let mut found = found?;
+        if let Some(date) = found.ambiguous_date.take() {
+            found.created = columns.get(date.column).and_then(|column| column.resolve(date));
+        }
+        resolved.push(found);
+    }
+    Ok(resolved)
+}
+
 fn by_id(found: &FoundKey, key: &mut SortKey<'_>) {
     key.id(found.protector).number(found.location.line);
 }
@@ -90,10 +111,10 @@ fn by_id(found: &FoundKey, key: &mut SortKey<'_>) {
 /// Sorts by the secret first, then records with an id before those without, then the most complete
 /// and the newest record.
 fn by_secret(found: &FoundKey, key: &mut SortKey<'_>) {
-    let Computer { name, domain, .. } = &found.computer;
+    let Computer { name, domain, serial_number, .. } = &found.computer;
     key.text(found.key.expose_secret()).flag(found.protector.is_none()).id(found.protector);
     key.flag(found.deleted).flag(name.is_empty()).flag(is_unnamed(&found.computer));
-    key.flag(domain.is_empty()).flag(found.repaired.is_some());
+    key.flag(domain.is_empty()).flag(serial_number.is_empty()).flag(found.repaired.is_some());
     newest_first(found.created, key);
     key.text(name);
 }
@@ -266,15 +287,20 @@ impl MergedImport {
                     break;
                 }
                 if name == group.name {
-                    with_key.insert(found.computer.domain.to_lowercase());
+                    let Computer { domain, serial_number, .. } = &found.computer;
+                    with_key.insert((domain.to_lowercase(), serial_number.clone()));
                 }
                 self.add_next_computer(&mut keys, counts)?;
             }
             self.computers += group.computers.len();
             self.without_key.extend(group.computers.into_iter().filter(|computer| {
                 let domain = computer.domain.to_lowercase();
+                let serial = &computer.serial_number;
                 !computer.deleted
-                    && !with_key.iter().any(|other| may_be_same_domain(&domain, other))
+                    && !with_key.iter().any(|(other, other_serial)| {
+                        may_be_same_domain(&domain, other)
+                            && (serial.is_empty() || serial == other_serial)
+                    })
             }));
         }
         while keys.peek()?.is_some() {
@@ -387,9 +413,11 @@ fn is_unnamed(computer: &Computer) -> bool {
 /// Returns true if two records name different computers. One of them may lack the domain.
 fn are_different(one: &Computer, other: &Computer) -> bool {
     let has_domains = !one.domain.is_empty() && !other.domain.is_empty();
+    let has_serials = !one.serial_number.is_empty() && !other.serial_number.is_empty();
     !is_unnamed(one)
         && !is_unnamed(other)
         && (!one.name.eq_ignore_ascii_case(&other.name)
+            || has_serials && one.serial_number != other.serial_number
             || has_domains && !one.domain.eq_ignore_ascii_case(&other.domain))
 }
 

@@ -51,7 +51,7 @@ impl ParsedDn {
                 let domain = domain.join(".");
                 let (domain, name) =
                     (displayable(&domain).to_owned(), displayable(name).to_owned());
-                Computer { domain, name, device: None, deleted }
+                Computer { domain, name, deleted, ..Computer::default() }
             }
             _ => Computer::default(),
         };
@@ -207,7 +207,8 @@ pub(super) fn same_id(
 }
 
 /// Parses a timestamp as written by LDAP, SQL, JSON or PowerShell. A time without an offset is
-/// treated as UTC. Returns `None` if the text is invalid or ambiguous, such as `3/4/2026`.
+/// treated as UTC. Returns `None` if the text is invalid, and for a date such as `3/4/2026`, whose
+/// order only its column can show.
 pub(super) fn time(text: &str) -> Option<Timestamp> {
     // Most rows have no object name, and trying every format on it would slow them all down.
     if text.is_empty() {
@@ -226,8 +227,6 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
         jiff::civil::DateTime::strptime("%Y%m%d%H%M%S", text.get(..14)?).ok().and_then(civil)
     } else {
         let formats = [
-            "%m/%d/%Y %I:%M:%S %p",
-            "%m/%d/%Y %I:%M %p",
             "%A, %B %d, %Y %I:%M:%S %p",
             "%d.%m.%Y %H:%M:%S",
             "%d.%m.%Y %H:%M",
@@ -236,22 +235,13 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
         let local = || formats.iter().find_map(|f| jiff::civil::DateTime::strptime(f, text).ok());
         let plain = || {
             let time = text.parse::<jiff::civil::DateTime>().ok().or_else(local);
-            time.or_else(|| slashed_time(text)).and_then(civil)
+            time.and_then(civil)
         };
         // SQL Server puts a space before the offset.
         let joined = text.replace(" +", "+").replace(" -", "-");
         joined.parse::<jiff::Timestamp>().ok().or_else(plain)
     };
     u64::try_from(time?.as_millisecond()).ok().map(Timestamp::from_millis)
-}
-
-/// Parses a 24-hour time whose date has slashes, if it is clear which number is the month.
-fn slashed_time(text: &str) -> Option<jiff::civil::DateTime> {
-    let parse = |format| jiff::civil::DateTime::strptime(format, text).ok();
-    match (parse("%m/%d/%Y %H:%M:%S"), parse("%d/%m/%Y %H:%M:%S")) {
-        (Some(one), Some(other)) if one != other => None,
-        (one, other) => one.or(other),
-    }
 }
 
 /// Parses a volume kind from the names or numbers that MBAM and Entra use. Returns `None` for other

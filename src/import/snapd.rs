@@ -76,7 +76,7 @@ impl SnapdKeys {
         let host = [".key", ".txt", ".json"].iter().find_map(|ending| file.strip_suffix(ending));
         let host = names::displayable(host.unwrap_or(file));
         let metadata = |line, computer| {
-            KeyMetadata::new(SourceLocation { source: Arc::clone(source), line }, computer, None)
+            KeyMetadata::new(SourceLocation::of_line(source, line), computer, None)
         };
         if host.is_empty() || COMMON_NAMES.contains(&host) {
             let why =

@@ -6,15 +6,18 @@ mod summary;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use holdfast_core::domain::{ProtectorId, VolumeKind};
+use holdfast_core::domain::{ProtectorId, Timestamp, VolumeKind};
 use zeroize::Zeroizing;
 
+use super::dates::{self, AmbiguousDate, CellTime, DateColumn};
 use super::directory::REQUIRED_RIGHTS;
+use super::embedded::{self, EmbeddedKey};
 use super::fields::{
     self, ColumnOverrides, FIELDS, cell, computer, placeholder_computer, plain, split,
 };
-use super::key::{self, KeyMetadata, is_cut_off, is_key, is_snapd};
+use super::key::{self, KeyMetadata, is_cut_off, is_fleet, is_key, is_snapd};
 use super::names::{self, ParsedDn};
+use super::unread::holds_key;
 use super::{Computer, ImportResult, IncompleteSource, Row, VolumeName};
 
 pub(super) use summary::row_count;
@@ -22,11 +25,32 @@ pub(super) use summary::row_count;
 /// Maximum number of columns that the note about unused columns names.
 const MAX_UNUSED_COLUMNS: usize = 40;
 
+/// The number of digits from which a text in a column of notes may be a damaged key.
+const MIN_DAMAGED_KEY_DIGITS: usize = 24;
+
 const NO_HEADER: &str = "it begins with a key instead of column names, and not exactly one column holds GUIDs: add a header line, or name the column of the key ids with --column id=NUMBER";
 const EXTRA_CELLS_REASON: &str = "is in a row with more cells than the table has columns: put cells that hold the separator in quotes";
 const TYPE_NAME_REASON: &str = "has the name of a type, such as System.Byte[], for its id: export the id as text, or the object's name";
 const MASTER_KEY_REMEDY: &str = "ConfigMgr: the node on which the database's master key is open (it is closed after a failover); otherwise an account that may read keys";
 const SELECT_KEY_REMEDY: &str = "a request for each key: GET /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
+
+/// Returns true if a cell is nothing but a key, in a format that its content identifies.
+fn is_whole_key(cell: &str) -> bool {
+    is_key(cell) || is_snapd(cell) || is_fleet(cell)
+}
+
+impl KeyMetadata {
+    /// Adds what the text around a key says about it. `count` is the number of keys in that text.
+    fn describe_by(&mut self, key: &EmbeddedKey<'_>, count: usize) {
+        self.protector = self.protector.or(key.id);
+        if let Some(kind) = key.drive.and_then(fields::kind_of_drive) {
+            (self.volume_kind, self.volume) = (kind, key.drive.and_then(names::volume));
+        } else if count > 1 {
+            // The keys may belong to different volumes, so none may supersede another.
+            (self.created, self.ambiguous_date) = (None, None);
+        }
+    }
+}
 
 /// Importer that extracts recovery keys and computers from the rows of one table, identifying
 /// columns by name.
@@ -40,9 +64,17 @@ pub struct TableImporter<'a> {
     with_key: u64,
     /// Whether a row had a key's id in the name of a recovery object.
     has_named_id: bool,
-    /// For each column with values that cannot be interpreted: their count, and the line of the
+    /// For each column with values that cannot be interpreted: their count, and the position of the
     /// first.
-    ignored: BTreeMap<String, (u64, u64)>,
+    ignored: BTreeMap<String, (u64, String)>,
+    /// The columns from which each field of a key was read.
+    used: BTreeSet<(&'static str, String)>,
+    /// The index of each time column in [`ImportResult::date_columns`], by its name.
+    date_columns: BTreeMap<String, usize>,
+    /// Whether the keys are within a column of free text, whose other cells are no keys.
+    has_keys_in_text: bool,
+    /// Whether a column that is only called "id" was left out, because it may identify the computer.
+    has_unused_id: bool,
     /// The names of the columns that have a value in a key's row, but hold no field.
     unused: BTreeSet<String>,
     /// The computer that a heading names for the current rows.
@@ -65,6 +97,10 @@ impl<'a> TableImporter<'a> {
             with_key: 0,
             has_named_id: false,
             ignored,
+            used: BTreeSet::new(),
+            date_columns: BTreeMap::new(),
+            has_keys_in_text: false,
+            has_unused_id: false,
             unused,
             group: None,
             counted: None,
@@ -91,18 +127,19 @@ impl<'a> TableImporter<'a> {
         let numbers: Vec<String> = (1..=sample.len()).map(|number| number.to_string()).collect();
         self.set_header(&numbers.iter().map(String::as_str).collect::<Vec<_>>())?;
         for (field, column) in fields::guess(sample) {
-            if !self.columns.values().any(|chosen| *chosen == column) {
+            if !self.columns.values().any(|chosen| *chosen == column)
+                && !self.overrides.contains_key(field)
+            {
                 self.columns.entry(field).or_insert(column);
             }
         }
-        if !["id", "dn"].iter().any(|field| self.columns.contains_key(field)) {
+        let has_id = ["id", "dn"].iter().any(|field| self.columns.contains_key(field));
+        if !has_id && !self.overrides.contains_key("id") {
             return Err(NO_HEADER.to_owned());
         }
-        let chosen = self.columns.iter().map(|(field, at)| format!("{field}={}", at + 1));
         results.notes.push(format!(
-            "{}: it has no header line, so its columns were identified by their content: {}. Correct that with --column WHAT=NUMBER.",
-            self.source,
-            chosen.collect::<Vec<_>>().join(", ")
+            "{}: it has no header line, so its columns were identified by their content.",
+            self.source
         ));
         Ok(())
     }
@@ -117,7 +154,7 @@ impl<'a> TableImporter<'a> {
         if names == self.names {
             return Ok(());
         }
-        if names.iter().any(|name| is_key(name) || is_snapd(name)) {
+        if names.iter().any(|name| is_whole_key(name)) {
             return Err(
                 "it begins with a key instead of column names: add a header line".to_owned()
             );
@@ -125,8 +162,10 @@ impl<'a> TableImporter<'a> {
         let plain: Vec<String> = names.iter().map(|name| plain(name)).collect();
         let find = |name: &str| plain.iter().position(|other| other == name);
         self.columns.clear();
+        self.has_keys_in_text = false;
         for (field, guesses) in FIELDS {
             let column = match self.overrides.get(field) {
+                Some(name) if name.is_empty() => None,
                 // A later object may lack a field that others have.
                 Some(name) => match find(&self::plain(name)) {
                     None if self.names.is_empty() => {
@@ -140,23 +179,64 @@ impl<'a> TableImporter<'a> {
             };
             self.columns.extend(column.map(|column| (field, column)));
         }
+        // A column that was named for one field is not guessed for another.
+        let chosen = |field: &&str| self.overrides.contains_key(*field);
+        let named: Vec<_> =
+            self.columns.iter().filter(|(field, _)| chosen(field)).map(|(_, at)| *at).collect();
+        self.columns.retain(|field, at| chosen(field) || !named.contains(at));
         self.names = names.iter().map(|name| (*name).to_owned()).collect();
+        // In a record of a computer, "id" usually identifies the computer, unless another column does.
+        let has = |field| self.columns.contains_key(field);
+        if self.has_generic_id() && (has("computer") || has("serial")) && !has("device") {
+            self.columns.remove("id");
+            self.has_unused_id = true;
+        }
         Ok(())
+    }
+
+    /// Identifies the key column by a row's content, if no column name has.
+    fn find_key_column(&mut self, row: &Row) {
+        if self.columns.contains_key("key") || self.overrides.contains_key("key") {
+            return;
+        }
+        let find = |is: fn(&str) -> bool| {
+            row.cells.iter().position(|cell| cell.as_ref().is_some_and(|cell| is(cell)))
+        };
+        let in_text = || find(|cell| !embedded::keys(cell).is_empty());
+        self.columns.extend(find(is_whole_key).or_else(in_text).map(|key| ("key", key)));
+    }
+
+    /// Returns the time of a row's keys, or both of its meanings if only the column can decide.
+    fn key_time(
+        &mut self,
+        (named_at, in_cell): (Option<Timestamp>, Option<CellTime>),
+        results: &mut ImportResult,
+    ) -> (Option<Timestamp>, Option<AmbiguousDate>) {
+        let time = in_cell.and_then(|time| match time {
+            CellTime::Exact(time) => Some(Ok(time)),
+            // The name of a recovery object has the key's own time.
+            CellTime::Ambiguous { .. } if named_at.is_some() => None,
+            CellTime::MonthFirst(_) | CellTime::DayFirst(_) | CellTime::Ambiguous { .. } => {
+                let name = names::displayable(self.name_of("time")).to_owned();
+                let index = *self.date_columns.entry(name).or_insert_with(|| {
+                    results.date_columns.push(DateColumn::default());
+                    results.date_columns.len() - 1
+                });
+                Some(results.date_columns.get_mut(index)?.add(index, time))
+            }
+        });
+        (results.key_time(named_at, time.and_then(Result::ok)), time.and_then(Result::err))
     }
 
     /// Adds a table row to the import result. The row holds one key, several keys, or a computer
     /// without a key.
     pub fn add_row(&mut self, row: &Row, results: &mut ImportResult) {
         self.rows = self.rows.saturating_add(1);
-        if !self.columns.contains_key("key") {
-            let key = row
-                .cells
-                .iter()
-                .position(|cell| cell.as_ref().is_some_and(|cell| is_key(cell) || is_snapd(cell)));
-            self.columns.extend(key.map(|key| ("key", key)));
-        }
+        self.find_key_column(row);
+        let embedded = cell(&self.columns, row, "key").map(embedded::keys).unwrap_or_default();
+        self.has_keys_in_text |= !embedded.is_empty();
         self.count_ignored(row);
-        self.count_unused(row);
+        self.count_columns(row);
         let cell = |field: &str| cell(&self.columns, row, field);
         // csvde writes text that is not ASCII in hexadecimal.
         let dn = cell("dn").unwrap_or_default();
@@ -167,9 +247,21 @@ impl<'a> TableImporter<'a> {
         let in_name = dn.id.or_else(|| names::id_in_name(name));
         self.has_named_id |= in_name.is_some();
         let named_at = dn.created.or_else(|| names::time(name));
-        let created = results.key_time(named_at, fields::time(&cell));
-        let metadata = |protector| KeyMetadata { protector, created, ..self.metadata(row, &dn) };
-        let Some(text) = cell("key") else {
+        let (created, ambiguous_date) = self.key_time((named_at, fields::time(&cell)), results);
+        let cell = |field: &str| fields::cell(&self.columns, row, field);
+        let metadata = |protector| KeyMetadata {
+            protector,
+            created,
+            ambiguous_date,
+            ..self.metadata(row, &dn)
+        };
+        // Text without several groups of digits cannot be a damaged key.
+        let is_prose = |text: &&str| {
+            self.has_keys_in_text
+                && !holds_key(text)
+                && text.bytes().filter(u8::is_ascii_digit).count() < MIN_DAMAGED_KEY_DIGITS
+        };
+        let Some(text) = cell("key").filter(|text| !is_prose(text)) else {
             // A volume's other protectors, such as its TPM, have ids but no password.
             let is_password = |kind: &str| {
                 kind == "3"
@@ -187,22 +279,42 @@ impl<'a> TableImporter<'a> {
                 Err(why) => metadata(None).refuse(format!("is missing, and {why}"), results),
             };
         };
+        self.add_keys((row, in_name), (text, &embedded), metadata, results);
+        self.with_key = self.with_key.saturating_add(1);
+    }
+
+    /// Adds the keys in the text of a row's key cell. `embedded` is not empty if that is free text.
+    fn add_keys(
+        &self,
+        (row, in_name): (&Row, Option<ProtectorId>),
+        (text, embedded): (&str, &[EmbeddedKey<'_>]),
+        metadata: impl Fn(Option<ProtectorId>) -> KeyMetadata,
+        results: &mut ImportResult,
+    ) {
         if text.ends_with("...}") || text.ends_with("…}") {
             results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
-                symptom: format!("the list of keys in line {} is cut off", row.location.line),
+                symptom: format!("the list of keys in {} is cut off", row.location.position()),
                 remedy: "all of it (PowerShell: $FormatEnumerationLimit = -1)".to_owned(),
             });
         }
-        let keys = split(text);
+        let keys = match embedded {
+            [] => split(text),
+            all => all.iter().map(|one| one.key).collect(),
+        };
         let ids = self.pair_ids(row, &keys, in_name);
         for (at, key) in keys.iter().enumerate() {
             match &ids {
-                Ok(ids) => key::add(metadata(ids.get(at).copied()), key, results),
+                Ok(ids) => {
+                    let mut metadata = metadata(ids.get(at).copied());
+                    if let Some(own) = embedded.get(at) {
+                        metadata.describe_by(own, embedded.len());
+                    }
+                    key::add(metadata, key, results);
+                }
                 Err(why) => metadata(in_name).refuse_key(key, why, results),
             }
         }
-        self.with_key = self.with_key.saturating_add(1);
     }
 
     /// Returns what a row records about its keys, except for their ids and their time.
@@ -212,7 +324,7 @@ impl<'a> TableImporter<'a> {
         // Entra gives the time of the deletion.
         let deleted = dn.computer.deleted
             || is_set("deleted")
-            || cell("deleted").and_then(names::time).is_some();
+            || cell("deleted").and_then(dates::parse).is_some();
         let parent =
             cell("parent").filter(|_| deleted).map(|parent| ParsedDn::new(parent).computer);
         let mut computer = computer(&cell, parent.as_ref().unwrap_or(&dn.computer));
@@ -239,10 +351,18 @@ impl<'a> TableImporter<'a> {
         }
     }
 
-    /// Records the columns that hold no field but have a value in a key's row.
-    fn count_unused(&mut self, row: &Row) {
+    /// Records which columns of a key's row hold which field, and which have a value but no field.
+    fn count_columns(&mut self, row: &Row) {
         if cell(&self.columns, row, "key").is_none() {
             return;
+        }
+        for (field, at) in &self.columns {
+            let name = self.names.get(*at).map_or("", |name| name.trim());
+            if !self.used.iter().any(|(known, own)| known == field && own == name)
+                && self.used.len() < MAX_UNUSED_COLUMNS
+            {
+                self.used.insert((field, name.to_owned()));
+            }
         }
         for (at, (name, value)) in self.names.iter().zip(&row.cells).enumerate() {
             // The name of a recovery object gives the key's id and time, in whichever column it is.
@@ -268,12 +388,13 @@ impl<'a> TableImporter<'a> {
             ("package", cell("package").is_some_and(|text| names::bytes(text).is_none())),
             ("computer", cell("computer").is_some_and(is_cut_off)),
             ("domain", cell("domain").is_some_and(is_cut_off)),
+            ("serial", cell("serial").is_some_and(|text| fields::serial_number(text).is_none())),
             ("dn", cell("dn").is_some_and(is_cut_off)),
             ("disclosed", cell("disclosed").is_some_and(|text| names::flag(text).is_none())),
         ] {
             if is_ignored && cell("key").is_some() {
                 let column = names::displayable(self.name_of(field)).to_owned();
-                self.ignored.entry(column).or_insert((0, row.location.line)).0 += 1;
+                self.ignored.entry(column).or_insert_with(|| (0, row.location.position())).0 += 1;
             }
         }
     }

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
+mod guesses;
 mod malformed;
 mod memory;
 mod metadata;

@@ -35,7 +35,7 @@ pub(super) struct Input<'a> {
 
 impl Input<'_> {
     pub(super) fn location(&self, line: u64) -> SourceLocation {
-        SourceLocation { source: Arc::clone(&self.source), line: self.offset + line }
+        SourceLocation::of_line(&self.source, self.offset + line)
     }
 
     /// Records that a line is not data.

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use zeroize::Zeroizing;
 
 use super::IncompleteSource;
-use super::key::is_key;
+use super::key::{FLEET_KEY_BYTES, is_fleet, is_key};
 use super::spill::{SpillError, SpillList};
 
 /// The length of the longest recovery key format, which is systemd's, in bytes.
@@ -24,6 +24,11 @@ const MAX_LINES: usize = 20;
 /// Returns a hash of a word that has the shape of a recovery key, valid or not. The first and last
 /// groups are left out, because a line break may have cut them.
 fn fingerprint(word: &[u8]) -> Option<u64> {
+    if word.len() == FLEET_KEY_BYTES && std::str::from_utf8(word).is_ok_and(is_fleet) {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(word);
+        return Some(hasher.finish());
+    }
     if !(40..=MAX_KEY_BYTES).contains(&word.len()) {
         return None;
     }

@@ -293,6 +293,7 @@ fn key(key: &ExportedKey) -> Vec<Cell> {
             ProtectorKind::BitLockerRecoveryPassword => "BitLocker recovery password",
             ProtectorKind::Luks2RecoveryKey => "LUKS2 recovery key",
             ProtectorKind::SnapdRecoveryKey => "snapd recovery key",
+            ProtectorKind::FleetPassphrase => "Fleet passphrase",
         }
         .into(),
         u64::from(key.epoch.get()).into(),

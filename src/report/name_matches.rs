@@ -42,7 +42,8 @@ impl Fleet {
         let is_imported_by_name = |row: &Entry<'_>| {
             row.last_contact == Timestamp::default()
                 && row.state != DeviceState::Merged
-                && row.id == DeviceId::of_name(row.host_name())
+                && row.id.is_name_derived()
+                && !row.host_name().is_empty()
         };
         let mut by_name: BTreeMap<String, SameNameDevices<'_>> = BTreeMap::new();
         for row in rows().filter(is_imported_by_name) {
@@ -73,7 +74,12 @@ impl SameNameDevices<'_> {
         // match a device that reports no domain.
         let is_one_machine = |row: &Entry<'_>| {
             let of_it: Vec<_> = self.imported.iter().filter(|one| fits(one, row)).collect();
-            of_it.iter().all(|one| of_it.iter().all(|other| fits(one, other)))
+            // Only their serial numbers keep apart imported devices that have the same name.
+            let is_same = |one: &Entry<'_>, other: &Entry<'_>| {
+                one.id == other.id
+                    || fits(one, other) && !one.host_name().eq_ignore_ascii_case(other.host_name())
+            };
+            of_it.iter().all(|one| of_it.iter().all(|other| is_same(one, other)))
         };
         let pairs = self.imported.iter().flat_map(|imported| {
             let found: Vec<_> = self.reporting.iter().filter(|row| fits(imported, row)).collect();

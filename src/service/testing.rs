@@ -518,6 +518,7 @@ pub fn sealed_import(
         host_name: Text::name("host_name", "pc-1").unwrap(),
         created: Timestamp::default(),
         disclosed: false,
+        serial_number: Default::default(),
         source_volume: None,
     }
 }

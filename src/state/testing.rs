@@ -282,6 +282,7 @@ pub fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
         host_name: name("pc-1"),
         created: at(1),
         disclosed: false,
+        serial_number: Default::default(),
         source_volume: None,
     }
 }

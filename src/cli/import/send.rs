@@ -48,7 +48,13 @@ impl PendingKey {
         }
         let protector = found.protector.unwrap_or_else(|| derive_key_id(&host_name, number));
         // A key without a known computer gets a device of its own.
-        let known_as = if host_name.is_empty() { protector.to_string() } else { host_name.clone() };
+        let known_as = match (host_name.as_str(), found.computer.serial_number.as_str()) {
+            ("", "") => protector.to_string(),
+            (name, "") => name.to_owned(),
+            // Machines with one name and different serial numbers are different devices.
+            (name, serial) => format!("{name}/serial/{serial}"),
+        };
+        let serial_number = Text::serial_number("its serial number", &found.computer.serial_number);
         let place = found.location.to_string();
         let fits = |package: &Zeroizing<Vec<u8>>| (1..=MAX_PACKAGE_BYTES).contains(&package.len());
         let package = found.package.filter(|package| {
@@ -67,6 +73,7 @@ impl PendingKey {
             device: found.computer.device.unwrap_or_else(|| DeviceId::of_name(&known_as)),
             protector,
             host_name: Text::name("its computer", host_name).map_err(|error| error.to_string())?,
+            serial_number: serial_number.map_err(|error| error.to_string())?,
             volume_kind: found.volume_kind,
             key: found.key,
             package,

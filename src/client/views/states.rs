@@ -57,6 +57,7 @@ named_enum! {
         BitLocker = "bitlocker",
         Luks2 = "luks2",
         Snapd = "snapd",
+        Fleet = "fleet",
         Unknown = "unknown",
     }
 
@@ -122,6 +123,7 @@ from_api! {
         BitlockerRecoveryPassword => BitLocker,
         Luks2RecoveryKey => Luks2,
         SnapdRecoveryKey => Snapd,
+        FleetPassphrase => Fleet,
         Unspecified => Unknown,
     }
     SyncOutcome => SyncOutcome {

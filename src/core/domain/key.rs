@@ -15,6 +15,9 @@ pub enum ProtectorKind {
     /// A snapd recovery key (Ubuntu's TPM-backed encryption): eight groups of five digits. The 16
     /// bytes that the digits encode unlock the LUKS2 key slot.
     SnapdRecoveryKey,
+    /// A LUKS2 passphrase that Fleet has generated: four groups of eight letters and digits, in which
+    /// case matters (`generateRandomPassphrase` in Fleet's `orbit/pkg/luks`).
+    FleetPassphrase,
 }
 
 /// The purpose of a volume, in MBAM's terms.

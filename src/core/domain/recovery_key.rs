@@ -1,5 +1,5 @@
-//! The formats of recovery keys: BitLocker's numerical password, systemd's LUKS2 recovery key, and
-//! snapd's.
+//! The formats of recovery keys: BitLocker's numerical password, systemd's LUKS2 recovery key,
+//! snapd's, and Fleet's LUKS2 passphrase.
 //!
 //! A [`RecoveryKey`] is well-formed and in its canonical form. Its text is wiped from memory when
 //! it is dropped, and is never part of an error, of `Debug` or of `Display`.
@@ -11,8 +11,10 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use super::ProtectorKind;
 
-/// Number of character groups in a recovery key, in every format.
+/// Number of character groups in a recovery key, in every format but Fleet's.
 const GROUPS: usize = 8;
+/// Number of character groups in a passphrase of Fleet.
+const FLEET_GROUPS: usize = 4;
 /// Digits per group of a BitLocker password.
 const BITLOCKER_GROUP_LEN: usize = 6;
 /// Total digits of a BitLocker password.
@@ -58,8 +60,8 @@ pub enum GroupFault {
 /// The reason why a text is not a valid recovery key. Never contains any of the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum FormatError {
-    /// The recovery key does not have eight groups. Holds the number found.
-    #[error("the recovery key must have 8 groups, not {0}")]
+    /// The recovery key does not have the number of groups of its format. Holds the number found.
+    #[error("the recovery key must have 8 groups (a passphrase of Fleet: 4), not {0}")]
     Groups(usize),
     /// The recovery key mixes dashes and spaces as group separators.
     #[error("the groups of the recovery key must all be separated by the same character")]
@@ -73,8 +75,7 @@ pub enum FormatError {
     },
 }
 
-/// A well-formed recovery key in canonical form: eight groups separated by dashes, LUKS2 in lower
-/// case.
+/// A well-formed recovery key in canonical form: groups separated by dashes, LUKS2 in lower case.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RecoveryKey {
     kind: ProtectorKind,
@@ -84,7 +85,8 @@ pub struct RecoveryKey {
 impl RecoveryKey {
     /// Parses a key strictly. BitLocker: eight groups of six ASCII digits, separated either all by
     /// dashes or all by single spaces. LUKS2: eight groups of eight lower-case modhex characters,
-    /// separated by dashes. snapd: eight groups of five digits, separated by dashes.
+    /// separated by dashes. snapd: eight groups of five digits, separated by dashes. Fleet: four groups
+    /// of eight letters and digits, separated by dashes.
     pub fn parse(kind: ProtectorKind, text: &str) -> Result<Self, FormatError> {
         let separator = match kind {
             ProtectorKind::BitLockerRecoveryPassword if !text.contains('-') => ' ',
@@ -94,7 +96,7 @@ impl RecoveryKey {
             return Err(FormatError::Separators);
         }
         let groups = text.split(separator).count();
-        if groups != GROUPS {
+        if groups != group_count(kind) {
             return Err(FormatError::Groups(groups));
         }
         let mut canonical = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
@@ -187,10 +189,10 @@ impl RecoveryKey {
         Self { kind, text }
     }
 
-    /// Generates a key from `rng`: 128 bits for BitLocker and snapd, 256 bits for LUKS2.
+    /// Generates a key from `rng`: 128 bits for BitLocker, snapd and Fleet, 256 bits for LUKS2.
     pub fn generate(kind: ProtectorKind, rng: &mut (impl CryptoRng + ?Sized)) -> Self {
         let mut text = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
-        for _ in 0..GROUPS {
+        for _ in 0..group_count(kind) {
             let mut random = Zeroizing::new([0; 4]);
             rng.fill_bytes(random.as_mut());
             push_group(&mut text, &generated_group(kind, &random));
@@ -222,7 +224,7 @@ impl RecoveryKey {
     }
 
     const fn text_bytes(kind: ProtectorKind) -> usize {
-        GROUPS * (group_length(kind) + 1) - 1
+        group_count(kind) * (group_length(kind) + 1) - 1
     }
 }
 
@@ -237,10 +239,14 @@ fn is_separator(c: char) -> bool {
     c.is_whitespace() || matches!(c, '-' | '\u{2010}'..='\u{2015}' | '\u{2212}')
 }
 
+const fn group_count(kind: ProtectorKind) -> usize {
+    if matches!(kind, ProtectorKind::FleetPassphrase) { FLEET_GROUPS } else { GROUPS }
+}
+
 const fn group_length(kind: ProtectorKind) -> usize {
     match kind {
         ProtectorKind::BitLockerRecoveryPassword => BITLOCKER_GROUP_LEN,
-        ProtectorKind::Luks2RecoveryKey => LUKS2_GROUP_LEN,
+        ProtectorKind::Luks2RecoveryKey | ProtectorKind::FleetPassphrase => LUKS2_GROUP_LEN,
         ProtectorKind::SnapdRecoveryKey => SNAPD_GROUP_LEN,
     }
 }
@@ -258,6 +264,7 @@ fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
             byte.is_ascii_digit()
         }
         ProtectorKind::Luks2RecoveryKey => MODHEX.contains(&byte),
+        ProtectorKind::FleetPassphrase => byte.is_ascii_alphanumeric(),
     };
     if !group.bytes().all(belongs) {
         return Err(GroupFault::Character);
@@ -300,7 +307,8 @@ fn generated_group(kind: ProtectorKind, random: &[u8; 4]) -> Zeroizing<String> {
             }
             rest.zeroize();
         }
-        ProtectorKind::Luks2RecoveryKey => {
+        // Each modhex character is also valid in a passphrase of Fleet.
+        ProtectorKind::Luks2RecoveryKey | ProtectorKind::FleetPassphrase => {
             for nibble in random.iter().flat_map(|byte| [byte >> 4, byte & 15]) {
                 group.push(char::from(*MODHEX.get(usize::from(nibble)).unwrap_or(&b'c')));
             }

@@ -7,8 +7,8 @@ use crate::key::is_key;
 use crate::names::id_in_name;
 
 /// The fields that also describe the keys in an object's lists. Its id and its time do not.
-const INHERITED: [&str; 8] =
-    ["computer", "domain", "dn", "deleted", "device", "kind", "volume", "drive"];
+const INHERITED: [&str; 9] =
+    ["computer", "domain", "serial", "dn", "deleted", "device", "kind", "volume", "drive"];
 
 /// Returns the objects in those lists of `parent` that hold keys, each with the fields that it
 /// inherits. Returns none if `parent` is itself the record of a key.

@@ -340,10 +340,7 @@ impl Client<'_> {
                     full.push(entry);
                 }
                 _ => results.refused.push(RefusedKey {
-                    location: SourceLocation {
-                        source: Arc::from(self.entra.graph.as_str()),
-                        line: *line,
-                    },
+                    location: SourceLocation::of_record(&self.entra.graph.as_str().into(), *line),
                     computer: String::new(),
                     protector: entry
                         .get("id")

@@ -198,7 +198,7 @@ fn list_hidden(
         }
         hidden += 1;
         let ParsedDn { id: Some(id), computer, .. } = ParsedDn::new(&dn) else { continue };
-        let location = SourceLocation { source: Arc::clone(server), line: hidden };
+        let location = SourceLocation::of_record(server, hidden);
         KeyMetadata::new(location, computer, Some(id)).record_listed(id, REQUIRED_RIGHTS, results);
     }
     Ok((named, hidden))
@@ -316,7 +316,7 @@ impl Session {
             Err(error) => return Err(directory_error(&self.server, "search", error)),
         };
         let Some(raw) = found.into_iter().next() else { return Ok(None) };
-        match SearchItem::read(raw, SourceLocation { source: Arc::clone(&self.server), line: 1 }) {
+        match SearchItem::read(raw, SourceLocation::of_record(&self.server, 1)) {
             Some(SearchItem::Entry(entry)) => Ok(Some(entry)),
             _ => Err(DirectoryError::Broken(Arc::clone(&self.server), "search")),
         }
@@ -344,7 +344,7 @@ impl Session {
         let mut line = 0;
         while let Some(raw) = search.next().await.map_err(fail)? {
             line += 1;
-            let location = SourceLocation { source: Arc::clone(&self.server), line };
+            let location = SourceLocation::of_record(&self.server, line);
             let broken = || DirectoryError::Broken(Arc::clone(&self.server), STEP);
             each(results, SearchItem::read(raw, location).ok_or_else(broken)?);
         }

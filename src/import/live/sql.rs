@@ -81,14 +81,14 @@ pub async fn read(
                 .map(|cell| cell.map_or_else(String::new, |cell| cell.to_string()));
             let (name, domain) =
                 (cells.next().unwrap_or_default(), cells.next().unwrap_or_default());
-            results.computers.push(Computer { domain, name, device: None, deleted: false });
+            results.computers.push(Computer { domain, name, ..Computer::default() });
         })
         .await?;
     database
         .query(&keys, |line, cells| {
             on_row(
                 results,
-                Row { location: SourceLocation { source: Arc::clone(&server), line }, cells },
+                Row { location: SourceLocation::of_record(&server, line), cells },
             );
         })
         .await

@@ -62,6 +62,9 @@ pub(super) struct SameName {
     domains: BTreeMap<String, String>,
     /// A computer that has a domain, unless the name occurs in several domains.
     only: Option<Computer>,
+    /// The serial number of the computers of each domain, by the domain in lower case; `None` if
+    /// they have several.
+    serial_numbers: BTreeMap<String, Option<String>>,
 }
 
 impl SameName {
@@ -85,6 +88,12 @@ impl SameName {
                 .filter(|first| named.all(|one| one.domain.eq_ignore_ascii_case(&first.domain)))
                 .cloned();
             group.normalise_all();
+            for one in group.computers.iter().filter(|one| !one.serial_number.is_empty()) {
+                let own = Some(one.serial_number.clone());
+                let known = group.serial_numbers.entry(one.domain.to_lowercase());
+                known.or_insert(own).take_if(|known| *known != one.serial_number);
+            }
+            group.normalise_all();
         }
         Ok(Some(group))
     }
@@ -97,7 +106,7 @@ impl SameName {
         self.computers = computers.collect();
     }
 
-    /// Completes the domain of a computer with this name.
+    /// Completes the domain and the serial number of a computer with this name.
     pub(super) fn normalise(&self, computer: &mut Computer) {
         if !computer.domain.contains('.')
             && let Some(domain) = self.domains.get(&first_label(&computer.domain))
@@ -107,6 +116,11 @@ impl SameName {
         if let Some(known) = self.only.as_ref().filter(|_| computer.domain.is_empty()) {
             computer.name.clone_from(&known.name);
             computer.domain.clone_from(&known.domain);
+        }
+        if computer.serial_number.is_empty()
+            && let Some(Some(only)) = self.serial_numbers.get(&computer.domain.to_lowercase())
+        {
+            computer.serial_number.clone_from(only);
         }
     }
 }

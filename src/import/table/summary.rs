@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use super::{MASTER_KEY_REMEDY, TableImporter};
+use crate::dates::DateColumn;
+use crate::names::displayable;
 use crate::directory::REQUIRED_RIGHTS;
 use crate::{ImportResult, IncompleteSource};
 
@@ -26,6 +28,7 @@ impl TableImporter<'_> {
     /// Records notes and signs of missing keys in the import result, after the table's last row.
     pub fn finish(self, results: &mut ImportResult) {
         self.report_incomplete(results);
+        self.report_guesses(results);
         self.report_columns(results);
     }
 
@@ -60,6 +63,27 @@ impl TableImporter<'_> {
         }
     }
 
+    /// Notes which column became which field, and how ambiguous dates are read.
+    fn report_guesses(&self, results: &mut ImportResult) {
+        let source = &self.source;
+        if !self.used.is_empty() {
+            let used = self.used.iter().map(|(field, name)| format!("{field}={:?}", displayable(name)));
+            results.notes.push(format!(
+                "{source}: columns: {}. Correct one with --column WHAT=NAME, or leave it out with --column WHAT=.",
+                used.collect::<Vec<_>>().join(", ")
+            ));
+        }
+        if self.with_key > 0 && self.has_unused_id && !self.has_named_id {
+            results.notes.push(format!(
+                "{source}: the column \"id\" may identify the computer, so the keys have no id from it. If it holds the ids that the locked screen shows, add --column id=id."
+            ));
+        }
+        for (name, index) in &self.date_columns {
+            let decision = results.date_columns.get(*index).and_then(DateColumn::describe);
+            results.notes.extend(decision.map(|what| format!("{source}: column {name:?}: {what}")));
+        }
+    }
+
     fn report_columns(&self, results: &mut ImportResult) {
         if self.rows > 0
             && !["key", "device", "kind"].iter().any(|field| self.columns.contains_key(field))
@@ -77,7 +101,7 @@ impl TableImporter<'_> {
                 self.source
             ));
         }
-        if self.with_key > 0 && !self.has_named_id && !names(&["id", "dn"]) {
+        if self.with_key > 0 && !self.has_named_id && !self.has_unused_id && !names(&["id", "dn"]) {
             results.notes.push(format!(
                 "{}: no column has the key ids, by which users request their keys. If there is one, name it with --column id=NAME.",
                 self.source
@@ -88,9 +112,9 @@ impl TableImporter<'_> {
             let (source, unused) = (&self.source, unused.join(", "));
             results.notes.push(format!("{source}: columns that are not imported: {unused}."));
         }
-        for (column, (count, line)) in &self.ignored {
+        for (column, (count, position)) in &self.ignored {
             results.notes.push(format!(
-                "{}: values in the column {column:?} that can't be interpreted and are ignored: {count}, the first in line {line}.",
+                "{}: values in the column {column:?} that can't be interpreted and are ignored: {count}, the first in {position}.",
                 self.source
             ));
         }

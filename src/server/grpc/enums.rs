@@ -52,6 +52,7 @@ conversions! {
     /// Converts a key protector kind between its domain and protobuf enums.
     protector_kind: ProtectorKind {
         BitlockerRecoveryPassword(BitLockerRecoveryPassword), Luks2RecoveryKey, SnapdRecoveryKey,
+        FleetPassphrase,
     }
     /// Converts an epoch's cipher suite between its domain and protobuf enums.
     cipher_suite: CipherSuite { X25519, XWing }

@@ -169,6 +169,10 @@ impl DisclosedPage {
         self.key.protector_kind == ProtectorKind::BitLocker
     }
 
+    fn is_fleet(&self) -> bool {
+        self.key.protector_kind == ProtectorKind::Fleet
+    }
+
     fn is_snapd(&self) -> bool {
         self.key.protector_kind == ProtectorKind::Snapd
     }

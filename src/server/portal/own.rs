@@ -78,7 +78,7 @@ impl TypingPage<'_> {
         let words = self.about.words;
         match self.key.protector_kind {
             ProtectorKind::BitLocker => &words.typing_bitlocker,
-            ProtectorKind::Snapd => &words.typing_snapd,
+            ProtectorKind::Snapd | ProtectorKind::Fleet => &words.typing_snapd,
             ProtectorKind::Luks2 | ProtectorKind::Unknown => &words.typing_luks2,
         }
     }

@@ -101,6 +101,7 @@ pub(super) fn kinds(escrow: &Escrow) -> AuditDetails {
         ProtectorKind::BitLockerRecoveryPassword => "bitlocker",
         ProtectorKind::Luks2RecoveryKey => "luks2",
         ProtectorKind::SnapdRecoveryKey => "snapd",
+        ProtectorKind::FleetPassphrase => "fleet",
     };
     let volume = match escrow.volume_kind {
         VolumeKind::OperatingSystem => "operating-system",

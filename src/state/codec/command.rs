@@ -275,7 +275,7 @@ message! {
     UseLoginLink = UseLoginLink { number, digest, session_digest };
     DiscloseOwn = DiscloseOwn { reason, accounts, without, domains; protector: protector_id };
     ImportedKey = ImportedKey {
-        protector_kind, volume_kind, key, package, host_name, disclosed;
+        protector_kind, volume_kind, key, package, host_name, serial_number, disclosed;
         device: device_id, protector: protector_id, created: created_ms,
         source_volume: source_volume_id,
     };

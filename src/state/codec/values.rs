@@ -43,7 +43,7 @@ macro_rules! enums {
 }
 
 enums! {
-    ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey }
+    ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey, FleetPassphrase }
     CipherSuite { X25519, XWing }
     MatchKind { HostName, SerialNumber, VolumeId, FormerHostName }
     VolumeKind { OperatingSystem, FixedData, RemovableData }

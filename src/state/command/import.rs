@@ -21,6 +21,8 @@ pub struct ImportedKey {
     pub package: Option<Sealed>,
     /// The device's host name, including its domain.
     pub host_name: Text,
+    /// The device's serial number; empty if unknown.
+    pub serial_number: Text,
     /// The time at which the source system received the key; zero if unknown.
     pub created: Timestamp,
     /// Whether the key was disclosed in the source system and has not been rotated since.

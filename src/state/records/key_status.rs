@@ -81,7 +81,7 @@ impl KeyRecord {
                 !(self.is_imported() && DeviceId::new(self.at.protector.uuid()).is_name_derived())
             }
             ProtectorKind::Luks2RecoveryKey => !self.is_imported(),
-            ProtectorKind::SnapdRecoveryKey => false,
+            ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => false,
         }
     }
 }

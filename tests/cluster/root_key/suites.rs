@@ -23,6 +23,7 @@ async fn import(importer: &Client, count: usize, package_bytes: usize) -> Protec
         package: Some(vec![7; package_bytes].into()),
         created: Timestamp::from_millis(0),
         disclosed: false,
+        serial_number: Default::default(),
         source_volume: None,
     };
     let keys = Arc::new((0..count).map(key).collect::<Vec<_>>());

@@ -253,7 +253,7 @@ impl Session {
         let search = ldap.search(parent(dn), ldap3::Scope::OneLevel, ANY_OBJECT, NO_ATTRIBUTES);
         let failed = |error| super::directory_error(&self.server, "search", error);
         let ldap3::SearchResult(children, result) = search.await.map_err(failed)?;
-        let location = || crate::SourceLocation { source: Arc::clone(&self.server), line: 1 };
+        let location = || crate::SourceLocation::of_record(&self.server, 1);
         let mut children = children.into_iter().filter_map(|raw| SearchItem::read(raw, location()));
         // Only a complete response, or a parent that is gone, proves that the object is gone.
         Ok(!matches!(result.rc, 0 | 32)

@@ -20,7 +20,7 @@ impl Model {
             let has_id = match key.escrow.protector_kind {
                 ProtectorKind::BitLockerRecoveryPassword => true,
                 ProtectorKind::Luks2RecoveryKey => key.importer.is_none(),
-                ProtectorKind::SnapdRecoveryKey => false,
+                ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => false,
             };
             let is_own = key.installation.is_none_or(|owner| owner == sender);
             key.missing |= has_id && is_own && volume.recovery_keys_complete;
