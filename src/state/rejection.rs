@@ -491,8 +491,9 @@ rejections! {
     #[error("{0} has been an administrator for less than 7 days, and cannot take part in a change that needs an approval yet: ask another administrator")]
     AdministratorTooNew(actor: Actor) => "ADMINISTRATOR_TOO_NEW", Permission;
     /// One administrator may recently have gained a second identity that has an old grant.
-    #[error("a link, a change of the login settings or the end of a denial recently took effect without the approval of two established administrators, so changes that need an approval cannot be approved before {0}")]
-    IdentitiesChanged(until: Timestamp) => "IDENTITIES_CHANGED", Permission;
+    #[error("a link, a change of the login settings or the end of a denial recently took effect without the approval of two established administrators, so changes that need an approval cannot be approved until 7 days after it")]
+    IdentitiesChanged(until: Timestamp) => "IDENTITIES_CHANGED", Permission,
+        "until_ms": until;
     /// The key was deleted deliberately, together with its device.
     #[error("the key was deleted deliberately with its retired device (audit record {0})")]
     KeyDeleted(record: u64) => "KEY_DELETED", NotFound;

@@ -79,11 +79,15 @@ impl<S: Store> Batch<'_, S> {
         let is_shown = device.installation.replace(id) == Some(id);
         let old = installation_from(&self.txn, device.id, id)?;
         let mut users = old.as_ref().map(|old| old.users.clone()).unwrap_or_default();
+        if old.is_none() {
+            users.requires_assignment = self.had_assignment(device, id, report)?;
+        }
         self.update_users(context, (device, id), &mut users, report)?;
         let is_change_pending = users.announced().is_some();
         let recovery_keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys);
         let new = Installation {
             host_name: report.host_name.clone(),
+            serial_number: report.serial_number.clone(),
             users,
             recovery_keys: recovery_keys.copied().collect(),
             last_unlock_change: old.as_ref().and_then(|old| old.last_unlock_change),
@@ -110,6 +114,28 @@ impl<S: Store> Batch<'_, S> {
         }
         self.put_installation((device.id, id), old.as_ref(), &new)?;
         Ok(is_change_pending)
+    }
+
+    /// Returns true if the newest key of a reported volume belongs to another installation whose
+    /// users only administrators choose. Any token holder can make a machine enrol again, and that
+    /// must not return its keys to a user whom an assignment has displaced.
+    fn had_assignment(
+        &self,
+        device: &Device,
+        id: InstallationId,
+        report: &ReportCompliance,
+    ) -> Result<bool, StoreError> {
+        let is_reported = |id| report.volumes.iter().any(|one| one.volume == id);
+        for at in device.volumes.iter().filter(|one| is_reported(one.id)).filter_map(|one| one.key) {
+            let owner = key_record(&self.txn, at.protector, at.version)?;
+            if let Some(owner) = owner.and_then(|key| key.installation).filter(|owner| *owner != id)
+                && installation_from(&self.txn, device.id, owner)?
+                    .is_some_and(|earlier| earlier.users.requires_assignment)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the former claims of an installation once `report` has replaced its last one.

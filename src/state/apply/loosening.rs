@@ -202,11 +202,11 @@ impl<S: Store> Batch<'_, S> {
             return Ok(false);
         }
         let is_administrator = match subject {
+            // The owner of a fingerprint is unknown, and so are the current groups of a login.
+            DenialSubject::Certificate(_) | DenialSubject::Identity(Actor::Oidc(_)) => true,
             DenialSubject::Identity(actor) => last_known_grants(&self.txn, actor)?
                 .iter()
                 .any(|grant| grant.role == Role::Administrator),
-            // The owner of a fingerprint is unknown.
-            DenialSubject::Certificate(_) => true,
             DenialSubject::AgentCa(_) => false,
         };
         let is_guarded = is_administrator || self.policy()?.policy.has_dual_control();

@@ -160,6 +160,7 @@ impl<S: Store> Batch<'_, S> {
         // The device record of the new id does not exist yet, so no name or key id may lead to it.
         let new = Installation {
             host_name: Text::default(),
+            serial_number: Text::default(),
             recovery_keys: BTreeSet::new(),
             former_claims: BTreeSet::new(),
             ..old

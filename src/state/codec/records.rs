@@ -149,7 +149,7 @@ message! {
     InstallationGroup = InstallationGroup { installation, group, since };
     MatchedImport = MatchedImport { groups; imported: imported_id };
     Installation = Installation {
-        host_name, users, former_claims, last_unlock_change;
+        host_name, serial_number, users, former_claims, last_unlock_change;
         recovery_keys: recovery_key_ids,
     };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {

@@ -41,20 +41,31 @@ pub(crate) fn installation_from(
 /// taken since because an id was shared. The list is empty before the installation's first report.
 pub(crate) fn installation_records(
     source: &impl Source,
-    mut device: DeviceId,
+    device: DeviceId,
     id: InstallationId,
 ) -> Result<Vec<(DeviceId, Installation)>, StoreError> {
     let mut records = Vec::new();
-    while records.len() < SCAN_RECORDS
-        && let Some(record) = installation_from(source, device, id)?
-    {
+    for device in device_ids_of(source, device, id)? {
+        let Some(record) = installation_from(source, device, id)? else { break };
         records.push((device, record));
-        let replaced = enrolment_from(source, device)?.map(|known| known.replaced);
-        let own = replaced.into_iter().flatten().find(|one| one.installation == id);
-        let Some(next) = own.and_then(|own| own.became) else { break };
-        device = next;
     }
     Ok(records)
+}
+
+/// Returns `device`, followed by the ids that its installation `id` has taken since, in that order.
+pub(super) fn device_ids_of(
+    source: &impl Source,
+    device: DeviceId,
+    id: InstallationId,
+) -> Result<Vec<DeviceId>, StoreError> {
+    let (mut ids, mut next) = (Vec::new(), Some(device));
+    while let Some(device) = next.filter(|_| ids.len() < SCAN_RECORDS) {
+        ids.push(device);
+        let replaced = enrolment_from(source, device)?.map(|known| known.replaced);
+        let own = replaced.into_iter().flatten().find(|one| one.installation == id);
+        next = own.and_then(|own| own.became);
+    }
+    Ok(ids)
 }
 
 /// Returns the users that administrators have removed from a device.

@@ -59,6 +59,12 @@ pub(crate) fn restrictions(
     let mut related = Related::default();
     related.add(key.device, None);
     related.add_removable(source, key.device, key.volume)?;
+    // Any token holder can make a machine leave its id, and it is then marked under the new one.
+    if let Some(id) = key.installation {
+        for device in super::ownership::device_ids_of(source, key.device, id)?.into_iter().skip(1) {
+            related.add(device, None);
+        }
+    }
     if key.is_imported() {
         let holders = possible_holders(source, key)?;
         related.truncated |= holders.len() > limits::MAX_IMPORT_CLAIMANTS;

@@ -21,7 +21,7 @@ use crate::{StoreError, Table};
 impl Device {
     /// Returns the attribute by which a search for `term` has found this device.
     pub fn matched_by(&self, term: &SearchTerm) -> MatchKind {
-        // The only other match is the name of an installation that did not report last.
+        // The only other match is that of an installation that did not report last.
         let other =
             term.volume_id_bytes().map_or(MatchKind::FormerHostName, |_| MatchKind::VolumeId);
         self.matching_text(term).unwrap_or(other)
@@ -64,8 +64,8 @@ pub(super) struct Candidates<'a> {
     term: &'a SearchTerm,
     /// Each device, with those of its volumes that match the term.
     devices: BTreeMap<DeviceId, Vec<VolumeId>>,
-    /// The devices that have an installation with the term as its host name. Another installation
-    /// can push that name out of the device record, but not out of the installation's own.
+    /// The devices that have an installation with the term as its host name or serial number.
+    /// Another installation can push those out of the device record, but not out of the installation's own.
     with_installation: BTreeSet<DeviceId>,
     /// Whether an index has more entries for the term than were read.
     is_incomplete: bool,
@@ -82,9 +82,10 @@ impl<'a> Candidates<'a> {
         let named = source.range(Table::Claims, &claim.0, &[], limit)?;
         let holders = term.volume_id_bytes().map(|bytes| volume_holders(source, &bytes, limit));
         let holders = holders.transpose()?.unwrap_or_default();
-        let name = Text::name("term", term.as_str()).ok().as_ref().and_then(Claim::host_name);
-        let reporters = name.map(|name| claimants(source, name, limit)).transpose()?;
-        let reporters = reporters.unwrap_or_default();
+        let (text, mut reporters) = (Text::name("term", term.as_str()).unwrap_or_default(), vec![]);
+        for claim in [Claim::host_name(&text), Claim::serial_number(&text)].into_iter().flatten() {
+            reporters.extend(claimants(source, claim, limit)?);
+        }
         let is_incomplete = named.len().max(holders.len()).max(reporters.len()) >= limit;
         let mut devices: BTreeMap<DeviceId, Vec<VolumeId>> = BTreeMap::new();
         // A device chooses its key ids, so the entry of an installation may have the same hash.
@@ -102,7 +103,9 @@ impl<'a> Candidates<'a> {
         let mut with_installation = BTreeSet::new();
         for (device, id) in reporters {
             let installation = installation_from(source, device, id)?;
-            if installation.is_some_and(|one| term.matches_host_name(&one.host_name)) {
+            if installation.is_some_and(|one| {
+                term.matches_host_name(&one.host_name) || term.matches_serial_number(&one.serial_number)
+            }) {
                 devices.entry(device).or_default();
                 with_installation.insert(device);
             }

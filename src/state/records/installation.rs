@@ -18,6 +18,8 @@ pub type InstallationId = Fingerprint;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Installation {
     pub(crate) host_name: Text,
+    /// The serial number; empty if the installation reports none.
+    pub(crate) serial_number: Text,
     /// The users that the installation reported, and that administrators assigned.
     pub(crate) users: InstallationUsers,
     /// The ids of the recovery keys that the installation reported on its volumes, including keys
@@ -44,13 +46,14 @@ pub(crate) struct LastUnlockChange {
 }
 
 impl Installation {
-    /// Returns this installation's entries in the claims index: one for each user, recovery key id
-    /// and host name that it reported.
+    /// Returns this installation's entries in the claims index: one for each user, recovery key id,
+    /// host name and serial number that it reported.
     pub(crate) fn claims(&self) -> BTreeSet<Claim> {
         let users = self.users.entries.iter().map(|entry| Claim::user(&entry.user));
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
         let former = self.former_claims.iter().copied();
-        users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(former).collect()
+        let names = [Claim::host_name(&self.host_name), Claim::serial_number(&self.serial_number)];
+        users.chain(keys).chain(names.into_iter().flatten()).chain(former).collect()
     }
 }
 
@@ -73,6 +76,12 @@ impl Claim {
     pub(crate) fn host_name(name: &Text) -> Option<Self> {
         let short = name.as_str().split('.').next().filter(|short| !short.is_empty())?;
         Some(Self::new(b"host", short.to_ascii_lowercase().as_bytes()))
+    }
+
+    /// Returns the index hash under which installations that report this serial number are found,
+    /// ignoring case; `None` for an empty one.
+    pub(crate) fn serial_number(text: &Text) -> Option<Self> {
+        (!text.is_empty()).then(|| Self::new(b"s/no", text.as_str().to_ascii_lowercase().as_bytes()))
     }
 
     /// Returns the index hash under which installations that report a recovery key with this id are

@@ -159,12 +159,35 @@ fn removal_under_the_new_id_covers_the_keys_under_the_shared_id() {
 #[test]
 fn decoy_cannot_make_a_search_forget_the_name_of_another_installation() {
     let mut rig = rig();
+    let own = ReportCompliance { serial_number: name("PF3"), ..report_of(1, vec![]) };
+    rig.accept(agent(1), CommandBody::ReportCompliance(own));
     for n in 0..=limits::MAX_FORMER_HOST_NAMES + 1 {
-        let report = ReportCompliance { host_name: name(&format!("x{n}")), ..report_of(1, vec![]) };
+        let (host_name, serial_number) = (name(&format!("x{n}")), name("X"));
+        let report = ReportCompliance { host_name, serial_number, ..report_of(1, vec![]) };
         send(&mut rig, (1, 3), CommandBody::ReportCompliance(report));
     }
-    let term = SearchTerm::new("term", "pc-1").unwrap();
-    let (found, _) = query::matching_devices(rig.store(), &term, &DeviceScope::ALL).unwrap();
-    let found: Vec<_> = found.iter().map(|one| (one.device.id, one.kind)).collect();
-    assert_eq!(found, [(device(1), MatchKind::FormerHostName)]);
+    for term in ["pc-1", "pf3"].map(|term| SearchTerm::new("term", term).unwrap()) {
+        let (found, _) = query::matching_devices(rig.store(), &term, &DeviceScope::ALL).unwrap();
+        let found: Vec<_> = found.iter().map(|one| (one.device.id, one.kind)).collect();
+        assert_eq!(found, [(device(1), MatchKind::FormerHostName)]);
+    }
+}
+
+#[test]
+fn lost_mark_under_the_new_id_restricts_the_keys_under_the_shared_id() {
+    let (mut rig, _) = shared_by_a_decoy();
+    take_new_id(&mut rig);
+    let lost = StateChange { device: device(2), transition: Transition::MarkLost, reason: name("x") };
+    rig.accept(operator(ROOT), CommandBody::ChangeDeviceState(lost));
+    let refused = rig.refuse(operator(HUGO), disclose_of(2, 0, Some("ivan")));
+    assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
+}
+
+#[test]
+fn enrolling_again_with_the_same_disk_does_not_end_the_need_for_an_assignment() {
+    let mut rig = rig();
+    approve(&mut rig, assign("CORP\\olga"));
+    send(&mut rig, (1, 2), report(1, &["CORP\\ivan"], &[]));
+    send(&mut rig, (1, 2), CommandBody::Escrow(escrow_of(1, 2, 2, 0, 2)));
+    assert_eq!(keys(&rig), []);
 }
