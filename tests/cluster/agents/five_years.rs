@@ -187,7 +187,11 @@ async fn second_user(laptop: &mut Laptop, ivans_key: &str) -> String {
 
 async fn stolen(laptop: &mut Laptop, key: &str) {
     laptop.sleep_until(1450).await;
-    laptop.admin("device mark-lost ber-lt-31 --reason stolen-on-a-train").await.assert_code(0);
+    // The device's installations have different names, so its name alone could be another's claim.
+    let by_name = laptop.admin("device mark-lost ber-lt-31 --reason stolen-on-a-train").await;
+    assert!(by_name.assert_code(6).stderr().contains(&laptop.id));
+    let by_id = format!("device mark-lost {} --reason stolen-on-a-train", laptop.id);
+    laptop.admin(&by_id).await.assert_code(0);
     laptop.boot().await;
     assert_ne!(laptop.machine.run(&["report"], "").await.code(), 0);
 
@@ -214,7 +218,7 @@ async fn stolen(laptop: &mut Laptop, key: &str) {
 
 async fn retired(laptop: &mut Laptop, key: &str) {
     laptop.sleep_until(1640).await;
-    laptop.admin("device retire ber-lt-31 --reason written-off").await.assert_code(0);
+    laptop.admin(&format!("device retire {} --reason written-off", laptop.id)).await.assert_code(0);
     assert_figures(laptop, ["0", "0", "1"]).await;
     let silent = assert_prints(laptop.admin("report silent-devices").await, &[]);
     assert!(!silent.contains(&laptop.id), "{silent}");

@@ -247,7 +247,11 @@ def install(disk):
     steps = commands("install/servers.md", "Create the cluster", "Escrow the first key", "Show the key in the portal")
     print(f"== Installation: {len(steps)} commands")
     assert len(steps) <= MAX_INSTALL_COMMANDS
-    printed = follow(steps, disk)
+    created = len(commands("install/servers.md", "Create the cluster"))
+    follow(steps[:created])
+    # After the first key, a new audit destination would wait for a second administrator.
+    hosts["keys1"].run(f"holdfast settings set audit.records_file {FEED}")
+    printed = follow(steps[created:], disk)
     browser = Chromium(WORK, "", None)
     read_key(browser, printed, disk)
     check_status_as_root("keys1", "keys2", "keys3")
@@ -258,7 +262,7 @@ def install(disk):
 
 
 def restore(browser, disk):
-    administer(f"settings set backup.to {BACKUPS} audit.records_file {FEED}")
+    administer(f"settings set backup.to {BACKUPS}")
     rig.wait_for("a scheduled backup", lambda: list(BACKUPS.glob("*.backup")))
     for name in "keys1", "keys2", "keys3":
         hosts.pop(name).destroy()
