@@ -27,7 +27,7 @@ fn main() {
     };
     let id = |number| uuid::Uuid::from_u128(number);
     for file in [
-        write("Computer,Id,Key\n", &|n, key| format!("PC{n},{},{key}\n", id(n))),
+        write("Computer,KeyId,Key\n", &|n, key| format!("PC{n},{},{key}\n", id(n))),
         write("version: 1\n\n", &|n, key| {
             format!(
                 "dn: CN=2026-01-01T00:00:00{{{}}},CN=PC{n},DC=corp,DC=example\nobjectClass: msFVE-RecoveryInformation\nmsFVE-RecoveryPassword: {}\n {}\n\n",

@@ -39,7 +39,9 @@ pub(super) fn parse(text: &str) -> Option<CellTime> {
     };
     match (read("%m/%d/%Y"), read("%d/%m/%Y")) {
         (Some(one), Some(other)) if one == other => Some(CellTime::Exact(one)),
-        (Some(month_first), Some(day_first)) => Some(CellTime::Ambiguous { month_first, day_first }),
+        (Some(month_first), Some(day_first)) => {
+            Some(CellTime::Ambiguous { month_first, day_first })
+        }
         (month_first, day_first) => {
             month_first.map(CellTime::MonthFirst).or(day_first.map(CellTime::DayFirst))
         }
@@ -67,11 +69,17 @@ pub(super) struct DateColumn {
 impl DateColumn {
     /// Adds a time of the column with the index `column`. Returns the time if it is certain, and
     /// otherwise both meanings.
-    pub(super) fn add(&mut self, column: usize, time: CellTime) -> Result<Timestamp, AmbiguousDate> {
+    pub(super) fn add(
+        &mut self,
+        column: usize,
+        time: CellTime,
+    ) -> Result<Timestamp, AmbiguousDate> {
         self.has_month_first |= matches!(time, CellTime::MonthFirst(_));
         self.has_day_first |= matches!(time, CellTime::DayFirst(_));
         match time {
-            CellTime::Exact(time) | CellTime::MonthFirst(time) | CellTime::DayFirst(time) => Ok(time),
+            CellTime::Exact(time) | CellTime::MonthFirst(time) | CellTime::DayFirst(time) => {
+                Ok(time)
+            }
             CellTime::Ambiguous { month_first, day_first } => {
                 self.ambiguous = self.ambiguous.saturating_add(1);
                 Err(AmbiguousDate { column, month_first, day_first })
@@ -97,9 +105,12 @@ impl DateColumn {
         let decision = match (self.has_month_first, self.has_day_first) {
             (true, false) => "They are read with the month first, like its other dates.",
             (false, true) => "They are read with the day first, like its other dates.",
-            _ => "Its other dates do not show the order, so these keys have no time, and neither supersede a key nor are superseded. To keep the times, export them as 2026-09-03.",
+            _ => {
+                "Its other dates do not show the order, so these keys have no time, and neither supersede a key nor are superseded. To keep the times, export them as 2026-09-03."
+            }
         };
         let count = self.ambiguous;
-        (count > 0).then(|| format!("dates whose day and month could be swapped: {count}. {decision}"))
+        (count > 0)
+            .then(|| format!("dates whose day and month could be swapped: {count}. {decision}"))
     }
 }

@@ -45,7 +45,8 @@ pub(super) fn read(
     text: &mut impl BufRead,
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
-    let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
+    // Windows prints the id of a key with the label "ID".
+    let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides).with_id_of_key();
     let mut add_row = |record: &[Value], line| {
         let labels: Vec<&str> = record.iter().map(|value| value.label.as_str()).collect();
         table.set_header(&labels).map_err(|what| input.malformed(line, what))?;

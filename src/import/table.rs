@@ -75,6 +75,8 @@ pub struct TableImporter<'a> {
     has_keys_in_text: bool,
     /// Whether a column that is only called "id" was left out, because it may identify the computer.
     has_unused_id: bool,
+    /// Whether the format uses the name "id" only for keys.
+    is_id_of_key: bool,
     /// The names of the columns that have a value in a key's row, but hold no field.
     unused: BTreeSet<String>,
     /// The computer that a heading names for the current rows.
@@ -101,10 +103,24 @@ impl<'a> TableImporter<'a> {
             date_columns: BTreeMap::new(),
             has_keys_in_text: false,
             has_unused_id: false,
+            is_id_of_key: false,
             unused,
             group: None,
             counted: None,
         }
+    }
+
+    /// Returns an importer for a format that uses the name "id" only for keys.
+    pub(super) fn with_id_of_key(self) -> Self {
+        Self { is_id_of_key: true, ..self }
+    }
+
+    /// Returns the keys within the free text of a cell. Without a column for the computer, the text
+    /// may be a whole row that could not be split, so its keys are left to be reported as unread.
+    fn embedded_keys<'t>(&self, text: &'t str) -> Vec<EmbeddedKey<'t>> {
+        let has = |field| self.columns.contains_key(field);
+        let has_computer = ["computer", "serial", "dn", "device"].into_iter().any(has);
+        if has_computer { embedded::keys(text) } else { Vec::new() }
     }
 
     /// Sets the computer of the following rows. It applies only if no column names computers.
@@ -185,9 +201,11 @@ impl<'a> TableImporter<'a> {
             self.columns.iter().filter(|(field, _)| chosen(field)).map(|(_, at)| *at).collect();
         self.columns.retain(|field, at| chosen(field) || !named.contains(at));
         self.names = names.iter().map(|name| (*name).to_owned()).collect();
-        // In a record of a computer, "id" usually identifies the computer, unless another column does.
+        // In a record of a computer, "id" usually identifies the computer. A volume's kind shows that
+        // the record is that of a key, as in Entra.
         let has = |field| self.columns.contains_key(field);
-        if self.has_generic_id() && (has("computer") || has("serial")) && !has("device") {
+        let is_of_computer = (has("computer") || has("serial")) && !has("kind");
+        if self.has_generic_id() && is_of_computer && !self.is_id_of_key {
             self.columns.remove("id");
             self.has_unused_id = true;
         }
@@ -199,11 +217,12 @@ impl<'a> TableImporter<'a> {
         if self.columns.contains_key("key") || self.overrides.contains_key("key") {
             return;
         }
-        let find = |is: fn(&str) -> bool| {
+        let find = |is: &dyn Fn(&str) -> bool| {
             row.cells.iter().position(|cell| cell.as_ref().is_some_and(|cell| is(cell)))
         };
-        let in_text = || find(|cell| !embedded::keys(cell).is_empty());
-        self.columns.extend(find(is_whole_key).or_else(in_text).map(|key| ("key", key)));
+        let in_text = || find(&|cell| !self.embedded_keys(cell).is_empty());
+        let key = find(&is_whole_key).or_else(in_text);
+        self.columns.extend(key.map(|key| ("key", key)));
     }
 
     /// Returns the time of a row's keys, or both of its meanings if only the column can decide.
@@ -233,7 +252,7 @@ impl<'a> TableImporter<'a> {
     pub fn add_row(&mut self, row: &Row, results: &mut ImportResult) {
         self.rows = self.rows.saturating_add(1);
         self.find_key_column(row);
-        let embedded = cell(&self.columns, row, "key").map(embedded::keys).unwrap_or_default();
+        let embedded = self.embedded_keys(cell(&self.columns, row, "key").unwrap_or_default());
         self.has_keys_in_text |= !embedded.is_empty();
         self.count_ignored(row);
         self.count_columns(row);

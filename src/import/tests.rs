@@ -221,7 +221,7 @@ fn id_is_parsed_from_every_text_and_byte_format() {
 
 #[test]
 fn text_of_any_encoding_is_read() {
-    let text = format!("Computer;Id;Key\r\nMÜLLER-😀;{ID};{KEY}\r\n");
+    let text = format!("Computer;KeyId;Key\r\nMÜLLER-😀;{ID};{KEY}\r\n");
     let utf16 =
         |order: fn(u16) -> [u8; 2]| -> Vec<u8> { text.encode_utf16().flat_map(order).collect() };
     let (little, big) = (utf16(u16::to_le_bytes), utf16(u16::to_be_bytes));
@@ -254,11 +254,8 @@ fn unambiguous_timestamps_are_parsed() {
         "29.03.2026 01:15:01",
         "/Date(1774746901000)/",
     ] {
-        assert_eq!(
-            names::time(text).map(|time| time.as_millis()),
-            Some(1_774_746_901_000),
-            "{text}"
-        );
+        let time = dates::DateColumn::default().add(0, dates::parse(text).unwrap());
+        assert_eq!(time.unwrap().as_millis(), 1_774_746_901_000, "{text}");
     }
     assert!(names::time("3/4/2026 10:00").is_none() && names::time("1901-01-01").is_none());
 }
@@ -396,7 +393,7 @@ fn keys_without_a_computer_are_counted() {
     let imported =
         imported(&[&format!("Name,KeyId,Key\nNULL,{ID},{KEY}\nPC1,{OTHER_ID},{OTHER}\n")]);
     assert_eq!(
-        imported.notes,
+        imported.notes[1..],
         ["keys without a computer, which can be found only by their ids: 1."]
     );
 }

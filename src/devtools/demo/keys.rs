@@ -69,7 +69,9 @@ impl DemoKey {
     pub(super) fn display_text(&self) -> String {
         match self.key.kind() {
             ProtectorKind::BitLockerRecoveryPassword => self.key.expose_secret().to_owned(),
-            ProtectorKind::Luks2RecoveryKey | ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => {
+            ProtectorKind::Luks2RecoveryKey
+            | ProtectorKind::SnapdRecoveryKey
+            | ProtectorKind::FleetPassphrase => {
                 let first = self.key.expose_secret().get(..8).unwrap_or_default();
                 format!("{first}-... (newly generated: the rest is not shown)")
             }

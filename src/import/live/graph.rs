@@ -6,7 +6,6 @@
 
 mod feed;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -86,10 +86,7 @@ pub async fn read(
         .await?;
     database
         .query(&keys, |line, cells| {
-            on_row(
-                results,
-                Row { location: SourceLocation::of_record(&server, line), cells },
-            );
+            on_row(results, Row { location: SourceLocation::of_record(&server, line), cells });
         })
         .await
 }

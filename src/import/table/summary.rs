@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use super::{MASTER_KEY_REMEDY, TableImporter};
 use crate::dates::DateColumn;
-use crate::names::displayable;
 use crate::directory::REQUIRED_RIGHTS;
+use crate::names::displayable;
 use crate::{ImportResult, IncompleteSource};
 
 /// Row counts at which scripts and servers truncate a table.
@@ -67,10 +67,12 @@ impl TableImporter<'_> {
     fn report_guesses(&self, results: &mut ImportResult) {
         let source = &self.source;
         if !self.used.is_empty() {
-            let used = self.used.iter().map(|(field, name)| format!("{field}={:?}", displayable(name)));
-            results.notes.push(format!(
-                "{source}: columns: {}. Correct one with --column WHAT=NAME, or leave it out with --column WHAT=.",
-                used.collect::<Vec<_>>().join(", ")
+            let used =
+                self.used.iter().map(|(field, name)| format!("{field}={:?}", displayable(name)));
+            let used = used.collect::<Vec<_>>().join(", ");
+            // Fleet and Entra are exported as one file for each key.
+            results.note_once(&used, &format!(
+                "{source}, and any later source like it: columns: {used}. Correct one with --column WHAT=NAME, or leave it out with --column WHAT=."
             ));
         }
         if self.with_key > 0 && self.has_unused_id && !self.has_named_id {

@@ -80,8 +80,10 @@ fn serial_numbers_keep_machines_of_one_name_apart() {
 
 #[test]
 fn keys_within_a_text_are_read_with_their_drive_and_id() {
-    let text = format!("Drive C: recovery key: {KEY}\nDrive D: key ID {{{OTHER_ID}}}, key: {OTHER}.");
-    let found = imported(&[&format!("Computer,Notes\nPC-1,\"{text}\"\nPC-2,New battery in 2025\n")]);
+    let text =
+        format!("Drive C: recovery key: {KEY}\nDrive D: key ID {{{OTHER_ID}}}, key: {OTHER}.");
+    let found =
+        imported(&[&format!("Computer,Notes\nPC-1,\"{text}\"\nPC-2,New battery in 2025\n")]);
     assert!(found.refused.is_empty() && found.incomplete.is_empty(), "{found:?}");
     let (system, data) = (key(&found, KEY), key(&found, OTHER));
     assert_eq!((system.volume_kind, system.protector), (VolumeKind::OperatingSystem, None));

@@ -33,14 +33,14 @@ fn a_row_whose_ids_do_not_match_its_keys_is_refused() {
         (table(format!("\"{ID}, {OTHER_ID}\",{KEY}")), 0, "ids: 2, keys: 1"),
         (table(format!("{ID} {OTHER_ID},{KEY}")), 0, "ids: 2, keys: 1"),
         (table(format!("{ID},{KEY};{OTHER}")), 0, "ids: 1, keys: 2"),
-        (format!("Computer,Id,Key\nPC1,{ID};{OTHER_ID},{KEY}\n"), 0, "ids: 2, keys: 1"),
+        (format!("Computer,KeyId,Key\nPC1,{ID};{OTHER_ID},{KEY}\n"), 0, "ids: 2, keys: 1"),
         (format!("DN,Key\n\"{dn}\",{KEY};{OTHER}\n"), 0, "ids: 1, keys: 2"),
         (format!(r#"[{{"host":"PC1","keyId":["{ID}","{OTHER_ID}"],"key":"{KEY}"}}]"#), 0, "ids: 2"),
         (format!("Computer : PC1\nKeyId : {{{ID}, {OTHER_ID}}}\nKey : {KEY}\n"), 0, "ids: 2"),
         (format!("Computer,Key,KeyId\nPC1,{KEY},{ID},{OTHER_ID}\n"), 0, "more cells"),
         // Sixteen characters are not the sixteen bytes of a GUID.
         (table(format!("{},{KEY}", &ID[..16])), 0, "incomplete id"),
-        (format!("Computer,Id,Key\nPC1,f52d6323,{KEY}\n"), 0, "incomplete id"),
+        (format!("Computer,KeyId,Key\nPC1,f52d6323,{KEY}\n"), 0, "incomplete id"),
         (table(format!("System.Byte[],{KEY}")), 0, "name of a type"),
     ]);
 }

@@ -55,7 +55,7 @@ fn key_has_the_time_in_its_name_unless_its_object_is_older() {
         ] {
             let imported = imported(&[&file]);
             assert_eq!(imported.keys[0].created.unwrap().as_millis(), expected);
-            assert!(imported.notes[0].contains("from the time in their name: 1"));
+            assert!(imported.notes.concat().contains("from the time in their name: 1"));
         }
     }
 }
@@ -90,7 +90,7 @@ fn deleted_and_unknown_entra_devices_and_repeated_keys_are_reported() {
     let body = format!(r#"{{"id":"{ID}","deviceId":"{OTHER_ID}","key":"{KEY}"}}"#);
     let batch = format!(r#"{{"responses":[{{"id":"1","status":200,"body":{body}}}]}}"#);
     let twice = imported(&[&batch, &body]);
-    let [repeated, unnamed] = twice.notes.as_slice() else { panic!("{twice:?}") };
+    let [_columns, repeated, unnamed] = twice.notes.as_slice() else { panic!("{twice:?}") };
     assert!(repeated.contains("repeat a key") && unnamed.contains("only by its device id: 1"));
     let device = format!(
         r#"{{"deviceId":"{OTHER_ID}","displayName":"PC1","deletedDateTime":"2026-01-01T00:00:00Z"}}"#

@@ -69,7 +69,10 @@ fn database_clients_are_read_with_and_without_a_header() {
         assert_clean(&file, &both());
     }
     let notes = imported(&[&format!("{context}{}", rows("\t"))]).notes.join("\n");
-    assert!(notes.contains("computer=1, id=2, key=3") && notes.contains(": 1 (line 1)"), "{notes}");
+    assert!(
+        notes.contains(r#"computer="1", id="2", key="3""#) && notes.contains(": 1 (line 1)"),
+        "{notes}"
+    );
 }
 
 #[test]
@@ -89,7 +92,7 @@ fn each_command_of_a_session_may_print_another_format() {
         "PS C:\\> Get-ChildItem\n\nMode  Name\n----  ----\n-a--- keys.csv\n\n\
          PS C:\\> type keys.csv\nName,KeyId,Key\nPC1,{ID},{KEY}\n\
          mia@admin:~$ curl -i https://graph\nHTTP/2 200\ncontent-type: application/json\n\n\
-         {{\"value\":[{{\"host\":\"PC2\",\"id\":\"{OTHER_ID}\",\"key\":\"{OTHER}\"}}]}}done\n\
+         {{\"value\":[{{\"host\":\"PC2\",\"keyId\":\"{OTHER_ID}\",\"key\":\"{OTHER}\"}}]}}done\n\
          PS C:\\> exit\n"
     );
     let imported = assert_clean(&file, &both());

@@ -122,7 +122,10 @@ fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
             )?,
             package: key.sealed_key_package.map(package).transpose()?,
             host_name: decode::name("host_name", key.host_name)?,
-            serial_number: holdfast_core::domain::Text::serial_number("serial_number", &key.serial_number)?,
+            serial_number: holdfast_core::domain::Text::serial_number(
+                "serial_number",
+                &key.serial_number,
+            )?,
             created: Timestamp::from_millis(key.created_ms),
             disclosed: key.disclosed,
             source_volume: decode::optional_id("source_volume_id", &key.source_volume_id)?,

@@ -142,7 +142,8 @@ impl<S: Store> Batch<'_, S> {
             });
         }
         let new = self.new_device(imported.device)?;
-        let (host_name, serial_number) = (imported.host_name.clone(), imported.serial_number.clone());
+        let (host_name, serial_number) =
+            (imported.host_name.clone(), imported.serial_number.clone());
         let new = Device { host_name, serial_number, last_contact: Timestamp::default(), ..new };
         Ok((self.put_device(new), None))
     }

@@ -126,7 +126,8 @@ impl<S: Store> Batch<'_, S> {
         report: &ReportCompliance,
     ) -> Result<bool, StoreError> {
         let is_reported = |id| report.volumes.iter().any(|one| one.volume == id);
-        for at in device.volumes.iter().filter(|one| is_reported(one.id)).filter_map(|one| one.key) {
+        for at in device.volumes.iter().filter(|one| is_reported(one.id)).filter_map(|one| one.key)
+        {
             let owner = key_record(&self.txn, at.protector, at.version)?;
             if let Some(owner) = owner.and_then(|key| key.installation).filter(|owner| *owner != id)
                 && installation_from(&self.txn, device.id, owner)?

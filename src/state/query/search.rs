@@ -104,7 +104,8 @@ impl<'a> Candidates<'a> {
         for (device, id) in reporters {
             let installation = installation_from(source, device, id)?;
             if installation.is_some_and(|one| {
-                term.matches_host_name(&one.host_name) || term.matches_serial_number(&one.serial_number)
+                term.matches_host_name(&one.host_name)
+                    || term.matches_serial_number(&one.serial_number)
             }) {
                 devices.entry(device).or_default();
                 with_installation.insert(device);

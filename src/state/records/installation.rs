@@ -81,7 +81,8 @@ impl Claim {
     /// Returns the index hash under which installations that report this serial number are found,
     /// ignoring case; `None` for an empty one.
     pub(crate) fn serial_number(text: &Text) -> Option<Self> {
-        (!text.is_empty()).then(|| Self::new(b"s/no", text.as_str().to_ascii_lowercase().as_bytes()))
+        (!text.is_empty())
+            .then(|| Self::new(b"s/no", text.as_str().to_ascii_lowercase().as_bytes()))
     }
 
     /// Returns the index hash under which installations that report a recovery key with this id are

@@ -177,7 +177,8 @@ fn decoy_cannot_make_a_search_forget_the_name_of_another_installation() {
 fn lost_mark_under_the_new_id_restricts_the_keys_under_the_shared_id() {
     let (mut rig, _) = shared_by_a_decoy();
     take_new_id(&mut rig);
-    let lost = StateChange { device: device(2), transition: Transition::MarkLost, reason: name("x") };
+    let lost =
+        StateChange { device: device(2), transition: Transition::MarkLost, reason: name("x") };
     rig.accept(operator(ROOT), CommandBody::ChangeDeviceState(lost));
     let refused = rig.refuse(operator(HUGO), disclose_of(2, 0, Some("ivan")));
     assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
