@@ -5,8 +5,6 @@
 use holdfast_core::domain::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::names;
-
 /// The formats of the time of day that follows a date with slashes.
 const TIMES_OF_DAY: [&str; 4] = ["%I:%M:%S %p", "%I:%M %p", "%H:%M:%S", "%H:%M"];
 
@@ -23,12 +21,10 @@ pub(super) enum CellTime {
     Ambiguous { month_first: Timestamp, day_first: Timestamp },
 }
 
-/// Parses the time in a table cell. Returns `None` if the text is in no known format.
+/// Parses a date with slashes that is followed by a time of day. Returns `None` for other text.
 pub(super) fn parse(text: &str) -> Option<CellTime> {
     // Only the year comes first in a date that begins with four digits.
-    if !text.find('/').is_some_and(|at| (1..=2).contains(&at)) || text.contains("Date(") {
-        return names::time(text).map(CellTime::Exact);
-    }
+    text.find('/').filter(|at| (1..=2).contains(at))?;
     // .NET on Linux and recent Windows put a narrow space before AM and PM.
     let text = text.replace(['\u{202f}', '\u{a0}'], " ");
     let read = |date: &str| {

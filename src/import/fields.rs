@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use holdfast_core::domain::{Text, VolumeKind};
 
-use super::dates::{self, CellTime};
+use super::dates::CellTime;
 use super::key::{FLEET_KEY_BYTES, is_cut_off, is_key, is_scientific_notation};
 use super::unread::holds_key;
 use super::{Computer, Row, names};
@@ -166,7 +166,7 @@ pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
         ("computer", computer),
         ("domain", domain),
         ("kind", find(&is_kind)),
-        ("time", find(&|cell| cell.contains(':') && dates::parse(cell).is_some())),
+        ("time", find(&|cell| cell.contains(':') && names::cell_time(cell).is_some())),
     ];
     guesses.into_iter().filter_map(|(field, at)| Some((field, at?))).collect()
 }
@@ -199,7 +199,7 @@ pub(super) fn cell<'r>(
 /// Returns the time of a row, whose date, time of day and zone may be in separate columns.
 pub(super) fn time<'r>(cell: &impl Fn(&str) -> Option<&'r str>) -> Option<CellTime> {
     let parts: Vec<&str> = ["time", "clock", "zone"].into_iter().filter_map(cell).collect();
-    (1..=parts.len()).rev().find_map(|count| dates::parse(&parts.get(..count)?.join(" ")))
+    (1..=parts.len()).rev().find_map(|count| names::cell_time(&parts.get(..count)?.join(" ")))
 }
 
 /// Splits a cell that holds several keys or ids. PowerShell joins them with spaces, and scripts

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use holdfast_core::domain::{ProtectorId, Text, Timestamp, VolumeId, VolumeKind};
 use uuid::Uuid;
 
+use super::dates::{self, CellTime};
 use super::unread::holds_key;
 use super::{Computer, VolumeName};
 
@@ -242,6 +243,11 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
         joined.parse::<jiff::Timestamp>().ok().or_else(plain)
     };
     u64::try_from(time?.as_millisecond()).ok().map(Timestamp::from_millis)
+}
+
+/// Parses the time in a table cell, which may also be a date such as `3/4/2026`.
+pub(super) fn cell_time(text: &str) -> Option<CellTime> {
+    dates::parse(text).or_else(|| time(text).map(CellTime::Exact))
 }
 
 /// Parses a volume kind from the names or numbers that MBAM and Entra use. Returns `None` for other

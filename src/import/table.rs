@@ -9,7 +9,7 @@ use std::sync::Arc;
 use holdfast_core::domain::{ProtectorId, Timestamp, VolumeKind};
 use zeroize::Zeroizing;
 
-use super::dates::{self, AmbiguousDate, CellTime, DateColumn};
+use super::dates::{AmbiguousDate, CellTime, DateColumn};
 use super::directory::REQUIRED_RIGHTS;
 use super::embedded::{self, EmbeddedKey};
 use super::fields::{
@@ -343,7 +343,7 @@ impl<'a> TableImporter<'a> {
         // Entra gives the time of the deletion.
         let deleted = dn.computer.deleted
             || is_set("deleted")
-            || cell("deleted").and_then(dates::parse).is_some();
+            || cell("deleted").and_then(names::cell_time).is_some();
         let parent =
             cell("parent").filter(|_| deleted).map(|parent| ParsedDn::new(parent).computer);
         let mut computer = computer(&cell, parent.as_ref().unwrap_or(&dn.computer));

@@ -254,7 +254,7 @@ fn unambiguous_timestamps_are_parsed() {
         "29.03.2026 01:15:01",
         "/Date(1774746901000)/",
     ] {
-        let time = dates::DateColumn::default().add(0, dates::parse(text).unwrap());
+        let time = dates::DateColumn::default().add(0, names::cell_time(text).unwrap());
         assert_eq!(time.unwrap().as_millis(), 1_774_746_901_000, "{text}");
     }
     assert!(names::time("3/4/2026 10:00").is_none() && names::time("1901-01-01").is_none());

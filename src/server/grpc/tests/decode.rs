@@ -116,7 +116,7 @@ fn an_escrow_with_a_malformed_field_is_refused_with_the_field() {
         ("volume_id", escrow_fault(|r| r.volume_id.push('0'))),
         ("protector_id", escrow_fault(|r| r.protector_id = format!("{{{ID}}}"))),
         ("protector_kind", escrow_fault(|r| r.protector_kind = 0)),
-        ("protector_kind", escrow_fault(|r| r.protector_kind = 4)),
+        ("protector_kind", escrow_fault(|r| r.protector_kind = 5)),
         ("volume_kind", escrow_fault(|r| r.volume_kind = 0)),
         ("sealed_key", escrow_fault(|r| r.sealed_key = None)),
         ("sealed_key.epoch", escrow_fault(|r| r.sealed_key.as_mut().unwrap().epoch = 0)),
