@@ -109,8 +109,6 @@ pub(super) struct Model {
     /// The pending changes with their responses, oldest first, and the number of the last one.
     pending: Vec<(Command, Held)>,
     changes: u64,
-    /// The last accepted command of each actor, which has the last known groups of a login.
-    last_commands: BTreeMap<Actor, Command>,
     pub(super) keys: Vec<ModelKey>,
     pub(super) devices: BTreeMap<DeviceId, ModelDevice>,
     pub(super) audit: Vec<ModelRecord>,
@@ -275,8 +273,6 @@ impl Model {
                 | CommandBody::EndMassRecovery(_) => unreachable!("see tests/controls"),
             };
             self.log(position, command, action, why.reason(), key, user);
-        } else {
-            self.last_commands.insert(command.actor.clone(), command.clone());
         }
         outcome
     }

@@ -52,17 +52,14 @@ impl Model {
         }
     }
 
-    /// Returns whether lifting this denial waits, because it concerns an administrator.
+    /// Returns whether lifting this denial waits, because it may concern an administrator.
     pub(super) fn is_allowing_held(&self, subject: &DenialSubject) -> bool {
-        let DenialSubject::Identity(actor) = subject else { return false };
-        let is_administrator = match actor {
-            Actor::Operator(name) => {
+        let is_administrator = match subject {
+            DenialSubject::Identity(Actor::Operator(name)) => {
                 self.grants.contains_key(&(name.to_string(), Role::Administrator))
             }
-            _ => self
-                .last_commands
-                .get(actor)
-                .is_some_and(|last| self.has(last, Role::Administrator)),
+            DenialSubject::Identity(Actor::Oidc(_)) | DenialSubject::Certificate(_) => true,
+            DenialSubject::Identity(_) | DenialSubject::AgentCa(_) => false,
         };
         is_administrator && !self.keys.is_empty()
     }
