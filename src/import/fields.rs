@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{Text, VolumeKind};
+use holdfast_core::domain::{Text, VolumeKind, is_firmware_placeholder};
 
 use super::dates::CellTime;
 use super::key::{FLEET_KEY_BYTES, is_cut_off, is_key, is_scientific_notation};
@@ -246,11 +246,10 @@ pub(super) fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Compute
     // A placeholder has the id as its name.
     let id = cell("device").filter(|id| placeholder_computer(id).name != named.name);
     let guid = id.and_then(|id| uuid::Uuid::try_parse(id).ok());
-    // In WMI, `DeviceID` is a drive letter or a volume's path. Text without a digit, such as N/A, is
-    // no id either.
-    let is_id = |id: &&str| {
-        id.contains(|c: char| c.is_ascii_digit()) && !id.contains([':', '\\']) && !is_cut_off(id)
-    };
+    // In WMI, `DeviceID` is a drive letter or a volume's path. Sources write a missing id like a
+    // missing serial number, for example as N/A.
+    let is_id =
+        |id: &&str| !is_firmware_placeholder(id) && !id.contains([':', '\\']) && !is_cut_off(id);
     let other_id = id.filter(|_| guid.is_none()).filter(is_id).map(placeholder_computer);
     Computer {
         serial_number,

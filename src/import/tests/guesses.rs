@@ -104,11 +104,14 @@ fn device_ids_keep_machines_of_one_name_apart() {
     for (first, second, computers) in [
         (ID, OTHER_ID, 2),
         ("12", "13", 2),
+        ("kQzrA", "mWpeB", 2),
         (ID, &in_braces, 1),
         // A record without an id belongs to the only machine of its name.
         (ID, "", 1),
         (ID, &nil, 1),
         ("12", "N/A", 1),
+        ("12", "-", 1),
+        ("12", "0", 1),
         // One machine has ids in both Entra and Fleet, and WMI's ids are those of volumes.
         (ID, "13", 1),
         ("C:", "D:", 1),
