@@ -20,6 +20,8 @@ AXE = rig.TOOLS / "npm/node_modules/axe-core/axe.min.js"
 class Chromium:
     def __init__(self, directory, url, screenshots):
         self.url, self.screenshots, self.findings = url, screenshots, []
+        if screenshots:
+            screenshots.mkdir(parents=True, exist_ok=True)
         port, self.downloads = rig.free_port(), directory / "downloads"
         rig.spawn(directory / "chromedriver.log", "chromedriver", f"--port={port}")
         rig.wait_for_port("127.0.0.1", port)
