@@ -11,7 +11,7 @@ use holdfast_state::{Applied, Command, CommandBody, Entry, codec};
 
 use super::link::LeaderLink;
 use super::scratch::dry_run;
-use crate::storage::wal::{LogEntry, Payload};
+use crate::storage::wal::Payload;
 
 /// Interval between checks of whether the proposed command has reached the leader's own log.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -47,9 +47,10 @@ pub(super) async fn answer(link: &Arc<LeaderLink>, command: &Command) -> Option<
 fn predict_result(link: &LeaderLink, command: &Bytes) -> Option<Applied> {
     let next = link.applied.meta().position?.index + 1;
     let entries = link.wal.read(next, u64::MAX, usize::MAX).ok()?;
-    let is_it =
-        |entry: &LogEntry| matches!(&entry.payload, Payload::Command(bytes) if bytes == command);
-    let offset = entries.iter().position(is_it)?;
+    // The leader appends its clock reading to the command.
+    let offset = entries.iter().position(
+        |entry| matches!(&entry.payload, Payload::Command(bytes) if bytes.starts_with(command)),
+    )?;
     let entries = entries.into_iter().take(offset + 1).map(|entry| match entry.payload {
         Payload::Command(bytes) => (entry.id, Entry::Command(bytes)),
         Payload::Blank | Payload::Membership(_) => (entry.id, Entry::Blank),
