@@ -383,7 +383,7 @@ impl Show for RestoredView {
         let no_list = "To list the changes to repeat, run `holdfast backup verify` with --audit-file and an audit export or feed file.";
         let output = output
             .line(format!(
-                "node {} has the state as it was at {} (log index {}). What came after that is missing; agents that can unlock their volumes escrow new keys, and the others need their passphrase.",
+                "node {} has the state as it was at {} (log index {}). What came after that is missing. Agents send their newer keys again, unless the escrow key was rotated after the backup.",
                 self.node_id,
                 time(state.newest_command_ms),
                 state.log_index
