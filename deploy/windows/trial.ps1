@@ -9,7 +9,7 @@ help desk. The script requires Windows PowerShell, because PowerShell 7 lacks it
 
 Other volumes are inspected but not changed. The disk, the package and all files are removed at the
 end. A device named COMPUTER-trial remains on the servers, with the keys of the virtual disk. See
-docs/install/windows-fleet.md.
+"Run the trial first" in the manual.
 #>
 #Requires -Version 5.1
 #Requires -PSEdition Desktop
