@@ -71,25 +71,43 @@ pub fn random_uuid() -> Uuid {
         .into_uuid()
 }
 
-/// The error for blocking work that panicked, or that the runtime's shutdown cancelled.
+/// The error for blocking work that panicked.
 #[derive(Debug, thiserror::Error)]
 #[error("the work was interrupted")]
 pub struct TaskInterrupted;
 
 /// Runs blocking work off the async worker threads, and waits for it. In a simulation the work runs
 /// inline.
+///
+/// If the runtime's shutdown cancels the work, the future never completes, and the runtime drops
+/// the waiting task. A client then sees a closed connection and tries another server, which it
+/// would not do after an internal error.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, TaskInterrupted> {
     if simulated() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await.map_err(|_| TaskInterrupted)
+    match tokio::task::spawn_blocking(work).await {
+        Err(error) if error.is_cancelled() => std::future::pending().await,
+        result => result.map_err(|_| TaskInterrupted),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shutdown_of_the_runtime_is_not_reported_as_an_error() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        assert!(runtime.block_on(blocking(|| panic!("a bug"))).is_err());
+        let handle = runtime.handle().clone();
+        runtime.shutdown_background();
+        let _entered = handle.enter();
+        let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+        assert!(std::pin::pin!(blocking(|| ())).poll(&mut context).is_pending());
+    }
 
     #[test]
     fn randomness_is_deterministic_only_on_a_simulation_thread() {
