@@ -3,6 +3,7 @@
 import re
 import select
 import shutil
+import signal
 import socket
 import socketserver
 import threading
@@ -144,14 +145,26 @@ def msi_properties_upgrade_and_downgrade(pc):
 def msi_removal_keeps_undelivered_keys(pc):
     windows = pc.windows
     pc.c.encrypted_with(TPM)
-    # The network fails as soon as the second key is in the spool.
-    first = None
-    with proxy(pc, lambda: not (first and list(windows.state.glob("spool/escrows/*.sealed")))):
-        first = pc.protected(pc.c)
-        pc.agent("rotate", "C:", exits=(0, 7))
-        assert len(windows.status()["spool"]["keys"]) == 1
-        windows.msiexec("/x", windows.package)
-    until("the service is gone", lambda: not windows.processes() and not windows.has_service())
+    first, is_failing = None, True
+
+    def is_open():
+        """Makes the network fail as soon as the second key is in the spool."""
+        if not (first and is_failing and list(windows.state.glob("spool/escrows/*.sealed"))):
+            return True
+        # The agent falls back to the addresses that it has learned, and reaches them directly.
+        pc.servers.send_signal(signal.SIGSTOP)
+        return False
+
+    try:
+        with proxy(pc, is_open):
+            first = pc.protected(pc.c)
+            pc.agent("rotate", "C:", exits=(0, 7))
+            assert len(windows.status()["spool"]["keys"]) == 1
+            windows.msiexec("/x", windows.package)
+        until("the service is gone", lambda: not windows.processes() and not windows.has_service())
+    finally:
+        is_failing = False
+        pc.servers.send_signal(signal.SIGCONT)
     assert not list(windows.programs.glob("*")) and not installed_versions(windows)
     assert "Holdfast" not in windows.wine("reg", "query", r"HKLM\Software\Microsoft\Windows\CurrentVersion\Run", exits=(0, 1))
     [second] = [protector for protector in pc.c.of_kind(PASSWORD) if protector is not first]

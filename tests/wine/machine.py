@@ -78,6 +78,11 @@ class Servers:
         self.process.terminate()
         self.process.wait(PATIENCE)
 
+    def send_signal(self, number):
+        """Sends a signal to all three servers."""
+        for node in self.dev["nodes"]:
+            os.kill(node["pid"], number)
+
     def ask(self, who, *words, exits=(0,)):
         identity = f"{self.dev['identities']}/operator-{who}"
         env = {"HOLDFAST_ADDR": self.dev["endpoints"], "HOLDFAST_CACERT": self.dev["node_ca"], "HOLDFAST_CERT": f"{identity}.pem", "HOLDFAST_KEY": f"{identity}.key"}
