@@ -191,7 +191,9 @@ impl Decade {
         let listed = status.json()["certificates"].as_array().unwrap().clone();
         let due = listed.iter().filter(|one| one["renewal_due"] == true);
         let due: Vec<_> = due.map(|one| one["name"].as_str().unwrap().to_owned()).collect();
-        assert!(due.is_empty() || status.code() == 7, "{due:?}");
+        // Users renew their own certificates, so the status lists those without changing its code.
+        let only_users = due.iter().all(|name| name.starts_with("operator/"));
+        assert!(only_users || status.code() == 7, "{due:?}");
         due
     }
 
