@@ -173,6 +173,10 @@ impl Decade {
             assert!(self.day + 150 < CA_END, "the warning comes half a year ahead");
             self.replace_cas().await;
         } else {
+            if !due.is_empty() && self.running.len() == 3 {
+                // The exit code is 0 even before the users have renewed.
+                self.wait_for_success("cluster status").await;
+            }
             for name in &due {
                 let user =
                     name.strip_prefix("operator/").unwrap_or_else(|| panic!("{name} is due"));
