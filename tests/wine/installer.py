@@ -205,8 +205,9 @@ def event_log(pc):
     pc.install("C:")
     first = pc.protected(pc.c)
     assert first.digits.lower() in wait_for_event(windows, known, 29).lower()
+    assert {100, 19} <= set(event_ids(windows, known)), windows.events()[known:]
     # The agent can log the protection and the report after the escrow.
-    for number in 100, 19, 3, 1:
+    for number in 1, 3:
         wait_for_event(windows, known, number)
     assert 30 not in event_ids(windows, known), windows.events()[known:]
     pc.read_out(first)
