@@ -173,7 +173,7 @@ fn run_after_a_killed_run_injects_faults_and_cleans_up_both() {
 
     let out = dir.path().join("second");
     let faults = ["kill-follower", "partition-follower"];
-    let mut harness = start(&out, &faults.join(","), "6s", &[]);
+    let mut harness = start(&out, &faults.join(","), "6s", &["--once"]);
     ended(&mut harness);
     assert_completed(&out, &faults);
     let images = |event: &&Event| match event {
@@ -275,7 +275,7 @@ fn without_root_links_are_cut_and_slowed_by_a_proxy() {
     let out = dir.path().join("plain");
     let before = outside();
     let faults = ["partition-leader", "delay"];
-    let mut harness = start(&out, &faults.join(","), "20s", &["--plain"]);
+    let mut harness = start(&out, &faults.join(","), "20s", &["--plain", "--once"]);
     ended(&mut harness);
     assert_completed(&out, &faults);
     assert_cleaned_up(&out, &before);
