@@ -188,7 +188,7 @@ def main(path, search, *key_files):
                     if has_id or host and host.lower() == search:
                         matches.append((key_id, version, host, record))
     require(zstd.returncode == 0, "zstd has failed")
-    require(matches, f"no key matches {search!r}")
+    require(matches, f"no key matches {search!r}: give a host name or eight digits of a key id")
     # A device can escrow arbitrary bytes. They must not hide other keys or control the terminal.
     invalid = []
     for key_id, version, host, record in matches:
