@@ -8,6 +8,7 @@ mod catalogue;
 mod copy;
 mod damage;
 mod disk;
+mod distance;
 mod inject;
 mod kill;
 mod link;

@@ -15,6 +15,7 @@ mod contact;
 #[cfg(test)]
 mod decoder_tests;
 mod dial;
+mod distance;
 mod forward;
 mod freeze;
 mod freezer;
@@ -51,6 +52,7 @@ pub use api::{
     ClusterView, Freshness, Hello, Identity, Member, MemberReport, MemberRole, MemberStatus,
     NodeMetrics, NodeOptions, PeerTls, RaftError, RaftTimeouts, Refusal, StorageSizes,
 };
+pub use contact::QUORUM_FRESHNESS_WINDOW;
 pub use dial::Dial;
 pub use freeze::{FreezeError, MAX_FREEZE_DURATION, request_local_freeze};
 pub use node::Node;

@@ -181,7 +181,7 @@ pub struct LogConfig {
 /// Raft timeouts, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct RaftConfig {
-    /// Raft heartbeat timeout, in milliseconds. The heartbeat interval is derived from it.
+    /// Interval between the Raft heartbeats of a busy leader, in milliseconds.
     pub heartbeat_ms: u64,
     /// Lower bound of the Raft election timeout, in milliseconds.
     pub election_min_ms: u64,

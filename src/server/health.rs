@@ -9,7 +9,6 @@ use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 use super::readiness::Readiness;
-use holdfast_service::QUORUM_FRESHNESS_WINDOW;
 
 /// Interval between readiness checks while readiness may change. Shorter than an election, so that
 /// clients notice one.
@@ -40,7 +39,7 @@ pub(super) async fn report_health(
         let may_have_changed = async {
             let not_before = tokio::time::Instant::now() + POLL_INTERVAL;
             if ready {
-                readiness.context.consensus().wait_for_leader_change(QUORUM_FRESHNESS_WINDOW).await;
+                readiness.context.consensus().wait_for_leader_change().await;
             }
             tokio::time::sleep_until(not_before).await;
         };

@@ -255,8 +255,8 @@ async fn end_of_stdin() {
 }
 
 /// Installs a panic hook that ends the process, because a server with a dead task must not appear
-/// healthy. There are two exceptions: panics of the storage engine on corrupt files, which are
-/// caught where they occur, and one harmless Openraft assertion ([`is_lost_leadership_panic`]).
+/// healthy. The exception is a panic of the storage engine on corrupt files, which is caught where
+/// it occurs.
 fn abort_on_panic() {
     std::panic::set_hook(Box::new(|info| {
         let place = info.location().map(ToString::to_string).unwrap_or_default();
@@ -268,10 +268,6 @@ fn abort_on_panic() {
                 event = "server.storage_engine_panic",
                 "the state store's engine can't read its files"
             );
-            return;
-        }
-        if is_lost_leadership_panic(&place, said) {
-            tracing::info!("a stream to a follower ended: this node is no longer the leader");
             return;
         }
         if is_disk_failure_panic(&place, said) {
@@ -295,19 +291,6 @@ fn abort_on_panic() {
     }));
 }
 
-/// Returns whether a panic is Openraft's assertion that the range to be sent to a follower is not
-/// reversed.
-///
-/// A node that has just lost leadership may truncate its log to match the new leader's before its
-/// replication streams are stopped. A stream then requests entries that no longer exist and fails
-/// the assertion. That stream has sent nothing and is no longer needed, because the node starts new
-/// streams when it next becomes the leader.
-fn is_lost_leadership_panic(location: &str, payload: &str) -> bool {
-    location.contains("/openraft-")
-        && location.contains("/src/replication/stream_state.rs:")
-        && payload.contains("read_log_entries received reversed range")
-}
-
 /// Returns whether a panic was caused by an I/O error in the storage engine. The engine assumes
 /// that some disk operations cannot fail, in particular the sync on close.
 fn is_disk_failure_panic(location: &str, payload: &str) -> bool {
@@ -322,16 +305,6 @@ fn report_error(error: &dyn Error, code: u8) -> ExitCode {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_the_lost_leadership_assertion_is_ignored() {
-        let openraft = "/registry/openraft-0.10.0-alpha.37/src/replication/stream_state.rs:228:13";
-        let reversed = "assertion `left == right` failed: read_log_entries received reversed range: start(9) > \
-                        end(7), log_id_range: (T1-N1.8, T1-N1.6]";
-        assert!(is_lost_leadership_panic(openraft, reversed));
-        assert!(!is_lost_leadership_panic(openraft, "assertion failed: self.is_leader()"));
-        assert!(!is_lost_leadership_panic("src/raft/network.rs:1:1", reversed));
-    }
 
     #[test]
     fn storage_engine_io_panic_is_distinguished_from_a_bug() {

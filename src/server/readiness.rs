@@ -7,7 +7,7 @@ use holdfast_core::crypto::Leaf;
 use holdfast_core::domain::Expiry;
 use tokio::sync::watch;
 
-use holdfast_service::{Context, QUORUM_FRESHNESS_WINDOW, Sealing, ServiceError};
+use holdfast_service::{Context, Sealing, ServiceError};
 
 /// Readiness checker for one node.
 #[derive(Clone)]
@@ -46,7 +46,7 @@ impl Readiness {
             let why = node.rejection_reason().map(|why| format!("; {why}")).unwrap_or_default();
             return Err(format!("no leader is known{why}"));
         }
-        if node.freshness().age > QUORUM_FRESHNESS_WINDOW {
+        if node.freshness().age > node.freshness_window() {
             let age = node.time_since_quorum_contact();
             return Err(ServiceError::NoQuorumContact { age }.to_string());
         }

@@ -29,10 +29,6 @@ pub(super) type CheckInResult = Result<Option<(Accepted, Position)>, RaftError>;
 /// A check-in that waits for its batch, with the channel for its result.
 pub(super) type WaitingCheckIn = (CheckIn, oneshot::Sender<CheckInResult>);
 
-/// Maximum time without confirmed quorum contact. Beyond it, a node refuses everything except stale
-/// reads, because its grants may be outdated.
-pub const QUORUM_FRESHNESS_WINDOW: Duration = Duration::from_secs(1);
-
 /// The timeouts for proposals, linearizable reads, local applies and membership changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Deadlines {
@@ -232,7 +228,7 @@ impl Context {
     }
 
     pub(super) fn check_fresh(&self) -> Result<(), ServiceError> {
-        if self.consensus.freshness().age <= QUORUM_FRESHNESS_WINDOW {
+        if self.consensus.freshness().age <= self.consensus.freshness_window() {
             Ok(())
         } else {
             Err(ServiceError::NoQuorumContact { age: self.consensus.time_since_quorum_contact() })
@@ -242,7 +238,7 @@ impl Context {
     /// Checks that the local grants are recent enough for a denial. Clients treat a denial as
     /// final, so a node that is still replaying the log must send them to another node instead.
     pub(super) fn check_can_deny(&self) -> Result<(), ServiceError> {
-        if self.consensus.apply_lag() > QUORUM_FRESHNESS_WINDOW {
+        if self.consensus.apply_lag() > self.consensus.freshness_window() {
             return Err(ServiceError::CatchingUp);
         }
         Ok(())

@@ -17,10 +17,11 @@ impl Context {
     /// that it has stopped applying entries.
     ///
     /// # Errors
-    /// Fails if the read fails or takes longer than one second.
+    /// Fails if the read fails or takes longer than one second, plus the allowance for distance.
     pub async fn check_caught_up(&self) -> Result<(), ServiceError> {
         self.check_fresh()?;
-        let read = tokio::time::timeout(PROBE_TIMEOUT, self.read(false)).await;
+        let timeout = self.consensus().extend_for_distance(PROBE_TIMEOUT);
+        let read = tokio::time::timeout(timeout, self.read(false)).await;
         read.map_err(|_| RaftError::NoLeader)?.map(drop)
     }
 

@@ -66,7 +66,7 @@ pub use backup::{BackupCheckError, BackupService, check_chain, check_keys, count
 pub use chain::{ChainMismatch, RecordPresence};
 pub use cluster::{ClusterService, InitCluster, MAX_INITIAL_NODES, NodeSpec, SplitRootKey, Status};
 pub use compliance::{ReportResponse, VisiblePolicy};
-pub use context::{Context, Deadlines, QUORUM_FRESHNESS_WINDOW, ReadPoint};
+pub use context::{Context, Deadlines, ReadPoint};
 pub use counters::{Counters, SelfTest};
 pub use devices::{DeviceFilter, DevicePage, KnownDevice};
 pub use disclosure_controls::{DisclosureStatus, ListedApproval};

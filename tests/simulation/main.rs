@@ -26,6 +26,7 @@ mod cluster;
 mod coverage;
 mod credentials;
 mod disks;
+mod distance;
 mod members;
 mod nemesis;
 mod net;

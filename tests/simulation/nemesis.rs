@@ -11,6 +11,7 @@ use super::cluster::process;
 use super::coverage::Sight;
 use super::credentials::host;
 use super::disks;
+use super::distance::{Outage, Sites};
 use super::oracle::Check;
 use super::targeted::IsolatedLeader;
 use super::world::{Machine, MembershipChange, World};
@@ -37,6 +38,10 @@ pub(crate) enum FaultProfile {
     Upgrades,
     /// Only the isolation of one leader after another.
     Elections,
+    /// All faults, with the servers in two or three sites.
+    Distance,
+    /// Only the failure of one server after another, with the servers in two or three sites.
+    Sites,
 }
 
 impl FaultProfile {
@@ -49,8 +54,14 @@ impl FaultProfile {
             "slow" => Self::Slow,
             "upgrades" => Self::Upgrades,
             "elections" => Self::Elections,
-            _ => panic!("{name:?} is none of all, probes, votes, rot, slow, upgrades, elections"),
+            "distance" => Self::Distance,
+            "sites" => Self::Sites,
+            _ => panic!("{name:?} is not a profile in docs/develop/simulation.md"),
         }
+    }
+
+    pub(crate) fn has_distance(self) -> bool {
+        matches!(self, Self::Distance | Self::Sites)
     }
 }
 
@@ -73,13 +84,25 @@ pub(crate) struct Nemesis {
     pub(super) kinds: FaultProfile,
     pub(super) isolated: Option<IsolatedLeader>,
     pub(super) last_machine: u64,
+    sites: Option<Sites>,
+    pub(super) outage: Option<Outage>,
 }
 
 impl Nemesis {
     pub(crate) fn new(seed: u64, kinds: FaultProfile) -> Self {
         let rng = StdRng::seed_from_u64(seed.wrapping_mul(7919).wrapping_add(17));
         let (repairs, isolated) = (Vec::new(), None);
-        Self { rng, next: 1500, repairs, has_corrupted: false, kinds, isolated, last_machine: 0 }
+        Self {
+            rng,
+            next: 1500,
+            repairs,
+            has_corrupted: false,
+            kinds,
+            isolated,
+            last_machine: 0,
+            sites: kinds.has_distance().then(|| Sites::new(seed)),
+            outage: None,
+        }
     }
 
     /// Adds a machine and starts its process. Ids are never reused.
@@ -122,12 +145,16 @@ impl Nemesis {
             | FaultProfile::Probes
             | FaultProfile::Rot
             | FaultProfile::Slow
+            | FaultProfile::Distance
             | FaultProfile::Upgrades => {}
+            FaultProfile::Sites => return self.fail_one_server(sim, world),
             FaultProfile::Votes => self.crash_voters(sim, world),
             FaultProfile::Elections => return self.isolate_leaders(sim, world),
         }
         if now >= self.next && World::is_set(&world.ready) {
-            self.next = now + self.rng.random_range(150..1800);
+            // An election across sites takes seconds, and some must finish between the faults.
+            let slowdown = if self.kinds.has_distance() { 3 } else { 1 };
+            self.next = now + self.rng.random_range(150..1800) * slowdown;
             if world.change.lock().is_some() {
                 world.count(Sight::FaultDuringChange);
             }
@@ -231,6 +258,9 @@ impl Nemesis {
             let links = Self::links_of(world, isolated.leader);
             Self::repair(sim, world, Repair::Links(links));
         }
+        if let Some(outage) = self.outage.take() {
+            Self::repair(sim, world, outage.repair);
+        }
         for (_, repair) in std::mem::take(&mut self.repairs) {
             Self::repair(sim, world, repair);
         }
@@ -244,6 +274,9 @@ impl Nemesis {
     /// Performs the repairs that are due, and restarts processes that have exited, which may be
     /// noticed late.
     pub(crate) fn maintain(&mut self, sim: &mut Sim<'_>, world: &Arc<World>) {
+        if let Some(sites) = &mut self.sites {
+            sites.step(sim, world);
+        }
         self.power_off_torn(sim, world);
         self.reap_exited(sim, world);
         self.switch_off(world);

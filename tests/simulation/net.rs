@@ -22,6 +22,10 @@ use turmoil::net::{TcpListener, TcpStream};
 
 use super::credentials::Credentials;
 
+/// The one-way delays that stand for a distance, and not for a local network or a held message.
+const DISTANT_DELAYS: std::ops::Range<Duration> =
+    Duration::from_millis(20)..Duration::from_millis(200);
+
 /// An incoming connection to a simulated server.
 pub(crate) struct Conn {
     stream: TcpStream,
@@ -104,7 +108,12 @@ fn guarded_channel(
             }
             let host = uri.host().unwrap_or_default().to_owned();
             let connecting = TcpStream::connect((host, uri.port_u16().unwrap_or_default()));
+            let started = tokio::time::Instant::now();
             let stream = tokio::time::timeout(within, connecting).await;
+            // Turmoil connects in half a round trip, but TCP and TLS need two round trips.
+            if matches!(stream, Ok(Ok(_))) && DISTANT_DELAYS.contains(&started.elapsed()) {
+                tokio::time::sleep(3 * started.elapsed()).await;
+            }
             count.fetch_add(1, Ordering::Relaxed);
             Ok::<_, io::Error>(TokioIo::new(stream.map_err(io::Error::other)??))
         }

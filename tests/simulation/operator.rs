@@ -26,7 +26,7 @@ use super::world::{MembershipChange, World};
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Runs the operator until the end of the run.
-pub(crate) async fn operator(world: Arc<World>) -> turmoil::Result {
+pub(crate) async fn operator(world: Arc<World>, transfers_leadership: bool) -> turmoil::Result {
     let mut ops = Caller::new(&world, "ops", 200);
     init_cluster(&mut ops).await;
     while !World::is_set(&world.converged) {
@@ -35,7 +35,7 @@ pub(crate) async fn operator(world: Arc<World>) -> turmoil::Result {
         let change = *world.change.lock();
         if let Some(change) = change {
             make_change(&mut ops, change).await;
-        } else if !World::is_set(&world.stopping) {
+        } else if transfers_leadership && !World::is_set(&world.stopping) {
             transfer(&mut ops).await;
         }
     }

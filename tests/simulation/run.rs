@@ -20,6 +20,8 @@ use super::world::World;
 
 /// Duration of the fault phase, in milliseconds.
 const FAULT_PHASE_MS: u64 = 8_000;
+/// Duration of the fault phase with distant servers, in milliseconds.
+const DISTANT_FAULT_PHASE_MS: u64 = 25_000;
 /// Interval in milliseconds between checks of what a disk would hold after a power cut.
 const POWER_CHECK_INTERVAL_MS: u64 = 67;
 /// Time in milliseconds for which clients continue after all faults are healed.
@@ -61,7 +63,8 @@ pub(crate) fn run(seed: u64, faults: FaultProfile, echo: bool) -> Report {
         sim.client(agent_host(number), workload::agent(Arc::clone(&world), number));
     }
     sim.client("desk", workload::help_desk(Arc::clone(&world)));
-    sim.client("ops", operator::operator(Arc::clone(&world)));
+    // The profile `Sites` counts elections, which a leadership transfer would falsify.
+    sim.client("ops", operator::operator(Arc::clone(&world), faults != FaultProfile::Sites));
     if faults != FaultProfile::All {
         sim.client("reader", probes::reader(Arc::clone(&world)));
         sim.client("forger", probes::forger(Arc::clone(&world)));
@@ -131,7 +134,8 @@ pub(crate) fn step(sim: &mut Sim<'_>, world: &Arc<World>) -> bool {
 }
 
 fn drive(sim: &mut Sim<'_>, world: &Arc<World>, nemesis: &mut Nemesis) {
-    while world.millis() < FAULT_PHASE_MS {
+    let end = if nemesis.kinds.has_distance() { DISTANT_FAULT_PHASE_MS } else { FAULT_PHASE_MS };
+    while world.millis() < end || nemesis.outage.is_some() {
         if !step(sim, world) {
             return;
         }

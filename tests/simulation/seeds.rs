@@ -11,7 +11,7 @@ use super::run::run;
 
 const SEED: &str = "HOLDFAST_SIM_SEED";
 const SEEDS: &str = "HOLDFAST_SIM_SEEDS";
-/// Selects the fault profile: `all`, `probes`, `votes`, `rot`, `slow`, `upgrades` or `elections`.
+/// Selects the fault profile; see [`FaultProfile::named`].
 const FAULTS: &str = "HOLDFAST_SIM_FAULTS";
 const JOBS: &str = "HOLDFAST_SIM_JOBS";
 const ECHO: &str = "HOLDFAST_SIM_ECHO";
@@ -158,6 +158,21 @@ fn mixed_versions_converge_during_upgrade_and_rollback() {
 #[test]
 fn isolated_leaders_are_repeatedly_replaced_promptly() {
     let (line, passed) = run_child_with_faults(5, "elections");
+    assert!(passed, "{line}");
+}
+
+/// Seed 0 has one server 300 ms away, seed 3 has three sites, and seed 8 has one 120 ms away.
+#[test]
+fn any_one_of_three_distant_servers_may_fail() {
+    for seed in [0, 3, 8] {
+        let (line, passed) = run_child_with_faults(seed, "sites");
+        assert!(passed, "{line}");
+    }
+}
+
+#[test]
+fn invariants_hold_under_all_faults_across_sites() {
+    let (line, passed) = run_child_with_faults(5, "distance");
     assert!(passed, "{line}");
 }
 

@@ -3,6 +3,7 @@
 use super::copy::{Backup, DiskRollback, Freeze, Restore};
 use super::damage::{Corruption, Damage};
 use super::disk::{DiskFull, HungDisk};
+use super::distance::AcrossSites;
 use super::inject::{Inject, SyscallFault};
 use super::kill::{Kill, RollingRestart, Transfer};
 use super::link::{Degradation, Link};
@@ -85,6 +86,7 @@ const NET: &[Need] = &[Need::Hosts, Need::Nft];
 const CUT: &[Need] = &[Need::Proxy, Need::Hosts, Need::Nft];
 const THIN: &[Need] = &[Need::Proxy, Need::Hosts, Need::Nft, Need::Shaper];
 const DELAY: &[Need] = &[Need::Proxy, Need::Hosts, Need::Nft, Need::Queues];
+const SITES: &[Need] = &[Need::Hosts, Need::Nft, Need::Queues];
 const DISK: &[Need] = &[Need::Hosts];
 const FREEZE: &[Need] = &[Need::Hosts, Need::Freeze];
 const POWER: &[Need] = &[Need::Hosts, Need::Power];
@@ -100,6 +102,10 @@ const BOUND: Option<u64> = Some(5);
 /// A leader with a slow disk may take about two seconds to give up leadership
 /// (`src/replication/raft/guard/leader_health.rs`), and only then is a new leader elected.
 const SLOW: Option<u64> = Some(10);
+/// Across sites, an election and the first commit take about twelve round trips.
+const DISTANT: Option<u64> = Some(10);
+/// The duration of a fault across sites. It exceeds the bound, so that a longer outage is noticed.
+const DISTANT_HOLD: (u64, u64) = (11_000, 20_000);
 /// No availability is guaranteed while several servers are faulty at once.
 const FREE: Option<u64> = None;
 
@@ -170,6 +176,22 @@ kinds! {
             Link::new(Degradation::Delay);
         "jitter", "packets to a host are delayed by 5 to 105 ms and reordered", DELAY,
             (3000, 10_000), BOUND, Link::new(Degradation::Jitter);
+    }
+    "sites" {
+        "sites-kill-leader", "kill -9 of the leader, with sites 300 ms apart and 1% loss", SITES, DISTANT_HOLD, DISTANT,
+            AcrossSites::new(Kill(TargetSelector::Leader));
+        "sites-kill-follower", "kill -9 of a follower, with such sites", SITES, DISTANT_HOLD, DISTANT,
+            AcrossSites::new(Kill(TargetSelector::Follower));
+        "sites-pause-leader", "SIGSTOP of the leader, with such sites", SITES, DISTANT_HOLD, DISTANT,
+            AcrossSites::new(Pause(TargetSelector::Leader));
+        "sites-partition-host", "the leader's host is partitioned, with such sites", SITES, DISTANT_HOLD, DISTANT,
+            AcrossSites::new(Partition::new(Cut::Host));
+        "sites-disk-full", "the leader's disk is full, with such sites", SITES, DISTANT_HOLD, DISTANT,
+            AcrossSites::new(DiskFull(TargetSelector::Leader));
+        "sites-frozen-leader", "the leader is frozen for a disk snapshot, with such sites", SITES, DISTANT_HOLD, DISTANT,
+            AcrossSites::new(Freeze(TargetSelector::Leader));
+        "sites-replace", "a dead follower is replaced, with such sites", SITES, (0, 100), DISTANT,
+            AcrossSites::new(ChangeUnderFault::new(Kill(TargetSelector::Follower), ChangeScenario::Replace));
     }
     "power" {
         "power-leader", "the leader loses power: unsynced data is lost", POWER, (500, 5000), BOUND,

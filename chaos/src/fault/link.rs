@@ -58,7 +58,7 @@ const DUPLICATES: &str = "table netdev chaos\ndelete table netdev chaos\ntable n
 const CLEAR: &str = "table inet chaos\ndelete table inet chaos\n\
     table netdev chaos\ndelete table netdev chaos\n";
 
-async fn run_in_namespace(server: &Server, words: &[&str]) -> anyhow::Result<String> {
+pub(super) async fn run_in_namespace(server: &Server, words: &[&str]) -> anyhow::Result<String> {
     let [program, namespace] = network(server)?.enter();
     call(&program, &[&[namespace.as_str()], words].concat()).await
 }
@@ -71,31 +71,29 @@ async fn connect_time(server: &Server) -> anyhow::Result<Duration> {
     Ok(before.elapsed())
 }
 
-impl Link {
-    async fn delay(
-        &mut self,
-        world: &World,
-        server: &Server,
-        (base, jitter): (u64, u64),
-    ) -> anyhow::Result<()> {
-        let [program, namespace] = network(server)?.enter();
-        let own = own_program().context("the program holdfast-chaos")?;
-        let numbers = [QUEUE.to_owned(), base.to_string(), jitter.to_string()];
-        let mut command = Command::new(program);
-        command.arg(namespace).arg(own).arg("delay-packets").args(numbers);
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        let delayer = command.process_group(0).spawn().context("starting the delayer")?;
-        world.registry().register_process(delayer.id().unwrap_or(0));
-        self.delayer = Some(delayer);
-        let rule = ["-p", "tcp", "-j", "NFQUEUE", "--queue-num", QUEUE, "--queue-bypass"];
-        run_in_namespace(
-            server,
-            &[&["iptables-legacy", "-A", "INPUT", "-i", INTERFACE][..], &rule].concat(),
-        )
-        .await
-        .map(drop)
-    }
+/// Delays the packets that a host receives from `sources`, a comma-separated list of networks, by
+/// `base` plus up to `jitter` milliseconds. Returns the process that holds the packets.
+pub(super) async fn delay_incoming(
+    world: &World,
+    server: &Server,
+    sources: &str,
+    (base, jitter): (u64, u64),
+) -> anyhow::Result<Child> {
+    let [program, namespace] = network(server)?.enter();
+    let own = own_program().context("the program holdfast-chaos")?;
+    let numbers = [QUEUE.to_owned(), base.to_string(), jitter.to_string()];
+    let mut command = Command::new(program);
+    command.arg(namespace).arg(own).arg("delay-packets").args(numbers);
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    let delayer = command.process_group(0).spawn().context("starting the delayer")?;
+    world.registry().register_process(delayer.id().unwrap_or(0));
+    let add = ["iptables-legacy", "-A", "INPUT", "-i", INTERFACE, "-s", sources];
+    let rule = ["-p", "tcp", "-j", "NFQUEUE", "--queue-num", QUEUE, "--queue-bypass"];
+    run_in_namespace(server, &[add, rule].concat()).await?;
+    Ok(delayer)
+}
 
+impl Link {
     async fn seen_delayed(server: &Server, before: Duration, base: u64) -> Option<String> {
         poll_until(EFFECT_TIMEOUT, || async {
             let now = connect_time(server).await.ok()?;
@@ -188,7 +186,8 @@ impl Fault for Link {
                     let (base, jitter) =
                         if self.degradation == Degradation::Delay { (50, 0) } else { (5, 100) };
                     let before = connect_time(server).await?;
-                    self.delay(world, server, (base, jitter)).await?;
+                    let delayer = delay_incoming(world, server, "0.0.0.0/0", (base, jitter));
+                    self.delayer = Some(delayer.await?);
                     Self::seen_delayed(server, before, base).await
                 }
             };

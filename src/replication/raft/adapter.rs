@@ -8,7 +8,7 @@ pub(crate) mod log_store;
 pub(crate) mod machine;
 pub(crate) mod network;
 mod outgoing;
-mod runtime;
+pub(crate) mod runtime;
 pub(crate) mod start;
 pub(crate) mod types;
 pub(crate) mod wire;

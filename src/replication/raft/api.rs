@@ -349,8 +349,7 @@ pub struct PeerTls {
 /// Raft timing settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RaftTimeouts {
-    /// Timeout of one heartbeat. The heartbeat interval is derived from it; see
-    /// `guard/heartbeat.rs`.
+    /// Interval between the heartbeats of a busy leader; see `guard/heartbeat.rs`.
     pub heartbeat: Duration,
     pub election_min: Duration,
     pub election_max: Duration,

@@ -1,10 +1,9 @@
 //! Confirms that this node was still the leader after a read began: a quorum has accepted requests
 //! of its term that were sent after the read began.
 //!
-//! Openraft's ReadIndex does not guarantee this. It matches responses to requests by log id, so a
-//! delayed response to entries also counts for an empty request that was sent long after the
-//! response was produced (docs/decisions, "Reads are confirmed only by requests sent after they
-//! began").
+//! Openraft matches responses to requests by log id, which was once ambiguous. The connections know
+//! the request of each response, so this check is independent of that matching (docs/decisions,
+//! "Reads are confirmed only by requests sent after they began").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -18,9 +18,9 @@ use super::api::{Freshness, MemberRole};
 use super::link::READ_TIMEOUT;
 use super::node::Node;
 
-/// A leader that no quorum has acknowledged for longer than this is no longer reported as the
-/// leader.
-const LEADER_VALIDITY_WINDOW: Duration = Duration::from_secs(1);
+/// Maximum time without confirmed quorum contact on a local network. Beyond it, a node reports no
+/// leader and refuses everything except stale reads, because its grants may be outdated.
+pub const QUORUM_FRESHNESS_WINDOW: Duration = Duration::from_secs(1);
 
 /// A leader's commit index, with the time at which a quorum had last acknowledged that leader.
 #[derive(Debug, Clone, Copy)]
@@ -66,6 +66,16 @@ fn record_ack(last_ack_ms: &AtomicU64, acked_at: Duration) {
 }
 
 impl Node {
+    /// Extends a timeout that suits a local network to the measured distance between the members.
+    pub fn extend_for_distance(&self, local_timeout: Duration) -> Duration {
+        self.0.link.peers.round_trips.extend(local_timeout)
+    }
+
+    /// Returns [`QUORUM_FRESHNESS_WINDOW`] for the measured distance between the members.
+    pub fn freshness_window(&self) -> Duration {
+        self.extend_for_distance(QUORUM_FRESHNESS_WINDOW)
+    }
+
     /// Records a message from a leader that a quorum had acknowledged `age` earlier, and whose
     /// commit index was `committed`. Does nothing if `age` is `None` (never acknowledged).
     pub(crate) fn record_leader_contact(&self, age: Option<Duration>, committed: Option<u64>) {
@@ -163,12 +173,12 @@ impl Node {
         self.known_leader(&self.0.link.raft.current_metrics()).is_some()
     }
 
-    /// Waits until the leader changes, or until the last quorum acknowledgement is `age` old (at
-    /// most one second). Returns immediately if there is no leader.
-    pub async fn wait_for_leader_change(&self, age: Duration) {
+    /// Waits until the leader changes, or until the last quorum acknowledgement is no longer
+    /// fresh. Returns immediately if there is no leader.
+    pub async fn wait_for_leader_change(&self) {
         let mut leadership = self.0.link.raft.watch_leadership();
         if leadership.current_and_mark_seen().current_leader.is_some() {
-            let left = age.min(LEADER_VALIDITY_WINDOW).saturating_sub(self.freshness().age);
+            let left = self.freshness_window().saturating_sub(self.freshness().age);
             // A stopped Raft instance is treated like any other change.
             drop::<Result<(), _>>(leadership.changed_within(left).await);
         }
@@ -177,12 +187,12 @@ impl Node {
     /// Returns the leader if a quorum has recently acknowledged it.
     pub(crate) fn known_leader(&self, metrics: &Metrics) -> Option<NodeId> {
         let leader = metrics.current_leader.map(NodeId::new)?;
-        (self.quorum_ack_age(metrics) <= LEADER_VALIDITY_WINDOW).then_some(leader)
+        (self.quorum_ack_age(metrics) <= self.freshness_window()).then_some(leader)
     }
 
     pub(crate) fn role(&self, metrics: &Metrics) -> MemberRole {
         match consensus::role(metrics) {
-            MemberRole::Leader if self.quorum_ack_age(metrics) > LEADER_VALIDITY_WINDOW => {
+            MemberRole::Leader if self.quorum_ack_age(metrics) > self.freshness_window() => {
                 MemberRole::IsolatedLeader
             }
             role => role,

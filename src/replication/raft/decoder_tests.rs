@@ -77,7 +77,7 @@ fn vote_and_response_decoders_survive_arbitrary_bytes() {
     let request = pb::VoteRequest {
         vote: Some(vote()),
         last_log_id: Some(pb::LogId { term: 3, index: 7 }),
-        leadership_transfer: true,
+        transfer_from: Some(vote()),
     };
     survives(vec![request.encode_to_vec()], |bytes| {
         decoded(bytes, |m: pb::VoteRequest| vote_request_from_wire(m, NOW).is_ok())
@@ -88,7 +88,10 @@ fn vote_and_response_decoders_survive_arbitrary_bytes() {
         decoded(bytes, |m: pb::VoteResponse| vote_response_from_wire(m, NOW).is_ok())
     });
     let results = [
-        pb::append_response::Result::Conflict(pb::LogId { term: 3, index: 7 }),
+        pb::append_response::Result::Conflict(pb::AppendConflict {
+            log_id: Some(pb::LogId { term: 3, index: 7 }),
+            hint: vec![pb::LogId { term: 2, index: 5 }],
+        }),
         pb::append_response::Result::HigherVote(vote()),
         pb::append_response::Result::Accepted(pb::AppendAccepted { log_id: None }),
     ];
@@ -171,7 +174,7 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         log_id,
     };
     let granted = pb::VoteResponse { vote: Some(vote()), granted: true, last_log_id: log_id };
-    let conflict = append_response::Result::Conflict(pb::LogId { term: 3, index: 7 });
+    let conflict = append_response::Result::Conflict(pb::AppendConflict { log_id, hint: vec![] });
     let conflict = pb::AppendResponse { result: Some(conflict) };
     let result = Some(forward_response::Result::Applied(applied));
     let forwarded = pb::ForwardResponse { sequence: 5, result };

@@ -4,6 +4,7 @@ mod clock;
 pub(crate) mod compare;
 mod disk_copy;
 mod disk_stall;
+mod election;
 mod heartbeat;
 mod leader_health;
 mod leadership_log;
@@ -33,6 +34,7 @@ pub(crate) fn start(node: &Node, saved: Option<SavedAddresses>) {
         tokio::spawn(names::watch(node.clone(), saved));
     }
     tokio::spawn(watch_raft(node.clone()));
+    tokio::spawn(election::watch(node.clone()));
     tokio::spawn(heartbeat::watch(node.clone()));
     tokio::spawn(leader_health::watch(node.clone()));
     tokio::spawn(disk_stall::watch(node.clone()));

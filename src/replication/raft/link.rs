@@ -226,7 +226,8 @@ impl LeaderLink {
             self.peers.confirmations.wait_for_quorum((self.id(), read.term), asked, &voters);
         // After a timeout the read starts again, because the set of voters may have changed by
         // then.
-        let confirmed = tokio::time::timeout(self.raft.heartbeat_timeout(), confirmed).await;
+        let timeout = self.peers.round_trips.extend(self.raft.heartbeat_interval());
+        let confirmed = tokio::time::timeout(timeout, confirmed).await;
         confirmed.map(|()| read).map_err(|_| AttemptError::NotProposed)
     }
 
@@ -295,7 +296,8 @@ impl LeaderLink {
     async fn wait_for_other_leader(&self, leader: Option<u64>) {
         let mut leadership = self.raft.watch_leadership();
         loop {
-            let now = leadership.current_and_mark_seen().current_leader;
+            leadership.current_and_mark_seen();
+            let now = self.leader_id();
             if now.is_some() && now != leader {
                 return;
             }

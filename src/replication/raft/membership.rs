@@ -34,7 +34,7 @@ const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// leader sends a heartbeat every 200 ms.
 const RESPONSIVE_WINDOW: Duration = Duration::from_millis(600);
 /// The window within which a member must have responded to count as available, in heartbeat
-/// timeouts. Applies if it is longer than the fixed window.
+/// intervals. Applies if it is longer than the fixed window.
 const RESPONSIVE_WINDOW_HEARTBEATS: u32 = 4;
 /// How long a membership change waits for a responsive majority.
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -271,7 +271,8 @@ impl LeaderLink {
     }
 
     pub(super) fn responsive_window(&self) -> Duration {
-        RESPONSIVE_WINDOW.max(self.raft.heartbeat_timeout() * RESPONSIVE_WINDOW_HEARTBEATS)
+        let heartbeats = self.raft.heartbeat_interval() * RESPONSIVE_WINDOW_HEARTBEATS;
+        self.peers.round_trips.extend(RESPONSIVE_WINDOW.max(heartbeats))
     }
 
     /// Rejects a membership change after which no majority would be responsive. Nothing could be

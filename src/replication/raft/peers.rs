@@ -32,6 +32,7 @@ use super::api::{Hello, Identity, Member, RaftError};
 use super::applied::AppliedState;
 use super::confirm::Confirmations;
 use super::dial::Dial;
+use super::distance::{RESPONSE_TIMEOUT, RoundTrips};
 use super::peer_rejections::PeerRejections;
 
 /// Metadata key in every peer call: the cluster id (UUID).
@@ -51,10 +52,10 @@ pub const MAX_PEER_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
 /// HTTP/2 flow control window, large enough for a whole message to be in flight.
 const PEER_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// How long a call waits for a connection, so that a dead member does not delay it. The attempt to
-/// connect continues, and a later call gets the connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Keepalive ping interval and timeout on connections that carry small messages.
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// connect continues, and a later call gets the connection. TCP and TLS need two round trips.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(900);
+/// Keepalive ping interval on connections that carry small messages.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Keepalive timeout on connections that carry bulk data. A ping queues behind the data sent before
 /// it, which takes seconds on a slow link. A member's liveness is detected elsewhere, and responses
 /// to entries and snapshot chunks have their own timeouts.
@@ -127,6 +128,8 @@ pub(crate) struct Peers {
     applied: OnceLock<Arc<AppliedState>>,
     /// Which members have acknowledged this node as the leader, and when.
     pub(crate) confirmations: Confirmations,
+    /// The measured distance to the other members.
+    pub(crate) round_trips: RoundTrips,
     /// The new learners to which nothing is replicated until a snapshot is ready for them.
     pub(crate) new_learners: tokio::sync::watch::Sender<BTreeSet<NodeId>>,
     /// Tracks refused peer calls.
@@ -155,6 +158,7 @@ impl Peers {
             book: OnceLock::new(),
             applied: OnceLock::new(),
             confirmations: Confirmations::default(),
+            round_trips: RoundTrips::default(),
             new_learners: Default::default(),
             rejections: PeerRejections::default(),
             runtime: Handle::current(),
@@ -333,7 +337,7 @@ impl Peers {
                 (BULK_PING_INTERVAL, BULK_KEEPALIVE_TIMEOUT)
             }
             ConnectionClass::Control | ConnectionClass::Forward => {
-                (KEEPALIVE_TIMEOUT, KEEPALIVE_TIMEOUT)
+                (PING_INTERVAL, RESPONSE_TIMEOUT)
             }
         };
         // The dialler establishes TLS. The URI only supplies the authority, so its scheme does not
@@ -481,7 +485,7 @@ impl Peers {
         known: pb::HelloRequest,
     ) -> Result<Hello, Status> {
         let mut request = Request::new(known);
-        request.set_timeout(CONNECT_TIMEOUT);
+        request.set_timeout(RESPONSE_TIMEOUT);
         let hello = client.hello(request).await?.into_inner();
         if hello.node_id != to.get() {
             return Err(Status::failed_precondition(format!(

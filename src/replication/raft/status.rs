@@ -20,9 +20,10 @@ pub(crate) async fn query(peers: &Peers, member: &Member) -> Result<MemberReport
     let mut client =
         peers.client(member, ConnectionClass::Control).map_err(RaftError::into_reason)?;
     let mut request = tonic::Request::new(pb::StatusRequest {});
-    request.set_timeout(STATUS_TIMEOUT);
-    let answer = tokio::time::timeout(STATUS_TIMEOUT, client.status(request)).await;
-    let answer = answer.map_err(|_| "no answer within a second".to_owned())?;
+    let timeout = peers.round_trips.extend(STATUS_TIMEOUT);
+    request.set_timeout(timeout);
+    let answer = tokio::time::timeout(timeout, client.status(request)).await;
+    let answer = answer.map_err(|_| format!("no answer within {timeout:.1?}"))?;
     let response = answer.map_err(|status| status.message().to_owned())?;
     let pb::StatusResponse { status, certificates } = response.into_inner();
     let report = decode(&status).map_err(|error| error.to_string())?;

@@ -38,7 +38,7 @@ impl Node {
                 return;
             }
         }
-        tokio::time::sleep(ELECTION_GRACE_DELAY).await;
+        tokio::time::sleep(self.extend_for_distance(ELECTION_GRACE_DELAY)).await;
     }
 
     /// Stops Raft and flushes the applied state to disk, so that the next start is fast.

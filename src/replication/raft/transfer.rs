@@ -38,7 +38,7 @@ impl LeaderLink {
                 leadership.changed_within(POLL_INTERVAL).await?;
             }
         };
-        let leader = tokio::time::timeout(TRANSFER_TIMEOUT, taken)
+        let leader = tokio::time::timeout(self.peers.round_trips.extend(TRANSFER_TIMEOUT), taken)
             .await
             .map_err(|_| RaftError::Membership(format!("node {target} did not take over")))??;
         Ok(ChangeOutcome { position: None, leader: Some(leader) })

@@ -131,7 +131,7 @@ layer! {
 layer! {
     /// Raft timeouts.
     RaftLayer {
-        /// Heartbeat timeout and interval, in milliseconds. An idle leader waits up to twice as
+        /// Interval between heartbeats, in milliseconds. An idle leader waits up to twice as
         /// long between heartbeats, but the interval never exceeds 200 ms. Default: 100.
         #[arg(id = "raft-heartbeat-ms", long = "raft-heartbeat-ms", env = "HOLDFAST_RAFT_HEARTBEAT_MS")]
         heartbeat_ms: u64,

@@ -7,10 +7,11 @@ use holdfast_core::crypto::testing::{DEVICE, days_from_now, operator};
 use holdfast_core::domain::{
     Actor, DenialSubject, DeviceScope, Fingerprint, GroupName, NodeId, Role, Text,
 };
+use holdfast_replication::raft::QUORUM_FRESHNESS_WINDOW;
 use holdfast_state::{Command, CommandBody, FindQuery, Rejection, Unseal, UnsealedBy, query};
 
+use crate::ServiceError;
 use crate::testing::*;
-use crate::{QUORUM_FRESHNESS_WINDOW, ServiceError};
 
 fn berlin() -> GroupName {
     "berlin".parse().unwrap()

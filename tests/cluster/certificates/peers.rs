@@ -237,10 +237,11 @@ async fn stolen_node_key_cannot_stop_other_nodes_or_elections() {
     let leader = harness.cluster.leader().await.unwrap();
     let thief = leader % 3 + 1;
     let last = Some(pb::LogId { term: u64::MAX, index: u64::MAX });
+    let led = harness.metric(leader, "holdfast_raft_term").await.to_string().parse().unwrap();
     let vote_request = |term, node_id| pb::VoteRequest {
         vote: Some(pb::RaftVote { term, node_id: Some(node_id), committed: false }),
         last_log_id: last,
-        leadership_transfer: true,
+        transfer_from: Some(pb::RaftVote { term: led, node_id: Some(leader), committed: true }),
     };
     let now = u64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
     let mut clients = Vec::new();

@@ -8,7 +8,7 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use holdfast_state::Applied;
 use openraft::Raft;
 use openraft::errors::{ClientWriteError, Fatal};
-use openraft::raft::WriteResult;
+use openraft::raft::{WriteOption, WriteResult};
 use tokio::sync::{mpsc, oneshot};
 
 use super::consensus::AttemptError;
@@ -58,7 +58,8 @@ async fn propose(
                     awaited.map(|(command, answer)| (CommandBytes(command), answer)).unzip();
                 let count = commands.len();
                 if count > 0 {
-                    let Ok(outcomes) = raft.client_write_many(commands).await else { return };
+                    let written = raft.client_write_many(commands, WriteOption::default());
+                    let Ok(outcomes) = written.await else { return };
                     in_flight += count;
                     batches.push(answer(outcomes, answers).map(move |()| count));
                 }

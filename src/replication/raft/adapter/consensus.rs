@@ -1,7 +1,7 @@
 //! Wraps openraft's `Raft` handle in this layer's types. Raft's status is exposed as openraft's
 //! metrics; no code outside this directory refers to openraft by name.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,15 +11,15 @@ use bytes::Bytes;
 use futures::Stream;
 use holdfast_core::domain::NodeId;
 use holdfast_state::{Applied, Position};
-use openraft::async_runtime::WatchReceiver as _;
+use openraft::async_runtime::{WatchReceiver as _, WatchSender as _};
 use openraft::errors::{
     ClientWriteError, Fatal, LinearizableReadError, RaftError as OpenraftError,
 };
-use openraft::metrics::RaftServerMetrics;
 use openraft::raft::{
-    AppendEntriesRequest, ClientWriteResponse, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, ClientWriteResponse, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
+use openraft::type_config::TypeConfigExt as _;
 use openraft::type_config::alias::{SnapshotOf, WatchReceiverOf};
 use openraft::{
     ChangeMembers, OptionalSend, OptionalSync, Raft, RaftMetrics, ReadPolicy, ServerState,
@@ -33,13 +33,47 @@ use crate::storage::snapshot::SnapshotFile;
 
 /// Raft's current knowledge of this node and of the other members.
 pub(crate) type Metrics = RaftMetrics<TypeConfig>;
-/// The subset of [`Metrics`] that identifies the leader.
-pub(crate) type Leadership = RaftServerMetrics<TypeConfig>;
 pub(crate) type MembershipChange = ChangeMembers<u64, Member>;
 /// A candidate's RequestVote request.
 pub(crate) type RequestVote = VoteRequest<TypeConfig>;
 /// A leader's AppendEntries request.
 pub(crate) type AppendBatch = AppendEntriesRequest<TypeConfig>;
+
+/// The subset of [`Metrics`] that identifies the leader and the voters. Openraft's own subset
+/// changes with every message from the leader, which would wake each waiting request.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    pub(crate) id: u64,
+    pub(crate) vote: Vote,
+    pub(crate) state: ServerState,
+    pub(crate) current_leader: Option<u64>,
+    pub(crate) voters: BTreeSet<u64>,
+}
+
+impl Leadership {
+    fn of(metrics: &Metrics) -> Self {
+        let &Metrics { id, vote, state, current_leader, .. } = metrics;
+        let voters = metrics.membership_config.voter_ids().collect();
+        Self { id, vote, state, current_leader, voters }
+    }
+
+    /// Returns a watch that follows `metrics` until Raft stops.
+    fn watch(mut metrics: MetricsWatch<Metrics>) -> MetricsWatch<Self> {
+        let (sender, receiver) = TypeConfig::watch_channel(Self::of(&metrics.current()));
+        tokio::spawn(async move {
+            while metrics.changed().await.is_ok() {
+                let now = Self::of(&metrics.current_and_mark_seen());
+                sender.send_if_modified(|known| std::mem::replace(known, now) != *known);
+            }
+        });
+        MetricsWatch(receiver)
+    }
+
+    /// Returns the id of the other node that this node has accepted as the leader of its term.
+    pub(crate) fn followed(&self) -> Option<u64> {
+        Some(self.vote.leader_id.voted_for).filter(|id| self.vote.committed && *id != self.id)
+    }
+}
 
 /// The reason why one attempt at a Raft write or linearizable read produced no result.
 pub(crate) enum AttemptError {
@@ -89,6 +123,9 @@ pub(crate) struct Consensus {
     raft: Raft<TypeConfig, StateMachine>,
     batches: ProposalBatcher,
     metrics: Arc<MetricsWatch<Metrics>>,
+    leadership: Arc<MetricsWatch<Leadership>>,
+    /// Whether openraft's own election timer is wanted; see `guard/election.rs`.
+    builtin_timer: Arc<AtomicBool>,
     /// Whether this node takes part in elections.
     votes: Arc<AtomicBool>,
 }
@@ -97,13 +134,21 @@ impl Consensus {
     pub(super) fn new(raft: Raft<TypeConfig, StateMachine>) -> Self {
         let metrics = Arc::new(MetricsWatch(raft.metrics()));
         let batches = ProposalBatcher::start(raft.clone());
-        Self { raft, batches, metrics, votes: Arc::new(AtomicBool::new(true)) }
+        let leadership = Arc::new(Leadership::watch(MetricsWatch(raft.metrics())));
+        let (builtin_timer, votes) = (Arc::default(), Arc::new(AtomicBool::new(true)));
+        Self { raft, batches, metrics, leadership, builtin_timer, votes }
     }
 
     /// Enables or disables this node's participation in elections.
     pub(crate) fn set_voting(&self, votes: bool) {
         self.votes.store(votes, Ordering::Relaxed);
-        self.raft.runtime_config().elect(votes);
+        self.raft.runtime_config().elect(votes && self.builtin_timer.load(Ordering::Relaxed));
+    }
+
+    /// Enables or disables openraft's own election timer. It runs only while this node votes.
+    pub(crate) fn set_builtin_election_timer(&self, enabled: bool) {
+        self.builtin_timer.store(enabled, Ordering::Relaxed);
+        self.raft.runtime_config().elect(enabled && self.votes.load(Ordering::Relaxed));
     }
 
     fn check_voting(&self) -> Result<(), RaftError> {
@@ -127,7 +172,7 @@ impl Consensus {
 
     /// Returns a watch on the leadership metrics.
     pub(crate) fn watch_leadership(&self) -> MetricsWatch<Leadership> {
-        MetricsWatch(self.raft.server_metrics())
+        MetricsWatch::clone(&self.leadership)
     }
 
     /// Returns true if this node believes that it is the leader.
@@ -135,20 +180,14 @@ impl Consensus {
         self.raft.is_leader()
     }
 
-    /// Returns the timeout of one heartbeat.
-    pub(crate) fn heartbeat_timeout(&self) -> Duration {
+    /// Returns the configured interval between heartbeats.
+    pub(crate) fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.raft.config().heartbeat_interval)
     }
 
     /// Sends a heartbeat if this node is the leader.
     pub(crate) async fn send_heartbeat(&self) -> Result<(), RaftError> {
         self.raft.trigger().heartbeat().await.map_err(stopped)
-    }
-
-    /// Enables or disables openraft's periodic timer check. While it is disabled, openraft neither
-    /// starts elections nor sends heartbeats automatically.
-    pub(crate) fn set_ticking(&self, ticks: bool) {
-        self.raft.runtime_config().tick(ticks);
     }
 
     /// Proposes a command as the leader and waits until it has been applied on this node.
@@ -213,9 +252,20 @@ impl Consensus {
         Ok(answer.await.map_err(stopped)?.err().map(|error| error.to_string()))
     }
 
-    /// Starts an election if a pre-vote shows that this node would win.
+    /// Ends the lease that this node has granted to the other node identified by `vote`, so that
+    /// this node may campaign and vote. The next message from that leader renews the lease.
+    pub(crate) async fn end_lease(&self, vote: Vote) -> Result<(), RaftError> {
+        // Openraft ends a lease only for a leadership transfer. Only the target of a transfer can
+        // refuse it, and this node is not the target.
+        let request = TransferLeaderRequest::new(vote, vote.leader_id.voted_for, None);
+        self.raft.handle_transfer_leader(request).await.map(drop).map_err(stopped)
+    }
+
+    /// Starts an election if this node votes and a pre-vote shows that it would win.
     pub(crate) async fn start_election(&self) -> Result<(), RaftError> {
-        self.check_voting()?;
+        if self.check_voting().is_err() {
+            return Ok(());
+        }
         self.raft.trigger().elect(true).await.map_err(stopped)
     }
 
@@ -247,7 +297,7 @@ impl Consensus {
     pub(crate) fn append(
         &self,
         batches: impl Stream<Item = AppendBatch> + Send + 'static,
-    ) -> impl Stream<Item = Result<StreamAppendResult<TypeConfig>, Fatal<TypeConfig>>> + Send + 'static
+    ) -> impl Stream<Item = Result<AppendResult<TypeConfig>, Fatal<TypeConfig>>> + Send + 'static
     {
         self.raft.stream_append(batches)
     }
@@ -298,6 +348,12 @@ pub(crate) fn quorum_age(metrics: &Metrics) -> Option<Duration> {
     metrics.last_quorum_acked.as_ref().map(|at| openraft::Instant::elapsed(&**at))
 }
 
+/// Returns the time since this follower last accepted a message from its leader, or `None` if it has
+/// accepted none since it started or voted.
+pub(crate) fn leader_contact_age(metrics: &Metrics) -> Option<Duration> {
+    metrics.last_leader_contact.as_ref().map(|at| openraft::Instant::elapsed(&**at))
+}
+
 /// Returns the time since each other member last responded to this leader. Members that never
 /// responded are omitted.
 pub(crate) fn last_response_ages(metrics: &Metrics) -> impl Iterator<Item = (u64, Duration)> {
@@ -343,8 +399,6 @@ fn membership_log_id(
 
 #[cfg(test)]
 mod tests {
-    use openraft::async_runtime::WatchSender as _;
-    use openraft::type_config::TypeConfigExt as _;
     use tokio::time::Instant;
 
     use super::*;

@@ -12,8 +12,8 @@ use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError
 use openraft::network::v2::RaftNetworkV2;
 use openraft::network::{RPCOption, RaftNetworkFactory};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ use tokio::time::error::Elapsed;
 use tonic::{Request, Status};
 
 use super::chunks::{send_chunks, wait_for_send_error};
-use super::outgoing::{APPEND_TIMEOUT, InFlightTracker, piggyback_commits, with_stream_guard};
+use super::outgoing::{InFlightTracker, piggyback_commits, with_stream_guard};
 use super::types::{TypeConfig, Vote, position};
 use super::wire::{
     append_result_from_wire, append_to_wire, log_id_to_wire, sanitise_response_vote,
@@ -30,6 +30,7 @@ use super::wire::{
 };
 use crate::raft::api::Member;
 use crate::raft::confirm::LogicalTime;
+use crate::raft::distance::RESPONSE_TIMEOUT;
 use crate::raft::peers::{ConnectionClass, PeerClient, Peers};
 use crate::storage::snapshot::SnapshotFile;
 
@@ -88,8 +89,7 @@ struct HeartbeatStream {
 }
 
 impl HeartbeatStream {
-    /// Opens a stream and exchanges its first heartbeat in one round trip. With two, a link whose
-    /// delay has made one heartbeat time out would make all further ones time out too.
+    /// Opens a stream and exchanges its first heartbeat in one round trip.
     async fn open(
         address: String,
         mut client: PeerClient,
@@ -142,13 +142,13 @@ impl Connection {
     async fn wait_until_joined(&self) -> Result<(), RPCError<TypeConfig>> {
         // The address book is missing only during startup, before this node can win an election.
         let Some(book) = self.peers.book() else { return Ok(()) };
-        tokio::time::timeout(APPEND_TIMEOUT, book.wait_until_joined(self.member.id))
+        tokio::time::timeout(RESPONSE_TIMEOUT, book.wait_until_joined(self.member.id))
             .await
             .map_err(|_| unreachable(message_error("its membership is not committed yet")))?
             .map_err(unreachable)?;
         let mut new_learners = self.peers.new_learners.subscribe();
         let released = new_learners.wait_for(|waiting| !waiting.contains(&self.member.id));
-        tokio::time::timeout(APPEND_TIMEOUT, released)
+        tokio::time::timeout(RESPONSE_TIMEOUT, released)
             .await
             .map_err(|_| unreachable(message_error("its snapshot is not ready yet")))?
             .map(drop)
@@ -181,13 +181,12 @@ impl Connection {
         self.peers.client(&self.member, ConnectionClass::Control).map_err(unreachable)
     }
 
-    /// Sends one request without entries over the heartbeat stream. If the future is cancelled
-    /// midway, the next call opens a new stream, so a response is never mistaken for that of a
-    /// later request.
+    /// Sends one request without entries over the heartbeat stream. After a timeout, the next call
+    /// opens a new stream, so a response is never mistaken for that of a later request.
     async fn send_heartbeat(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-    ) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let heartbeats = self.heartbeats.take();
         let heartbeats =
             heartbeats.filter(|open| self.peers.is_valid_at(&self.member, &open.address));
@@ -195,13 +194,17 @@ impl Connection {
         let matching = matching.map(position);
         let (request, sent) =
             (encode_with_quorum_age(&self.peers, request), Some(LogicalTime::now()));
-        let exchanged = match heartbeats {
-            Some(mut open) => open.exchange(request).await.map(|answer| (open, answer)),
-            None => HeartbeatStream::open(self.address()?, self.control()?, request).await,
+        let exchange = async {
+            match heartbeats {
+                Some(mut open) => open.exchange(request).await.map(|answer| (open, answer)),
+                None => HeartbeatStream::open(self.address()?, self.control()?, request).await,
+            }
+            .map_err(unreachable)
         };
-        let (heartbeats, answer) = exchanged.map_err(unreachable)?;
+        let (heartbeats, answer) =
+            tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(unreachable)??;
         let result = decode_append_response(&self.peers, (self.member.id, term), sent, answer)?;
-        if let (Err(StreamAppendError::Conflict(_)), Some(matching)) = (&result, matching)
+        if let (Err(AppendError::Conflict { .. }), Some(matching)) = (&result, matching)
             && !self.peers.is_reverted(self.member.id)
         {
             return Err(self.lost_entries(term, matching));
@@ -217,8 +220,7 @@ impl Connection {
     fn lost_entries(&self, term: u64, matching: Position) -> RPCError<TypeConfig> {
         self.peers.record_acknowledged(self.member.id, term, matching);
         let (peers, member) = (Arc::clone(&self.peers), self.member.clone());
-        // Spawned because the handshake does not fit within the heartbeat timeout. `handshake` logs
-        // its own result.
+        // Spawned so that it delays no heartbeat. `handshake` logs its own result.
         tokio::spawn(async move { drop(peers.handshake(&member, term).await) });
         unreachable(message_error("the member lost entries that it had acknowledged"))
     }
@@ -227,7 +229,7 @@ impl Connection {
     fn send_heartbeats<'s, S>(
         &'s mut self,
         input: S,
-    ) -> BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>
+    ) -> BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -238,13 +240,13 @@ impl Connection {
         answers.boxed()
     }
 
-    /// Awaits a peer RPC within openraft's deadline. Any failure is reported as unreachable.
+    /// Awaits a peer RPC within the response timeout, because openraft never cancels one. Any
+    /// failure is reported as unreachable.
     async fn call_with_deadline<T>(
         &self,
-        option: &RPCOption,
         call: impl Future<Output = Result<tonic::Response<T>, Status>>,
     ) -> Result<T, RPCError<TypeConfig>> {
-        match tokio::time::timeout(option.hard_ttl(), call).await {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, call).await {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => {
                 if status.code() == tonic::Code::PermissionDenied {
@@ -260,7 +262,7 @@ impl Connection {
         &'s mut self,
         input: S,
     ) -> Result<
-        BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+        BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
         RPCError<TypeConfig>,
     >
     where
@@ -284,7 +286,7 @@ impl Connection {
             traffic.track(allowed.map(move |request| encode_with_quorum_age(&stamping, request)));
         let (stream_guard, requests) = with_stream_guard(requests);
         let call = client.append(requests);
-        let Ok(answers) = tokio::time::timeout(APPEND_TIMEOUT, call).await else {
+        let Ok(answers) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await else {
             self.peers.disconnect(&self.member, ConnectionClass::Log);
             return Err(unreachable(message_error("timed out opening the replication stream")));
         };
@@ -336,17 +338,17 @@ fn decode_append_response(
     (member, term): (NodeId, u64),
     sent: Option<LogicalTime>,
     answer: pb::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>> {
+) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
     let result = append_result_from_wire(answer, peers.now()).map_err(unreachable)?;
     if let Some(sent) = sent.filter(|_| result.is_ok() && !peers.is_denied(member)) {
         peers.confirmations.record(member, term, sent);
     }
     let own = (peers.identity().id, term);
     Ok(result.map_err(|error| match error {
-        StreamAppendError::HigherVote(vote) => {
-            StreamAppendError::HigherVote(sanitise_response_vote(vote, own, member))
+        AppendError::HigherVote(vote) => {
+            AppendError::HigherVote(sanitise_response_vote(vote, own, member))
         }
-        conflict @ StreamAppendError::Conflict(_) => conflict,
+        conflict @ AppendError::Conflict { .. } => conflict,
     }))
 }
 
@@ -356,9 +358,9 @@ async fn next_append_response(
     (peers, member, term): (&Peers, NodeId, u64),
     answers: &mut tonic::Streaming<pb::AppendResponse>,
     traffic: &InFlightTracker,
-) -> Result<Option<Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>, Elapsed> {
+) -> Result<Option<Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, Elapsed> {
     let answer = loop {
-        let until = traffic.deadline().unwrap_or_else(|| Instant::now() + APPEND_TIMEOUT);
+        let until = traffic.deadline().unwrap_or_else(|| Instant::now() + RESPONSE_TIMEOUT);
         match tokio::time::timeout_at(until, answers.message()).await {
             Ok(answer) => break answer,
             Err(elapsed) if traffic.deadline().is_some_and(|until| until <= Instant::now()) => {
@@ -382,12 +384,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match tokio::time::timeout(option.hard_ttl(), self.send_heartbeat(request)).await {
-            Ok(result) => Ok(result?.into()),
-            Err(elapsed) => Err(unreachable(elapsed)),
-        }
+        _option: RPCOption,
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
+        self.send_heartbeat(request).await
     }
 
     fn stream_append<'s, S>(
@@ -397,7 +396,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     ) -> futures::future::BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
             RPCError<TypeConfig>,
         >,
     >
@@ -413,23 +412,24 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     async fn vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.control()?;
-        let response =
-            self.call_with_deadline(&option, client.vote(vote_request_to_wire(&request))).await?;
+        let response = self.call_with_deadline(client.vote(vote_request_to_wire(&request))).await?;
         vote_response_from_wire(response, self.peers.now()).map_err(unreachable)
     }
 
     async fn pre_vote(
         &mut self,
         request: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.control()?;
-        let response = self
-            .call_with_deadline(&option, client.pre_vote(vote_request_to_wire(&request)))
-            .await?;
+        let sent = Instant::now();
+        let response =
+            self.call_with_deadline(client.pre_vote(vote_request_to_wire(&request))).await?;
+        // An election must succeed even if the distance has only just grown.
+        self.peers.round_trips.record(self.member.id, sent.elapsed());
         vote_response_from_wire(response, self.peers.now()).map_err(unreachable)
     }
 
@@ -477,7 +477,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
     async fn transfer_leader(
         &mut self,
         request: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let mut client = self.control()?;
         let wire = pb::TransferLeaderRequest {
@@ -485,8 +485,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             to: *request.to_node_id(),
             last_log_id: request.last_log_id().map(log_id_to_wire),
         };
-        let response =
-            self.call_with_deadline(&option, client.transfer_leader(Request::new(wire))).await?;
+        let response = self.call_with_deadline(client.transfer_leader(Request::new(wire))).await?;
         if response.accepted {
             Ok(Ok(()))
         } else {

@@ -14,10 +14,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::raft::confirm::LogicalTime;
+use crate::raft::distance::RESPONSE_TIMEOUT;
 
-/// Timeout for a follower's response to a small request. When it expires, the stream is closed and
-/// reopened.
-pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum supported link speed (128 kbit/s), from which a large request gets extra time. Such a
 /// link can still deliver a batch of the maximum size. With a fixed timeout, that batch would be
 /// retried forever and never arrive.
@@ -57,11 +55,11 @@ impl InFlightTracker {
         let state = self.0.lock();
         match state.in_flight.front() {
             Some((taken, _, bytes)) => {
-                let timeout = APPEND_TIMEOUT.saturating_add(transfer_time(*bytes));
+                let timeout = RESPONSE_TIMEOUT.saturating_add(transfer_time(*bytes));
                 state.last_response.max(*taken).checked_add(timeout)
             }
             None if state.drained => None,
-            None => state.last_response.checked_add(APPEND_TIMEOUT),
+            None => state.last_response.checked_add(RESPONSE_TIMEOUT),
         }
     }
 
@@ -204,7 +202,7 @@ mod tests {
         let (sender, receiver) = futures::channel::mpsc::unbounded();
         let mut requests = traffic.track(receiver);
         assert!(requests.next().now_or_never().is_none());
-        tokio::time::advance(APPEND_TIMEOUT * 10).await;
+        tokio::time::advance(RESPONSE_TIMEOUT * 10).await;
         assert_eq!(traffic.deadline(), None, "silence is no fault while nothing is asked");
         sender.unbounded_send(request(10)).unwrap();
         sender.unbounded_send(request(160 * 1024)).unwrap();
@@ -214,11 +212,11 @@ mod tests {
             let late = deadline.unwrap().duration_since(since);
             late >= after && late <= after + small
         };
-        assert!(near(traffic.deadline(), APPEND_TIMEOUT, sent));
+        assert!(near(traffic.deadline(), RESPONSE_TIMEOUT, sent));
         assert!(requests.next().now_or_never().is_some());
         tokio::time::advance(Duration::from_secs(1)).await;
         traffic.record_response();
-        let large = APPEND_TIMEOUT + Duration::from_secs(10);
+        let large = RESPONSE_TIMEOUT + Duration::from_secs(10);
         assert!(near(traffic.deadline(), large, Instant::now()), "{:?}", traffic.deadline());
     }
 }

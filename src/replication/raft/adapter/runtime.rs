@@ -17,7 +17,8 @@ pub(crate) struct Runtime(TokioRuntime);
 /// Adapter that presents the runtime's random source as the RNG that openraft expects.
 pub(crate) struct RuntimeRng;
 
-fn draw() -> u64 {
+/// Returns a random number for an election timeout.
+pub(crate) fn draw() -> u64 {
     static FIRST: OnceLock<u64> = OnceLock::new();
     if bug_injection::is(InjectedBug::TimeoutDrawnOnce) {
         *FIRST.get_or_init(runtime::random_u64)

@@ -11,6 +11,7 @@ use super::log_store::LogStore;
 use super::machine::StateMachine;
 use super::network::Network;
 use crate::raft::api::{RaftTimeouts, StorageSizes};
+use crate::raft::contact::QUORUM_FRESHNESS_WINDOW;
 
 /// Maximum number of entries in one replication request.
 const MAX_PAYLOAD_ENTRIES: u64 = 512;
@@ -18,20 +19,24 @@ const MAX_PAYLOAD_ENTRIES: u64 = 512;
 /// Validates the Raft timing settings and builds openraft's configuration.
 pub(crate) fn configure(times: &RaftTimeouts, sizes: &StorageSizes) -> Result<Arc<Config>, String> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    // A leader accepts writes only while it has the lease, so the lease must outlast two round trips
+    // between sites. Openraft's election timeouts otherwise only limit a leadership transfer.
+    let lease = times.election_max.max(QUORUM_FRESHNESS_WINDOW);
     let config = Config {
         cluster_name: "holdfast".into(),
         heartbeat_interval: ms(times.heartbeat),
-        election_timeout_min: ms(times.election_min),
-        election_timeout_max: ms(times.election_max),
+        election_timeout_min: ms(times.election_min.max(lease * 3 / 4)),
+        election_timeout_max: ms(lease),
+        // The timers are in `guard/heartbeat.rs` and `guard/election.rs`.
+        enable_tick: false,
+        enable_elect: false,
         max_payload_entries: MAX_PAYLOAD_ENTRIES,
         // Snapshots are triggered by log size; see `guard/snapshots.rs`.
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: sizes.wal_keep_entries,
         enable_pre_vote: Some(true),
-        // A leader replicates entries before they are on its own disk. After a crash and restart it
-        // may lack entries that a follower holds. If it resumed leadership in the same term, it
-        // would assign the same log id to a different entry, which cannot be detected. A restarted
-        // leader must therefore win an election like any other node.
+        // A restarted leader would campaign immediately, without a pre-vote, and even if it runs on
+        // a disk copy and must not vote.
         enable_leader_restore: Some(false),
         ..Config::default()
     };

@@ -8,7 +8,7 @@ use holdfast_state::Position;
 use openraft::EntryPayload;
 use openraft::impls::leader_id_std::LeaderId;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, ConflictHint, VoteRequest, VoteResponse,
 };
 use prost::Message as _;
 
@@ -235,12 +235,15 @@ pub(crate) fn append_from_wire(
     Ok(request)
 }
 
-pub(crate) fn append_result_to_wire(result: StreamAppendResult<TypeConfig>) -> pb::AppendResponse {
+pub(crate) fn append_result_to_wire(result: AppendResult<TypeConfig>) -> pb::AppendResponse {
     use pb::append_response::Result as Wire;
     let result = match result {
         Ok(id) => Wire::Accepted(pb::AppendAccepted { log_id: id.as_ref().map(log_id_to_wire) }),
-        Err(StreamAppendError::Conflict(id)) => Wire::Conflict(log_id_to_wire(&id)),
-        Err(StreamAppendError::HigherVote(vote)) => Wire::HigherVote(vote_to_wire(&vote)),
+        Err(AppendError::Conflict { log_id, hint }) => Wire::Conflict(pb::AppendConflict {
+            log_id: Some(log_id_to_wire(&log_id)),
+            hint: hint.iter().flat_map(|hint| &hint.log_ids).map(log_id_to_wire).collect(),
+        }),
+        Err(AppendError::HigherVote(vote)) => Wire::HigherVote(vote_to_wire(&vote)),
     };
     pb::AppendResponse { result: Some(result) }
 }
@@ -248,14 +251,20 @@ pub(crate) fn append_result_to_wire(result: StreamAppendResult<TypeConfig>) -> p
 pub(crate) fn append_result_from_wire(
     response: pb::AppendResponse,
     now: Timestamp,
-) -> Result<StreamAppendResult<TypeConfig>, WireError> {
+) -> Result<AppendResult<TypeConfig>, WireError> {
     use pb::append_response::Result as Wire;
     Ok(match response.result.ok_or(WireError("append result is missing"))? {
         Wire::Accepted(accepted) => Ok(accepted.log_id.map(log_id_from_wire)),
-        Wire::Conflict(id) => Err(StreamAppendError::Conflict(log_id_from_wire(id))),
-        Wire::HigherVote(vote) => {
-            Err(StreamAppendError::HigherVote(vote_from_wire(Some(vote), now)?))
+        Wire::Conflict(pb::AppendConflict { log_id, hint }) => {
+            let log_id = log_id_from_wire(log_id.ok_or(WireError("conflict.log_id is missing"))?);
+            // The follower has removed the conflicting entry and all later ones.
+            if hint.iter().any(|id| id.index >= log_id.index) {
+                return Err(WireError("conflict.hint is not before the conflict"));
+            }
+            let hint = ConflictHint::new(hint.into_iter().map(log_id_from_wire).collect());
+            Err(AppendError::Conflict { log_id, hint: Some(hint) })
         }
+        Wire::HigherVote(vote) => Err(AppendError::HigherVote(vote_from_wire(Some(vote), now)?)),
     })
 }
 
@@ -263,7 +272,7 @@ pub(crate) fn vote_request_to_wire(request: &VoteRequest<TypeConfig>) -> pb::Vot
     pb::VoteRequest {
         vote: Some(vote_to_wire(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_wire),
-        leadership_transfer: request.leadership_transfer,
+        transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_wire),
     }
 }
 
@@ -273,7 +282,8 @@ pub(crate) fn vote_request_from_wire(
 ) -> Result<VoteRequest<TypeConfig>, WireError> {
     let vote = vote_from_wire(request.vote, now)?;
     let mut vote = VoteRequest::new(vote, request.last_log_id.map(log_id_from_wire));
-    vote.leadership_transfer = request.leadership_transfer;
+    vote.leadership_transfer_from =
+        request.transfer_from.map(|from| vote_from_wire(Some(from), now)).transpose()?;
     Ok(vote)
 }
 

@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_core::domain::{NodeId, Timestamp};
 use holdfast_proto::peer::v1 as pb;
+use tokio::time::Instant;
 
 use super::ticker::Ticker;
 use crate::raft::api::Member;
@@ -25,7 +26,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// the end of the fault is noticed soon.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for another node's response to a request for its state digests and clock.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the lowest index for which both lists have a digest and the digests differ.
 fn first_difference(own: &[IndexedDigest], theirs: &[IndexedDigest]) -> Option<u64> {
@@ -64,7 +65,10 @@ async fn query_member(peers: &Peers, member: &Member) -> Option<pb::CompareRespo
     let call = client.compare(pb::CompareRequest {});
     // Other monitors deal with an unresponsive node. Here it is simply asked again in the next
     // round.
-    Some(tokio::time::timeout(RESPONSE_TIMEOUT, call).await.ok()?.ok()?.into_inner())
+    let (sent, timeout) = (Instant::now(), peers.round_trips.extend(COMPARE_TIMEOUT));
+    let response = tokio::time::timeout(timeout, call).await.ok()?.ok()?;
+    peers.round_trips.record(member.id, sent.elapsed());
+    Some(response.into_inner())
 }
 
 /// Sends a comparison request to every other member. Returns the responses that arrived.
@@ -73,6 +77,7 @@ pub(crate) async fn query_other_members(node: &Node) -> Vec<(NodeId, pb::Compare
         let metrics = node.0.link.raft.current_metrics();
         metrics.membership_config.nodes().map(|(_, member)| member.clone()).collect()
     };
+    node.0.link.peers.round_trips.retain(|id| members.iter().any(|member| member.id == id));
     let own = node.0.identity.id;
     let others = members.iter().filter(|member| member.id != own);
     let asked = others.map(|member| async {

@@ -1,9 +1,5 @@
-//! Sends the leader's heartbeats, and enables openraft's election timer only while no leader is in
-//! contact.
-//!
-//! By default openraft would check its timers five times per heartbeat, which accounted for half of
-//! an idle server's work. An idle leader skips every second heartbeat (docs/decisions, "An idle
-//! leader sends half of the heartbeats").
+//! Sends the leader's heartbeats. An idle leader skips every second heartbeat (docs/decisions, "An
+//! idle leader sends half of the heartbeats").
 
 use std::time::Duration;
 
@@ -17,45 +13,34 @@ use crate::raft::node::Node;
 /// one second the follower is no longer ready.
 pub(super) const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the heartbeat interval. It leaves enough time for each heartbeat to be answered within
-/// the leader's lease, which equals the maximum election timeout.
+/// Returns the heartbeat interval. It leaves enough time for each heartbeat to arrive before a
+/// follower ends the leader's lease, which it does after the maximum election timeout.
 fn period(times: &RaftTimeouts, is_idle: bool) -> Duration {
     let idle = (2 * times.heartbeat).min(times.election_max.saturating_sub(times.heartbeat));
     MAX_HEARTBEAT_INTERVAL.min(if is_idle { idle } else { times.heartbeat })
 }
 
-/// Sends heartbeats while this node is the leader, and enables the election timer only while no
-/// leader is in contact. Runs until Raft stops, because a draining leader must still send
-/// heartbeats.
+/// Sends heartbeats while this node is the leader. Runs until Raft stops, because a draining leader
+/// must still send heartbeats.
 pub(super) async fn watch(node: Node) {
     let (raft, times) = (&node.0.link.raft, &node.0.options.times);
     let (mut leadership, mut committed) = (raft.watch_leadership(), None);
     loop {
-        let (leads, follows) = {
-            let now = leadership.current_and_mark_seen();
-            (now.state.is_leader(), now.current_leader.is_some_and(|leader| leader != now.id))
-        };
-        // No election is due before the leader's lease expires, and the lease began after the
-        // leader's last quorum acknowledgement. An idle leader's acknowledgement is older.
-        let older = period(times, true).saturating_sub(times.heartbeat);
-        let lease_left = (times.election_max + older).saturating_sub(node.freshness().age);
-        let lease_is_valid = follows && !lease_left.is_zero();
-        raft.set_ticking(!leads && !lease_is_valid);
-        if leads && raft.send_heartbeat().await.is_err() {
+        while !leadership.current_and_mark_seen().state.is_leader() {
+            if leadership.changed().await.is_err() {
+                return;
+            }
+        }
+        if raft.send_heartbeat().await.is_err() {
             return;
         }
         let is_idle = {
             let now = raft.current_metrics();
             let before = std::mem::replace(&mut committed, now.local_committed.map(|id| id.index));
-            leads && before == now.last_log_index
+            before == now.last_log_index
         };
-        let (period, now) = (period(times, is_idle), Instant::now());
-        let until = if lease_is_valid {
-            now + lease_left
-        } else {
-            next_aligned(node.0.started, period, now)
-        };
-        if let Ok(Err(_)) = timeout_at(until, leadership.changed()).await {
+        let next = next_aligned(node.0.started, period(times, is_idle), Instant::now());
+        if let Ok(Err(_)) = timeout_at(next, leadership.changed()).await {
             return;
         }
     }

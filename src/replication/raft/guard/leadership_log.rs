@@ -58,7 +58,9 @@ pub(crate) async fn watch(node: Node) {
         let mut seen = take_sample(&node);
         let leads = seen.leader.is_some_and(|(leader, _)| leader == node.0.identity.id);
         led_since = if leads { led_since.or(Some(now)) } else { None };
-        if led_since.is_none_or(|since| now.duration_since(since) < UNRESPONSIVE_TIMEOUT) {
+        if led_since.is_none_or(|since| {
+            now.duration_since(since) < node.extend_for_distance(UNRESPONSIVE_TIMEOUT)
+        }) {
             seen.unresponsive.clear();
         }
         // A member that was removed has not answered again.
@@ -76,7 +78,7 @@ fn take_sample(node: &Node) -> LeadershipSample {
     let metrics = node.0.link.raft.current_metrics();
     let leader = node.known_leader(&metrics).map(|leader| (leader, metrics.current_term));
     let answering: BTreeSet<u64> = last_response_ages(&metrics)
-        .filter(|(_, age)| *age < UNRESPONSIVE_TIMEOUT)
+        .filter(|(_, age)| *age < node.extend_for_distance(UNRESPONSIVE_TIMEOUT))
         .map(|(id, _)| id)
         .collect();
     let members = metrics.membership_config.nodes().map(|(id, _)| *id);

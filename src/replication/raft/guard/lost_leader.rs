@@ -124,9 +124,7 @@ async fn replace_leader(node: &Node, suspect: &SuspectedLeader) {
         leader = suspect.leader.id.get(),
         "the leader's process has ended; starting an election without waiting for its lease"
     );
-    // A leadership transfer is how openraft expresses that the leader gives up its lease. The
-    // leader sends the same request in a regular transfer.
-    if raft.handle_leadership_transfer(suspect.vote, suspect.leader.id.get(), None).await.is_err() {
+    if raft.end_lease(suspect.vote).await.is_err() {
         return;
     }
     tokio::time::sleep(ELECTION_STAGGER_DELAY * suspect.before).await;

@@ -143,6 +143,10 @@ pub(crate) async fn watch(node: Node) {
     }
 }
 
+fn election_timeout(node: &Node) -> Duration {
+    node.extend_for_distance(node.0.options.times.election_max)
+}
+
 /// Returns a sample of the replication state if this node is the leader and a quorum responds to
 /// it. Without such a quorum, the followers' election timeouts handle the failure.
 fn take_sample(node: &Node) -> Option<ReplicationSample> {
@@ -152,7 +156,7 @@ fn take_sample(node: &Node) -> Option<ReplicationSample> {
         term: metrics.current_term,
         last: metrics.last_log_index.unwrap_or(0),
         committed: metrics.local_committed.as_ref().map_or(0, |id| id.index),
-        late: age >= node.0.options.times.election_max,
+        late: age >= election_timeout(node),
     })
 }
 
@@ -192,7 +196,7 @@ async fn query_voter(node: &Node, member: Member, matched_if_alive: Option<u64>)
         index_and_disk_low(&node.report())
     } else {
         let question = crate::raft::status::query(&node.0.link.peers, &member);
-        match tokio::time::timeout(node.0.options.times.election_max, question).await {
+        match tokio::time::timeout(election_timeout(node), question).await {
             Ok(answer) => index_and_disk_low(&answer.ok()?),
             Err(_) => (matched_if_alive?, false),
         }
@@ -248,7 +252,7 @@ async fn force_transfer(node: &Node, to: &Member, vote: Vote) -> bool {
         }
         Some(())
     };
-    let election = node.0.options.times.election_max * TRANSFER_TIMEOUT_FACTOR;
+    let election = election_timeout(node) * TRANSFER_TIMEOUT_FACTOR;
     let replaced = tokio::time::timeout(election, replaced).await.ok().flatten().is_some();
     if !replaced {
         tracing::warn!(

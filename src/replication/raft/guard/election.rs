@@ -1,0 +1,73 @@
+//! The election timer.
+//!
+//! Openraft has one fixed time both for the leader's lease, without which the leader accepts no
+//! write, and for the followers' wait before an election. Across sites the lease must outlast
+//! several round trips, while a local cluster should replace its leader quickly. Openraft therefore
+//! gets a long lease (`adapter/start.rs`), and this timer ends a follower's lease and starts its
+//! elections according to the measured distance.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::raft::adapter::consensus::{Leadership, leader_contact_age};
+use crate::raft::adapter::runtime::draw;
+use crate::raft::api::RaftError;
+use crate::raft::node::Node;
+
+/// Runs the election timer, which restarts whenever the vote or the voters change. Runs until Raft
+/// stops, because the other nodes may need the vote of a draining node.
+pub(super) async fn watch(node: Node) {
+    let raft = &node.0.link.raft;
+    let mut leadership = raft.watch_leadership();
+    loop {
+        let now = leadership.current_and_mark_seen().clone();
+        // Only openraft can end a leadership transfer that has failed, and it elects a single voter
+        // without any wait.
+        let is_left_to_openraft =
+            now.state.is_leader() || now.voters.iter().all(|id| *id == now.id);
+        raft.set_builtin_election_timer(is_left_to_openraft);
+        tokio::select! {
+            biased;
+            changed = leadership.changed() => if changed.is_err() { return },
+            Err(_stopped) = run_timer(&node, &now), if !is_left_to_openraft => return,
+        }
+    }
+}
+
+/// Starts one pre-vote after another while no leader is in contact.
+async fn run_timer(node: &Node, leadership: &Leadership) -> Result<Infallible, RaftError> {
+    let (raft, started) = (&node.0.link.raft, Instant::now());
+    let lease_end = || {
+        let age = leader_contact_age(&raft.current_metrics()).unwrap_or(started.elapsed());
+        let left = node.extend_for_distance(node.0.options.times.election_max).saturating_sub(age);
+        (leadership.followed().is_some() && !left.is_zero()).then(|| Instant::now() + left)
+    };
+    loop {
+        while let Some(end) = lease_end() {
+            sleep_until(end).await;
+        }
+        if leadership.followed().is_some() {
+            raft.end_lease(leadership.vote).await?;
+        }
+        sleep(election_delay(node, leadership)).await;
+        // Openraft ignores the request if a message from the leader has renewed the lease.
+        raft.start_election().await?;
+    }
+}
+
+/// Returns the time before this node's next pre-vote.
+///
+/// The random part prevents a split vote only if it is long compared with a round trip. Distant
+/// voters therefore also take turns in the order of their ids. Each turn lasts for the two round
+/// trips of a pre-vote and a vote.
+fn election_delay(node: &Node, leadership: &Leadership) -> Duration {
+    let times = &node.0.options.times;
+    let spread = times.election_max.saturating_sub(times.election_min).as_nanos();
+    let random = Duration::from_nanos_u128(u128::from(draw()).checked_rem(spread).unwrap_or(0));
+    let round_trip = node.0.link.peers.round_trips.longest();
+    let earlier = leadership.voters.range(..leadership.id);
+    let turns = earlier.filter(|id| Some(**id) != leadership.followed()).map(|_| 2 * round_trip);
+    times.election_min + random + round_trip + turns.sum::<Duration>()
+}
