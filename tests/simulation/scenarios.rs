@@ -155,6 +155,11 @@ fn idle_leader_heartbeats_every_200_ms_and_survives_300_ms_but_not_750() {
         sleep(Duration::from_millis(300)).await;
         followers.iter().for_each(|follower| turmoil::release(host(id), host(*follower)));
         assert!(!within(2_000, || leader.metrics().term != term).await, "there was an election");
+        // The followers have renewed the lease, so one of them cannot depose the leader.
+        turmoil::hold(host(id), host(followers[0]));
+        assert!(!within(1_500, || leader.metrics().term != term).await, "the lease stayed ended");
+        turmoil::release(host(id), host(followers[0]));
+        assert!(!within(1_000, || leader.metrics().term != term).await, "there was an election");
         // Best case: just after a heartbeat.
         assert!(within(1_000, || age() <= 20).await);
         followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));

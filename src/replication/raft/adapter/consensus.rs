@@ -20,10 +20,11 @@ use openraft::raft::{
     VoteResponse,
 };
 use openraft::type_config::TypeConfigExt as _;
-use openraft::type_config::alias::{SnapshotOf, WatchReceiverOf};
+use openraft::type_config::alias::{SerdeInstantOf, SnapshotOf, WatchReceiverOf};
 use openraft::{
     ChangeMembers, OptionalSend, OptionalSync, Raft, RaftMetrics, ReadPolicy, ServerState,
 };
+use parking_lot::Mutex;
 
 use super::batches::ProposalBatcher;
 use super::machine::StateMachine;
@@ -33,6 +34,7 @@ use crate::storage::snapshot::SnapshotFile;
 
 /// Raft's current knowledge of this node and of the other members.
 pub(crate) type Metrics = RaftMetrics<TypeConfig>;
+type LeaderContact = Option<SerdeInstantOf<TypeConfig>>;
 pub(crate) type MembershipChange = ChangeMembers<u64, Member>;
 /// A candidate's RequestVote request.
 pub(crate) type RequestVote = VoteRequest<TypeConfig>;
@@ -124,6 +126,8 @@ pub(crate) struct Consensus {
     batches: ProposalBatcher,
     metrics: Arc<MetricsWatch<Metrics>>,
     leadership: Arc<MetricsWatch<Leadership>>,
+    /// The vote whose lease [`Self::end_lease`] ended last, and the last contact with its leader then.
+    ended_lease: Arc<Mutex<Option<(Vote, LeaderContact)>>>,
     /// Whether openraft's own election timer is wanted; see `guard/election.rs`.
     builtin_timer: Arc<AtomicBool>,
     /// Whether this node takes part in elections.
@@ -136,7 +140,15 @@ impl Consensus {
         let batches = ProposalBatcher::start(raft.clone());
         let leadership = Arc::new(Leadership::watch(MetricsWatch(raft.metrics())));
         let (builtin_timer, votes) = (Arc::default(), Arc::new(AtomicBool::new(true)));
-        Self { raft, batches, metrics, leadership, builtin_timer, votes }
+        Self {
+            raft,
+            batches,
+            metrics,
+            leadership,
+            ended_lease: Arc::default(),
+            builtin_timer,
+            votes,
+        }
     }
 
     /// Enables or disables this node's participation in elections.
@@ -255,15 +267,26 @@ impl Consensus {
     /// Ends the lease that this node has granted to the other node identified by `vote`, so that
     /// this node may campaign and vote. The next message from that leader renews the lease.
     pub(crate) async fn end_lease(&self, vote: Vote) -> Result<(), RaftError> {
+        let contact = self.current_metrics().last_leader_contact;
+        *self.ended_lease.lock() = Some((vote, contact));
         // Openraft ends a lease only for a leadership transfer. Only the target of a transfer can
         // refuse it, and this node is not the target.
         let request = TransferLeaderRequest::new(vote, vote.leader_id.voted_for, None);
         self.raft.handle_transfer_leader(request).await.map(drop).map_err(stopped)
     }
 
-    /// Starts an election if this node votes and a pre-vote shows that it would win.
+    /// Returns the leader's vote if a message has renewed its lease since [`Self::end_lease`].
+    /// Openraft itself treats the lease as ended for the rest of the term.
+    fn renewed_lease(&self) -> Option<Vote> {
+        let (vote, contact) = (*self.ended_lease.lock())?;
+        let now = self.current_metrics();
+        (now.vote == vote && now.last_leader_contact != contact).then_some(vote)
+    }
+
+    /// Starts an election if this node votes, no leader has its lease, and a pre-vote shows that this
+    /// node would win.
     pub(crate) async fn start_election(&self) -> Result<(), RaftError> {
-        if self.check_voting().is_err() {
+        if self.check_voting().is_err() || self.renewed_lease().is_some() {
             return Ok(());
         }
         self.raft.trigger().elect(true).await.map_err(stopped)
@@ -290,6 +313,9 @@ impl Consensus {
         request: RequestVote,
     ) -> Result<VoteResponse<TypeConfig>, RaftError> {
         self.check_voting()?;
+        if let Some(vote) = self.renewed_lease() {
+            return Ok(VoteResponse::new(vote, None, false));
+        }
         self.raft.pre_vote(request).await.map_err(stopped)
     }
 

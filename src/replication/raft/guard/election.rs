@@ -52,7 +52,7 @@ async fn run_timer(node: &Node, leadership: &Leadership) -> Result<Infallible, R
             raft.end_lease(leadership.vote).await?;
         }
         sleep(election_delay(node, leadership)).await;
-        // Openraft ignores the request if a message from the leader has renewed the lease.
+        // This does nothing if a message from the leader has renewed the lease.
         raft.start_election().await?;
     }
 }

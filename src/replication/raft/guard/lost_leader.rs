@@ -133,7 +133,11 @@ async fn replace_leader(node: &Node, suspect: &SuspectedLeader) {
         if raft.current_metrics().vote != suspect.vote {
             return retry_after_split_vote(node, suspect).await;
         }
-        if node.is_stopping() || raft.start_election().await.is_err() {
+        // A message that the leader sent before it died may have renewed the lease.
+        if node.is_stopping()
+            || raft.end_lease(suspect.vote).await.is_err()
+            || raft.start_election().await.is_err()
+        {
             return;
         }
         tokio::time::sleep(ELECTION_STAGGER_DELAY * suspect.voters.max(1)).await;
