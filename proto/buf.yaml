@@ -15,7 +15,3 @@ lint:
       - holdfast/peer/v1/peer.proto
     RPC_RESPONSE_STANDARD_NAME:
       - holdfast/peer/v1/peer.proto
-# .ci/run compares the files with .ci/proto-baseline.binpb.gz (CONTRIBUTING.md).
-breaking:
-  use:
-    - FILE
