@@ -161,10 +161,10 @@ fn isolated_leaders_are_repeatedly_replaced_promptly() {
     assert!(passed, "{line}");
 }
 
-/// Seed 0 has one server 300 ms away, seed 3 has three sites, and seed 8 has one 120 ms away.
+/// Seed 0 has one server 300 ms away, and seed 11 has three sites that are 120 ms apart.
 #[test]
 fn any_one_of_three_distant_servers_may_fail() {
-    for seed in [0, 3, 8] {
+    for seed in [0, 11] {
         let (line, passed) = run_child_with_faults(seed, "sites");
         assert!(passed, "{line}");
     }

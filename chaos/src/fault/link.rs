@@ -284,6 +284,9 @@ pub fn delay_packets(queue: u16, base: u64, jitter: u64) -> anyhow::Result<()> {
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {
                 std::thread::park_timeout(Duration::from_micros(500));
             }
+            // The kernel discards the held packets when another fault removes a chain of rules, and
+            // then refuses their verdicts.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
             Err(error) => return Err(error).context("receiving a packet"),
         }
         while waiting.peek().is_some_and(|Reverse(first)| first.until <= Instant::now()) {

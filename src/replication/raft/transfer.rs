@@ -1,5 +1,6 @@
 //! Leadership transfer.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -45,7 +46,8 @@ impl LeaderLink {
     }
 
     /// Chooses the target of a leadership transfer: `to` if it is a responsive voter, or without
-    /// `to`, the most up-to-date responsive voter. Fails if there is no such voter.
+    /// `to`, the most up-to-date responsive voter, and among those the nearest. Fails if there is no
+    /// such voter.
     pub(super) fn transfer_target(&self, to: Option<NodeId>) -> Result<NodeId, RaftError> {
         let metrics = self.raft.current_metrics();
         let own = self.id().get();
@@ -65,9 +67,11 @@ impl LeaderLink {
             };
         }
         let replication = metrics.replication.iter().flatten();
-        let ahead = replication
-            .filter(|(id, _)| answering.contains(*id))
-            .max_by_key(|(_, matched)| matched.map(|m| m.index));
+        let ahead =
+            replication.filter(|(id, _)| answering.contains(*id)).max_by_key(|(id, matched)| {
+                let round_trip = self.peers.round_trips.to(NodeId::new(**id));
+                (matched.map(|m| m.index), round_trip.map(Reverse))
+            });
         ahead
             .map(|(id, _)| NodeId::new(*id))
             .ok_or_else(|| RaftError::Membership("no other voter answers".into()))

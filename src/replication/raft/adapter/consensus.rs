@@ -1,7 +1,7 @@
 //! Wraps openraft's `Raft` handle in this layer's types. Raft's status is exposed as openraft's
 //! metrics; no code outside this directory refers to openraft by name.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -28,7 +28,7 @@ use parking_lot::Mutex;
 
 use super::batches::ProposalBatcher;
 use super::machine::StateMachine;
-use super::types::{LogId, SnapshotMeta, TypeConfig, Vote, position};
+use super::types::{LogId, SnapshotMeta, StoredMembership, TypeConfig, Vote, position};
 use crate::raft::api::{Member, MemberRole, RaftError};
 use crate::storage::snapshot::SnapshotFile;
 
@@ -41,7 +41,7 @@ pub(crate) type RequestVote = VoteRequest<TypeConfig>;
 /// A leader's AppendEntries request.
 pub(crate) type AppendBatch = AppendEntriesRequest<TypeConfig>;
 
-/// The subset of [`Metrics`] that identifies the leader and the voters. Openraft's own subset
+/// The subset of [`Metrics`] that identifies the leader and the members. Openraft's own subset
 /// changes with every message from the leader, which would wake each waiting request.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Leadership {
@@ -49,14 +49,13 @@ pub(crate) struct Leadership {
     pub(crate) vote: Vote,
     pub(crate) state: ServerState,
     pub(crate) current_leader: Option<u64>,
-    pub(crate) voters: BTreeSet<u64>,
+    pub(crate) membership: Arc<StoredMembership>,
 }
 
 impl Leadership {
     fn of(metrics: &Metrics) -> Self {
         let &Metrics { id, vote, state, current_leader, .. } = metrics;
-        let voters = metrics.membership_config.voter_ids().collect();
-        Self { id, vote, state, current_leader, voters }
+        Self { id, vote, state, current_leader, membership: Arc::clone(&metrics.membership_config) }
     }
 
     /// Returns a watch that follows `metrics` until Raft stops.

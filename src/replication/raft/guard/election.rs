@@ -16,7 +16,7 @@ use crate::raft::adapter::runtime::draw;
 use crate::raft::api::RaftError;
 use crate::raft::node::Node;
 
-/// Runs the election timer, which restarts whenever the vote or the voters change. Runs until Raft
+/// Runs the election timer, which restarts whenever the vote or the members change. Runs until Raft
 /// stops, because the other nodes may need the vote of a draining node.
 pub(super) async fn watch(node: Node) {
     let raft = &node.0.link.raft;
@@ -26,7 +26,7 @@ pub(super) async fn watch(node: Node) {
         // Only openraft can end a leadership transfer that has failed, and it elects a single voter
         // without any wait.
         let is_left_to_openraft =
-            now.state.is_leader() || now.voters.iter().all(|id| *id == now.id);
+            now.state.is_leader() || now.membership.voter_ids().all(|id| id == now.id);
         raft.set_builtin_election_timer(is_left_to_openraft);
         tokio::select! {
             biased;
@@ -67,7 +67,7 @@ fn election_delay(node: &Node, leadership: &Leadership) -> Duration {
     let spread = times.election_max.saturating_sub(times.election_min).as_nanos();
     let random = Duration::from_nanos_u128(u128::from(draw()).checked_rem(spread).unwrap_or(0));
     let round_trip = node.0.link.peers.round_trips.longest();
-    let earlier = leadership.voters.range(..leadership.id);
-    let turns = earlier.filter(|id| Some(**id) != leadership.followed()).map(|_| 2 * round_trip);
+    let earlier = leadership.membership.voter_ids().filter(|id| *id < leadership.id);
+    let turns = earlier.filter(|id| Some(*id) != leadership.followed()).map(|_| 2 * round_trip);
     times.election_min + random + round_trip + turns.sum::<Duration>()
 }
