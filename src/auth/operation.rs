@@ -102,6 +102,8 @@ operations! {
     StoreBackup: Has(ChangeCluster);
     ListBackups: Has(ReadConfiguration);
     RecordRehearsal: Has(ChangeCluster);
+    ListFormerServers: Has(ChangeCluster);
+    FenceServer: Has(ChangeCluster);
 
     ListRecords: Has(ReadAudit);
     RunRecoveryAudit: Has(ReadAudit);

@@ -45,6 +45,14 @@ impl NamedNode {
         self.id_among(&addresses.collect::<Vec<_>>())
     }
 
+    /// Returns true if this names the server with that id and those addresses.
+    pub fn matches(&self, node: NodeId, addresses: &[String]) -> bool {
+        match self {
+            Self::Id(id) => *id == node,
+            Self::Host(name) => addresses.iter().any(|address| is_name_of(name, address)),
+        }
+    }
+
     /// Returns the node id, given the addresses of all members. A member may have several
     /// consecutive entries. A host name must match exactly one member.
     pub fn id_among(&self, addresses: &[(NodeId, String)]) -> Result<NodeId, CliError> {

@@ -1,6 +1,7 @@
 //! Backups.
 
 use futures::TryStreamExt as _;
+use holdfast_core::crypto::FenceOrder;
 use holdfast_proto::v1;
 
 use super::call::stream_error;
@@ -42,6 +43,17 @@ impl Client {
     pub async fn record_rehearsal(&self, backup: String) -> Result<(), ClientError> {
         let message = v1::RecordRehearsalRequest { request_id: new_request_id(), backup };
         self.call(message).await.map(drop)
+    }
+
+    /// Lists the servers that a restore has superseded.
+    pub async fn former_servers(&self) -> Result<v1::ListFormerServersResponse, ClientError> {
+        self.read(v1::ListFormerServersRequest {}).await
+    }
+
+    /// Stores an order that stops a former server.
+    pub async fn fence_server(&self, order: &FenceOrder) -> Result<(), ClientError> {
+        let (request_id, order) = (new_request_id(), order.to_bytes());
+        self.call(v1::FenceServerRequest { request_id, order }).await.map(drop)
     }
 
     /// Converts the status of a broken read-only stream into an error.

@@ -14,6 +14,7 @@ mod certificate;
 mod csr;
 mod device_key;
 mod error;
+mod fence;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod kem;
@@ -47,6 +48,7 @@ pub use certificate::{parse_pem_certificates, read_pem_certificates};
 pub use csr::{CsrError, read_csr};
 pub use device_key::{DeviceKey, certificate_pem};
 pub use error::{CertificateError, CryptoError, RootKeyFault};
+pub use fence::{FenceFields, FenceOrder};
 pub use kem::PrivateKey;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use key_pair::known_pkcs8;

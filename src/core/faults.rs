@@ -54,6 +54,9 @@ components! {
     /// The LDAP directory that checks passwords.
     Directory = "directory",
 
+    /// A server from before a restore, which must not run.
+    FormerMemberServing = "former_member_serving",
+
     /// The destination of the server's log.
     LogOutput = "log_output",
 

@@ -29,7 +29,7 @@ pub use config::{
     anonymous_port_config, browser_port_config, browser_signing_key, client_port_config,
     peer_port_config, provider_config, syslog_client_config,
 };
-pub use config::{client_config, peer_client_config, renewal_client_config};
+pub use config::{client_config, peer_client_config, probe_client_config, renewal_client_config};
 pub use conn::{Conn, PeerCertificates};
 pub use connect::{ClientStream, Connector, connect, handshake};
 pub use error::TlsError;

@@ -7,6 +7,7 @@ mod backup;
 mod backup_file;
 mod connection_file;
 mod custody;
+mod fence;
 mod freeze;
 mod help;
 mod lost_changes;
@@ -192,6 +193,14 @@ enum ClusterCommand {
     ///
     /// Example: `holdfast cluster invite --host keys2.example.org --host keys3.example.org`
     Invite(setup::InviteArgs),
+    /// Stop servers from before a restore, now or when they return
+    ///
+    /// Run this against the restored cluster. It signs an order for each named server with your
+    /// certificate and with that server's root key. Without a name, it only lists the former
+    /// servers. The exit code is 7 if one of them is still running.
+    ///
+    /// Example: `holdfast cluster fence keys1 keys2 keys3 --key-file root.key`
+    Fence(fence::FenceArgs),
 }
 
 /// Parses the process's arguments and runs the command.
@@ -273,6 +282,7 @@ fn dispatch(context: &Context, command: Command) -> CommandFuture<'_> {
         Command::Backup(BackupCommand::Freeze(command)) => Box::pin(freeze::run(context, command)),
         Command::Cluster(ClusterCommand::Api(command)) => cluster::run(context, command),
         Command::Cluster(ClusterCommand::Invite(args)) => Box::pin(setup::invite(context, args)),
+        Command::Cluster(ClusterCommand::Fence(args)) => Box::pin(fence::order(context, args)),
         Command::Setup(SetupCommand::Host(command)) => Box::pin(setup::run(context, command)),
         Command::RootKey(command) => Box::pin(root_key::run(context, command)),
         Command::Device(command) => device::run(context, command),

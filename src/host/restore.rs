@@ -291,7 +291,7 @@ fn text(text: String) -> Result<Text, CliError> {
 
 pub(crate) async fn from_data_dir(context: &Context, args: FromDataDirArgs) -> CommandResult {
     let ((location, name), work) = (new_file(&args.to).await?, work_directory()?);
-    let Salvaged { snapshot, meta, cluster, root_check, damage } =
+    let Salvaged { snapshot, meta, cluster, root_check, damage, .. } =
         salvage(StdFs.into(), &args.data_dir, work.path()).map_err(failed)?;
     // The server's own backup key is not used: the disk may lack it, or have that of an earlier root
     // key. The holder of the root key vouches for the disk instead.
@@ -391,7 +391,8 @@ impl Show for RestoredView {
             .line(format!("It has {} devices and {} recovery keys. New keys are encrypted with {}.", state.devices, state.keys, state.suite))
             .line(origin)
             .lines(unconfirmed)
-            .line("All enrolment tokens are revoked. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.");
+            .line("All enrolment tokens are revoked. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.")
+            .line("A restore does not stop the former servers. If they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" in the manual).");
         let output = self
             .missing
             .add_to(output)

@@ -18,6 +18,8 @@ use holdfast_server::config::{Config, ConfigSources};
 use holdfast_state::StateVersion;
 use serde::Serialize;
 
+use crate::fence;
+
 /// Arguments of `holdfast server`.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -39,6 +41,16 @@ enum ServerCommand {
     /// This is only needed if a majority of the servers has moved, so that no leader can be
     /// elected. A single server that moves notifies the others automatically.
     SetAddress(Box<SetAddressArgs>),
+    /// Show whether this host's server is fenced, and list its keys that are newer than the backup
+    ///
+    /// No recovery key is shown. The temporary directory (TMPDIR) needs free space for a copy of the
+    /// data.
+    FenceStatus(Box<ConfigSources>),
+    /// Undo the fence of this host's server, so that it can be started again
+    ///
+    /// The order that fenced the server never works again. Stop the restored cluster first, because
+    /// otherwise two clusters serve the same devices.
+    Unfence(Box<ConfigSources>),
 }
 
 #[derive(Debug, clap::Args)]
@@ -73,6 +85,10 @@ pub(crate) fn run(args: ServerArgs, printer: Printer) -> ExitCode {
         None => holdfast_server::run(args.run, StateVersion::NEWEST),
         Some(ServerCommand::Config(command)) => finish(config::run(command, printer), printer),
         Some(ServerCommand::SetAddress(args)) => finish(set_address(*args, printer), printer),
+        Some(ServerCommand::FenceStatus(config)) => {
+            finish(fence::status(*config, printer), printer)
+        }
+        Some(ServerCommand::Unfence(config)) => finish(fence::undo(*config, printer), printer),
     }
 }
 

@@ -27,6 +27,7 @@ mod enrolment_layer;
 mod enums;
 mod erasure;
 mod escrow;
+mod fence;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod fuzzing;
 mod guard;
@@ -55,6 +56,7 @@ pub use caller_limits::CallerLimits;
 pub use cluster::encode_member;
 pub use disclosure_controls::approvals_from;
 pub use enrolment_layer::{EnrolmentLayer, WithEnrolment};
+pub use fence::FenceApi;
 pub use guard::{CallGuard, CallGuardLayer};
 pub use login::LoginServices;
 pub use observe::{ObserveLayer, Observed, RpcMetrics};

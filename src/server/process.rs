@@ -16,7 +16,8 @@ use holdfast_core::fs::StdFs;
 use holdfast_core::hardening;
 use holdfast_core::telemetry;
 use holdfast_replication::raft;
-use holdfast_replication::raft::Node;
+use holdfast_replication::raft::{Node, StartError};
+use holdfast_replication::storage::layout::LayoutError;
 use holdfast_replication::storage::panics_are_caught;
 use holdfast_replication::storage::state_store::StateStore;
 use holdfast_state::StateVersion;
@@ -53,7 +54,8 @@ pub struct ServerArgs {
 }
 
 /// Runs a server until it is stopped or fails. The exit code is 0 after a graceful shutdown, 2 for
-/// an invalid configuration, 1 if the server could not start, and 70 after a fatal error.
+/// an invalid configuration, 1 if the server could not start, and 70 after a fatal error or if the
+/// server is fenced.
 ///
 /// `max_state_version` is the newest state version that the server supports. It is
 /// [`StateVersion::NEWEST`] except in upgrade tests.
@@ -133,6 +135,13 @@ fn set_up_process(config: &Config) -> Result<(), Box<dyn Error>> {
 fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitCode {
     match ended {
         Ok(Outcome::Stopped) => ExitCode::SUCCESS,
+        Ok(Outcome::Fenced) => {
+            let why = LayoutError::Fenced;
+            telemetry::log_final_line(|| {
+                tracing::error!(%why, event = "server.fenced", "the server is fenced; exiting");
+            });
+            ExitCode::from(EXIT_FATAL)
+        }
         Ok(Outcome::Failed(why)) => {
             telemetry::log_final_line(|| {
                 tracing::error!(
@@ -161,7 +170,7 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitC
 /// request, in which case it is not restarted, or if `exec` fails.
 fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
     let error = match ended {
-        Ok(Outcome::Stopped) => return,
+        Ok(Outcome::Stopped | Outcome::Fenced) => return,
         Ok(Outcome::Failed(why)) => why.clone(),
         Err(error) => with_causes(error.as_ref()),
     };
@@ -202,10 +211,12 @@ async fn start_and_serve(
         let options = move || own.node_options(max_state_version);
         let options = startup::wait_for("the certificate files", options).await?;
         let node = consensus.spawn(Node::start(StdFs, options, Arc::clone(&clock)));
-        Ok::<_, Box<dyn Error + Send + Sync>>(node.await??)
+        Ok::<_, Box<dyn Error + Send + Sync>>(node.await?)
     };
-    let Some(node) = unless_stopped(started, stop.clone()).await.transpose()? else {
-        return Ok(Outcome::Stopped);
+    let node = match unless_stopped(started, stop.clone()).await.transpose()? {
+        None => return Ok(Outcome::Stopped),
+        Some(Err(StartError::Layout(LayoutError::Fenced))) => return Ok(Outcome::Fenced),
+        Some(node) => node?,
     };
     // Close nothing after a fatal error. The storage engine syncs its file when it is closed, and
     // panics if the disk has failed.

@@ -28,6 +28,8 @@ pub struct RunningServices {
     pub(crate) tokens: watch::Sender<Option<Arc<TokenVerifier>>>,
     /// The client of Active Directory.
     pub(crate) directory: watch::Sender<Option<Arc<Directory>>>,
+    /// The latest checks of the addresses of the servers from before a restore.
+    pub(crate) former_servers: Arc<crate::former_servers::Checks>,
     /// The reason for each group that this server cannot apply.
     pub(crate) problems: Mutex<BTreeMap<SettingGroup, String>>,
 }

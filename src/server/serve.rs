@@ -30,6 +30,7 @@ use super::backups::keep_backup_key;
 use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
+use super::former_servers::Watcher;
 use super::readiness::Readiness;
 use super::renewal::Renewer;
 use super::retention::Retention;
@@ -40,7 +41,9 @@ use super::{
 };
 use crate::grpc::{BearerAuthLayer, RpcMetrics, TokenMetrics, method_names, public_descriptors};
 use crate::portal::PortCounters;
-use holdfast_service::{BackupService, Context, Deadlines, ReportService, Sealing, UnsealCommand};
+use holdfast_service::{
+    BackupService, Context, Deadlines, Fence, ReportService, Sealing, UnsealCommand,
+};
 
 use settings::SettingsApplier;
 
@@ -114,6 +117,8 @@ fn listen(key: &'static str, address: SocketAddr) -> Result<TcpListener, ServeEr
 pub enum Outcome {
     /// The server shut down gracefully on request, and everything is closed.
     Stopped,
+    /// The server has accepted a fence order, now or before this start. Everything is closed.
+    Fenced,
     /// A fatal error occurred. Nothing was drained or closed, because the in-memory state cannot be
     /// trusted.
     Failed(String),
@@ -126,6 +131,7 @@ pub struct Server {
     context: Arc<Context>,
     sealing: Arc<Sealing>,
     reports: Arc<ReportService>,
+    fence: Arc<Fence>,
     credentials: Credentials,
     clock: SharedClock,
 }
@@ -148,7 +154,8 @@ impl Server {
         let sealing = sealing.with_command(UnsealCommand::new(&config.auto_unseal_command));
         let sealing = Arc::new(sealing.asking_peers(config.peer_unseal));
         let reports = Arc::new(ReportService::new(Arc::clone(&context)));
-        Self { config, node, context, sealing, reports, credentials, clock }
+        let fence = Fence::new(context.clone(), sealing.clone(), credentials.authorities.clone());
+        Self { config, node, context, sealing, reports, fence, credentials, clock }
     }
 
     /// Serves all ports and runs the background tasks until `stop` completes, which starts a
@@ -182,6 +189,7 @@ impl Server {
         self.spawn_checkpoint_file(&mut background, &renewal).await?;
         self.spawn_background_tasks(&mut background);
         let (running, token_metrics) = (Arc::<RunningServices>::default(), TokenMetrics::default());
+        background.spawn(self.former_server_watcher(&renewal, &running).run());
         let sources = metrics::Sources {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
@@ -206,7 +214,7 @@ impl Server {
         let (pages, portal) =
             self.portal_server(ports, &renewal, shared, bearer.clone(), drain.clone());
         let mut settings = SettingsApplier::new(&self, Arc::clone(&renewal), running, pages);
-        let stop = stop.shared();
+        let stop = first_of(stop, self.fence.fenced()).shared();
         settings.apply_unless(stop.clone()).await;
         background
             .spawn(http::serve(listeners.http, http::MonitoringEndpoints { registry, readiness }));
@@ -242,7 +250,7 @@ impl Server {
         background.shutdown().await;
         self.node.shutdown().await;
         tracing::info!("stopped");
-        Outcome::Stopped
+        if self.fence.is_fenced() { Outcome::Fenced } else { Outcome::Stopped }
     }
 
     /// Starts the tasks that reload and renew certificates, and monitor their expiry.
@@ -303,6 +311,11 @@ impl Server {
         let retention = Arc::new(Retention::new(Arc::clone(&self.context), location));
         background.spawn(Arc::clone(&retention).run());
         retention
+    }
+
+    fn former_server_watcher(&self, tls: &Arc<TlsReloader>, running: &RunningServices) -> Watcher {
+        let (context, checks) = (Arc::clone(&self.context), Arc::clone(&running.former_servers));
+        Watcher { context, tls: Arc::clone(tls), checks }
     }
 
     fn announce(&self) {
@@ -380,10 +393,7 @@ impl Server {
     }
 }
 
-async fn first_of(
-    one: impl Future<Output = String>,
-    other: impl Future<Output = String>,
-) -> String {
+async fn first_of<T>(one: impl Future<Output = T>, other: impl Future<Output = T>) -> T {
     tokio::select! {
         why = one => why,
         why = other => why,

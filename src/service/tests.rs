@@ -10,6 +10,7 @@ mod concurrent_changes;
 mod enrolment;
 mod escrow_signer;
 mod evidence;
+mod fence;
 mod import;
 mod key_disclosure;
 mod keys;

@@ -24,6 +24,7 @@ mod enrolment;
 mod erasure;
 mod escrow;
 mod expired_renewal;
+mod fence;
 mod find;
 mod grants;
 mod groups;
@@ -300,6 +301,7 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::ConfirmRestore => self.confirm_restore(context),
             CommandBody::AcceptClock => self.accept_clock(context),
             CommandBody::RecordRehearsal(_) => self.record_rehearsal(context),
+            CommandBody::Fence(step) => self.fence_step(context, step),
             CommandBody::Deny { subject, reason } => self.deny(context, subject, reason),
             CommandBody::Allow { subject } => self.allow(context, subject),
             CommandBody::Seal { reason } => self.seal(context, reason),

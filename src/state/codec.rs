@@ -16,6 +16,7 @@ mod fields;
 mod applied;
 mod command;
 mod erasure;
+mod fence;
 mod records;
 mod retention;
 mod sync;

@@ -183,6 +183,8 @@ pub enum CommandBody {
     AcceptClock,
     /// Records that an administrator has rehearsed the restore of the backup with this name.
     RecordRehearsal(Text),
+    /// Changes what is recorded about the servers from before a restore.
+    Fence(super::FenceStep),
     /// Puts an identity, a certificate or an agent CA on the deny-list.
     Deny {
         subject: DenialSubject,

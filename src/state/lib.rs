@@ -52,6 +52,7 @@ pub use records::{
     PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
+pub use records::{FenceStep, FormerServer, FormerServers};
 pub use records::{KnownLogin, Person, RunKey};
 pub use rejection::{Rejection, RejectionKind, Unusable};
 pub use store::{MemoryStore, Record, Store, StoreError, Table, WriteSet};

@@ -17,6 +17,7 @@ mod enrolment;
 mod erasure;
 mod evidence;
 mod export;
+mod fence;
 mod grants;
 mod groups;
 mod imports;
@@ -95,6 +96,8 @@ pub(super) use erasure::{
 };
 pub use evidence::{DeviceEvidence, device_evidence};
 pub use export::{ExportedKey, ExportedRecord, exported};
+pub(super) use fence::former_servers_from;
+pub use fence::{NewerKey, former_servers, keys_after_backup};
 pub(super) use grants::{
     applicable_grants, granted_from, grants_from, is_still_administrator, last_known_grants,
 };

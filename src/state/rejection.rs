@@ -494,6 +494,9 @@ rejections! {
     /// No deletion of the device is scheduled.
     #[error("no deletion of the device is scheduled (`holdfast device deletions`); one that awaits approval is in `holdfast approval change list`")]
     NoDeletion => "NO_DELETION", NotFound;
+    /// A fence order names a server that this cluster has not superseded.
+    #[error("the order is not for a former server of this cluster: sign it again, connected only to the restored servers")]
+    UnknownFormerServer => "UNKNOWN_FORMER_SERVER", NotFound;
     /// No sync service has reported the source.
     #[error("no sync service has reported this source: `holdfast cluster status` lists the sources")]
     UnknownSyncSource => "UNKNOWN_SYNC_SOURCE", NotFound;

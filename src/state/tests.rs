@@ -27,6 +27,7 @@ mod erasure;
 mod escrow;
 mod expired_renewal;
 mod faults;
+mod fence;
 mod find;
 mod forwarded;
 mod golden;

@@ -19,6 +19,7 @@ mod disclosure_needs_quorum;
 mod escrow_and_disclose;
 mod evidence;
 mod failover;
+mod fence;
 mod policy;
 mod reports;
 

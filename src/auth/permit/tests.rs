@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 82] = [
+const ADMINISTRATOR: [&str; 84] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "ListHostNameMatches",
@@ -32,6 +32,8 @@ const ADMINISTRATOR: [&str; 82] = [
     "StoreBackup",
     "TestSettings",
     "RecordRehearsal",
+    "ListFormerServers",
+    "FenceServer",
     "GrantRole",
     "RevokeRole",
     "ListGrants",

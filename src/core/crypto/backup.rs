@@ -120,6 +120,15 @@ impl BackupAuthority {
         verify(&envelope.signing_key, &envelope.statement(manifest), &envelope.signature)
     }
 
+    /// Verifies a signature of [`sign_as_root`].
+    pub(super) fn verify_root(
+        &self,
+        statement: &[u8],
+        signature: &[u8],
+    ) -> Result<(), CryptoError> {
+        verify(&self.certifying_key, statement, signature)
+    }
+
     fn certificate_statement(&self, node: NodeId, signing_key: &[u8; KEY_BYTES]) -> Vec<u8> {
         let parts: [&[u8]; 6] = [
             CERTIFICATE_LABEL,
@@ -339,6 +348,15 @@ impl ChunkCipher {
         self.next_chunk = next.ok_or(CryptoError::Library("counting chunks"))?;
         Ok(Nonce::assume_unique_for_key(nonce))
     }
+}
+
+/// Signs a labelled statement with the certifying key, whose public key even a sealed node has.
+pub(super) fn sign_as_root(
+    root: &RootKey,
+    cluster: ClusterId,
+    statement: &[u8],
+) -> Result<[u8; SIGNATURE_BYTES], CryptoError> {
+    sign(&key_pair(&*root.derive(CERTIFYING_KEY_LABEL, cluster)?)?, statement)
 }
 
 fn hpke_info(manifest: &[u8]) -> Vec<u8> {

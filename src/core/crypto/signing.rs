@@ -284,7 +284,7 @@ fn expect_uri(leaf: &Leaf, expected: &str) -> Result<(), CryptoError> {
     Err(CryptoError::WrongSigner { expected: expected.to_owned(), found: leaf.uri.clone() })
 }
 
-fn verify(leaf: &Leaf, statement: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
+pub(super) fn verify(leaf: &Leaf, statement: &[u8], signature: &[u8]) -> Result<(), CryptoError> {
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, leaf.public_key)
         .verify(statement, signature)
         .map_err(|_| CryptoError::BadSignature)

@@ -142,6 +142,10 @@ pub const MAX_CHECK_INS: usize = 128;
 pub const MAX_COMPARED_IMPORTS: usize = 64;
 /// Maximum number of sync statuses: one for each source of each `holdfast key sync` service.
 pub const MAX_SYNC_STATUSES: usize = 64;
+/// Maximum number of servers from before a restore that a cluster watches.
+pub const MAX_FORMER_SERVERS: usize = 32;
+/// Maximum number of addresses at which one server from before a restore is watched.
+pub const MAX_FORMER_ADDRESSES: usize = 4;
 /// Time without a successful pass after which a sync source is overdue, in milliseconds.
 pub const SYNC_OVERDUE_MS: u64 = 15 * 60 * 1000;
 /// Maximum length of a device group's name, in bytes.

@@ -11,7 +11,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::resolver::{Resolver, SYSTEM, literal};
+use super::resolver::{Resolver, SYSTEM, UNCHECKED, literal};
 use super::step::{ConnectError, Progress, Step};
 
 /// Delay before the next address is tried while the earlier ones are silent (RFC 8305, section 5).
@@ -60,6 +60,20 @@ where
     F: Future<Output = Result<T, ConnectError>>,
 {
     race(&SYSTEM, (host, port), progress, dial_repeatedly, handshake).await
+}
+
+/// Like [`reconnect`], for a host that may no longer exist: a name that does not resolve is no fault
+/// of the name servers.
+pub async fn probe<T, F>(
+    host: &str,
+    port: u16,
+    progress: &Progress,
+    handshake: impl Fn(TcpStream) -> F,
+) -> Result<T, ConnectError>
+where
+    F: Future<Output = Result<T, ConnectError>>,
+{
+    race(&UNCHECKED, (host, port), progress, dial_repeatedly, handshake).await
 }
 
 async fn dial(address: SocketAddr) -> io::Result<TcpStream> {

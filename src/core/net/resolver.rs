@@ -33,9 +33,13 @@ const FAULT_DELAY: Duration = Duration::from_secs(10);
 const IN_USE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The resolver of the process. All connections share what it knows, as they share the name servers.
-pub(super) static SYSTEM: LazyLock<Resolver> = LazyLock::new(|| {
+pub(super) static SYSTEM: LazyLock<Resolver> = LazyLock::new(system_resolver);
+/// The resolver for names that are expected to disappear, which [`check_names`] must not report.
+pub(super) static UNCHECKED: LazyLock<Resolver> = LazyLock::new(system_resolver);
+
+fn system_resolver() -> Resolver {
     Resolver::new(|name| Ok((name, 0).to_socket_addrs()?.collect::<Vec<SocketAddr>>()))
-});
+}
 
 /// Returns the addresses of a DNS name or an IP address, with port 0, in the system's order of
 /// preference. If the lookup fails or takes more than a second, returns the last good addresses.

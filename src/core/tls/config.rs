@@ -229,6 +229,17 @@ pub fn renewal_client_config(
     dial_config(PeerVerifier { ignores_expiry: true, ..verifier }, identity)
 }
 
+/// Returns the configuration for checking which server runs at the address of a former member. It
+/// accepts every server certificate of the node CA, even an expired one, because that server may
+/// have been switched off for years. The caller must read the certificate's name, and send no secret.
+pub fn probe_client_config(
+    node: &Authority,
+    identity: &Identity,
+) -> Result<Arc<ClientConfig>, TlsError> {
+    let (node, provider) = (node.clone(), provider());
+    dial_config(PeerVerifier { node, uri: None, provider, ignores_expiry: true }, identity)
+}
+
 fn dial_config(verifier: PeerVerifier, identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
     let mut config = ClientConfig::builder_with_provider(verifier.provider.clone())
         .with_protocol_versions(VERSIONS)?
@@ -245,14 +256,15 @@ fn dial_config(verifier: PeerVerifier, identity: &Identity) -> Result<Arc<Client
 #[derive(Debug)]
 struct PeerVerifier {
     node: Authority,
-    uri: String,
+    /// The name of that node; `None` if the caller checks the name.
+    uri: Option<String>,
     provider: Arc<CryptoProvider>,
     ignores_expiry: bool,
 }
 
 impl PeerVerifier {
     fn new(node: &Authority, cluster: ClusterId, expected: NodeId) -> Self {
-        let uri = Actor::Node(expected).spiffe_uri(cluster);
+        let uri = Some(Actor::Node(expected).spiffe_uri(cluster));
         Self { node: node.clone(), uri, provider: provider(), ignores_expiry: false }
     }
 }
@@ -271,8 +283,8 @@ impl ServerCertVerifier for PeerVerifier {
         let now = if self.ignores_expiry { before_expiry(end_entity, now) } else { now };
         let now = Timestamp::from_millis(now.as_secs().saturating_mul(1000));
         let leaf = self.node.verify(&chain, Purpose::Server, now).map_err(tls_error)?;
-        if leaf.uri != self.uri {
-            let what = format!("the peer is {}, expected {}", leaf.uri, self.uri);
+        if let Some(expected) = self.uri.as_ref().filter(|uri| **uri != leaf.uri) {
+            let what = format!("the peer is {}, expected {expected}", leaf.uri);
             return Err(other(Refused(what)));
         }
         Ok(ServerCertVerified::assertion())

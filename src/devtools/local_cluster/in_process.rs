@@ -70,6 +70,7 @@ async fn serve(
         .await?
     {
         Outcome::Stopped => Ok(()),
+        Outcome::Fenced => Err("the server is fenced".into()),
         Outcome::Failed(why) => Err(why.into()),
     }
 }

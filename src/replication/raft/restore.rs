@@ -11,18 +11,18 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 
-use holdfast_core::crypto::BackupKey;
-use holdfast_core::domain::{ClusterId, NodeId};
+use holdfast_core::crypto::{BackupKey, RootKeyId};
+use holdfast_core::domain::{Actor, ClusterId, NodeId, RequestId, Text, Timestamp};
 use holdfast_core::fs::{Fs, OpenMode};
 use holdfast_proto::v1::SnapshotProgress;
 use holdfast_state::{
-    Command, Entry, Machine, Position, Rejection, StateMeta, StateVersion, StoreError, Table,
-    codec, query,
+    Command, CommandBody, Entry, FenceStep, FormerServer, Machine, Position, Rejection, StateMeta,
+    StateVersion, StoreError, Table, codec, query,
 };
 
 use super::adapter::machine::from_log;
 use super::adapter::types::{Membership, StoredMembership, log_id};
-use super::adapter::wire::encode_stored_membership;
+use super::adapter::wire::{decode_stored_membership, encode_stored_membership};
 use super::api::Member;
 use super::start::bounds_of;
 use crate::storage::layout::{DataDir, ExpectedIdentity, LayoutError};
@@ -193,7 +193,10 @@ impl PendingRestore {
         let mut machine = Machine::open(Arc::clone(&self.state_store))?;
         let last = machine.meta().position.ok_or(RestoreError::Empty)?;
         let first = Position { term: last.term, index: last.index.saturating_add(1) };
-        let commands = commands.iter().map(|one| {
+        let now = commands.last().map_or(machine.meta().time, |last| last.time);
+        let root_key = RootKeyId::of(backup_key.authority().root_check());
+        let supersede = self.supersede(machine.meta(), root_key, now)?;
+        let commands = commands.iter().chain([&supersede]).map(|one| {
             // The time since the backup was not measured, so it does not count as elapsed.
             let reading = holdfast_state::ClockReading { wall: one.time, elapsed_ms: 0 };
             Entry::Command(codec::with_clock_reading(&codec::encode_command(one), reading))
@@ -210,6 +213,40 @@ impl PendingRestore {
         self.data_dir.store_backup_key(backup_key)?;
         self.data_dir.end_restore()?;
         Ok(state_meta)
+    }
+
+    /// Returns the command that records the members of the backup as former servers.
+    fn supersede(
+        &self,
+        backup: &StateMeta,
+        root_key: RootKeyId,
+        time: Timestamp,
+    ) -> io::Result<Command> {
+        let members = decode_stored_membership(&backup.membership).map_err(io::Error::other)?;
+        let servers = members.nodes().map(|(_, member)| {
+            let address = Text::name("peer_address", member.peer_address.clone());
+            Ok(FormerServer {
+                node: member.id,
+                incarnation: member.incarnation,
+                addresses: vec![address.map_err(io::Error::other)?],
+                backup: backup.position.unwrap_or_default(),
+                backup_time: backup.time,
+                root_key,
+                order: None,
+                is_fenced: false,
+            })
+        });
+        let servers = servers.collect::<io::Result<_>>()?;
+        Ok(Command {
+            salt: holdfast_core::runtime::random_salt(),
+            address: None,
+            actor: Actor::Node(self.target.id),
+            certificate: None,
+            claims: Default::default(),
+            request_id: RequestId::new(holdfast_core::runtime::random_uuid()),
+            time,
+            body: CommandBody::Fence(FenceStep::Supersede { servers }),
+        })
     }
 
     fn membership(&self, at: Position) -> Result<Entry, RestoreError> {
@@ -287,6 +324,8 @@ fn load(
 pub struct Salvaged {
     /// The snapshot of the state.
     pub snapshot: SnapshotFile,
+    /// The state, in the work directory.
+    pub state_store: Arc<StateStore>,
     /// The metadata of the state.
     pub meta: StateMeta,
     /// The cluster that the state belongs to.
@@ -357,6 +396,7 @@ pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreErro
         cluster: keyring.cluster,
         root_check: keyring.root_check,
         damage,
+        state_store,
     })
 }
 

@@ -12,6 +12,8 @@
 //! FROZEN       exists while the server is frozen for a copy, and in that copy ([`super::frozen`])
 //! OUTDATED     exists if the directory was found to be an older copy that lacks entries
 //!              which the node had acknowledged (I7)
+//! ID.FENCED    the order by which a restored cluster has stopped this server; prevents a start;
+//!              renamed to ID.UNFENCED when the fence is undone
 //! wal/ state/ snapshots/
 //! ```
 //!
@@ -25,6 +27,7 @@
 
 mod checked;
 mod error;
+mod fence;
 mod joined;
 
 use std::io::{self, ErrorKind};
@@ -34,6 +37,7 @@ use std::path::{Path, PathBuf};
 pub(super) use checked::with_fixed_checksum;
 pub(super) use checked::{field, read_checked, with_checksum};
 pub use error::LayoutError;
+pub use fence::FenceMarkers;
 use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_core::fs::{self, File, Fs, OpenMode};
 pub use joined::JoinedMarker;
@@ -132,6 +136,7 @@ impl DataDir {
         }
         let lock = lock(&fs, path)?;
         check_format(&fs, path, known)?;
+        FenceMarkers::new(fs.clone(), path).check()?;
         let outdated = path.join(OUTDATED_FILE);
         if fs.exists(&outdated)? {
             return Err(LayoutError::Outdated { file: outdated });
@@ -212,6 +217,11 @@ impl DataDir {
     /// Returns the path of the snapshot directory.
     pub fn snapshots(&self) -> PathBuf {
         self.path.join("snapshots")
+    }
+
+    /// Returns a handle to the directory's fence orders.
+    pub fn fence_markers(&self) -> FenceMarkers {
+        FenceMarkers::new(self.fs.clone(), &self.path)
     }
 
     /// Returns a handle to the marker which records that this node has been a member.

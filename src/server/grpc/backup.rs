@@ -25,6 +25,8 @@ handlers! {
     StoreBackup(StoreBackupRequest) => store_backup;
     ListBackups(ListBackupsRequest) => list_backups;
     RecordRehearsal(RecordRehearsalRequest);
+    ListFormerServers(ListFormerServersRequest) => list_former_servers;
+    FenceServer(FenceServerRequest);
 }
 
 impl Api {

@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::background_tasks;
-use crate::grpc::{PeerApi, RenewalApi, UnsealApi};
+use crate::grpc::{FenceApi, PeerApi, RenewalApi, UnsealApi};
 use crate::tls_reload::TlsReloader;
 use holdfast_service::PeerUnsealing;
 
@@ -37,6 +37,10 @@ impl Server {
         let peer = PeerApi::new(&self.node, authorities(), Arc::clone(&self.clock));
         let api = UnsealApi::new(Arc::clone(&self.context), authorities(), service);
         let renewal = RenewalApi::server(Arc::clone(&self.context), authorities(), tls.renewals());
-        Routes::new(peer.into_server()).add_service(api.into_server()).add_service(renewal)
+        let fence = FenceApi::server(Arc::clone(&self.context), authorities(), self.fence.clone());
+        Routes::new(peer.into_server())
+            .add_service(api.into_server())
+            .add_service(renewal)
+            .add_service(fence)
     }
 }

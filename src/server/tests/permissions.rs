@@ -57,6 +57,8 @@ AuditService/ListRecords              . . . U . . . . .
 BackupService/CreateBackup            . . . . X . . . .
 BackupService/ListBackups             . . . U X . . . .
 BackupService/RecordRehearsal         . . . . X . . . .
+BackupService/ListFormerServers       . . . . X . . . .
+BackupService/FenceServer             . . . . X . . . .
 BackupService/StoreBackup             . . . . X . . . .
 CertificateService/CreateAgentCa      . . . . X . . . .
 CertificateService/GetRenewalKey      H A R U X M . . .

@@ -266,3 +266,14 @@ pub(super) fn exemption(
         ..details.into()
     }
 }
+
+pub(super) fn fence(step: &crate::FenceStep) -> AuditDetails {
+    use crate::FenceStep::{Discover, Order, Response, Supersede};
+    let (code, node) = match step {
+        Supersede { .. } | Discover { .. } => return AuditDetails::default(),
+        Order(order) => (AuditCode::FenceOrdered, order.fields().node),
+        Response { node, is_fenced: true, .. } => (AuditCode::Fenced, *node),
+        Response { node, is_fenced: false, .. } => (AuditCode::FenceUndone, *node),
+    };
+    event(code).with(Detail::Node, node)
+}

@@ -105,6 +105,7 @@ table! {
         of::event(Code::FileForgotten).with(Detail::File, name);
     RecordRehearsal(backup) => V1, Action::ClusterChange,
         of::event(Code::RestoreRehearsed).with(Detail::File, backup);
+    Fence(step) => V1, Action::ClusterChange, of::fence(step);
     ConfirmRestore => V1, Action::ClusterChange, of::event(Code::RestoreConfirmed);
     AcceptClock => V1, Action::ClusterChange, of::event(Code::ClockAccepted);
     AdmitNode { node, host, certificate } => V1, Action::NodeAdmit,

@@ -150,6 +150,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ConfirmRestore = ConfirmRestore,
     AcceptClock = AcceptClock,
     RecordRehearsal(backup) = RecordRehearsal,
+    Fence(step) = Fence,
     Deny { subject: subject, reason: reason } as Deny = Deny,
     Allow[subject] = Allow,
     Seal { reason: reason } as Seal = Seal,

@@ -185,6 +185,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::AdmitNode { .. }
         | CommandBody::Restore { .. }
         | CommandBody::RecordRehearsal(_)
+        | CommandBody::Fence(_)
         | CommandBody::ConfirmRestore
         | CommandBody::AcceptClock
         | CommandBody::EraseUser(_)

@@ -208,6 +208,7 @@ impl Model {
                 | CommandBody::FinishBackup(_)
                 | CommandBody::Restore { .. }
                 | CommandBody::RecordRehearsal(_)
+                | CommandBody::Fence(_)
                 | CommandBody::ConfirmRestore => {
                     unreachable!("see tests/backups")
                 }

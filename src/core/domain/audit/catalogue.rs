@@ -343,6 +343,9 @@ codes! {
     ClockAccepted = "clock-accepted", "the servers' clocks were accepted as correct";
     ConnectionTest = "connection-test", "the test of a connection was begun";
     RestoreRehearsed = "restore-rehearsed", "a restore was rehearsed";
+    FenceOrdered = "fence-ordered", "a former server was ordered to stop";
+    Fenced = "fenced", "a former server has accepted its fence order";
+    FenceUndone = "fence-undone", "a fenced server is running again";
     AutoUnseal = "auto-unseal", "nodes may read the root key again";
     RootKeyInFile = "root-key-in-file", "root key in a file";
     LoginLinkUsed = "login-link-used", "a login link was used";

@@ -64,6 +64,12 @@ pub enum LayoutError {
         /// The path of the `OUTDATED` marker file.
         file: PathBuf,
     },
+    /// The server has accepted a fence order.
+    #[error(
+        "this server is fenced, because its cluster was restored on other servers. Its data is kept: `holdfast server \
+         fence-status` lists the keys that are newer than the backup (see \"Stop a superseded cluster\" in the manual)"
+    )]
+    Fenced,
     /// A restore from a backup is in progress or was interrupted.
     #[error("{} is half-restored from a backup: run `holdfast backup restore` again", path.display())]
     Restoring { path: PathBuf },

@@ -1,0 +1,267 @@
+//! Watches the addresses of the servers that a restore has superseded, reports those that run, and
+//! delivers their fence orders.
+//!
+//! Every server does this, without a leader, because any one may be the only server that reaches the
+//! former site. Each address has its own task, so that a silent host does not delay the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::{Address, with_causes};
+use holdfast_core::crypto::{Leaf, RootKeyId};
+use holdfast_core::domain::{Actor, Incarnation, NodeId, RequestId, Text, limits};
+use holdfast_core::faults::Component;
+use holdfast_core::net::{self, Progress};
+use holdfast_core::tls::{handshake, probe_client_config};
+use holdfast_proto::peer::v1 as pb;
+use holdfast_proto::peer::v1::fence_service_client::FenceServiceClient;
+use holdfast_proto::v1::former_server::State;
+use holdfast_service::Context;
+use holdfast_state::{FenceStep, FormerServer, FormerServers, query};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::tls_reload::TlsReloader;
+
+/// Interval between the checks of an address with a running server or an undelivered order.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the checks of any other address.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for the connection to a former server, and again for its responses.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum length of a text from a former server, in characters.
+const MAX_QUOTED_CHARS: usize = 300;
+
+type ProbeError = Box<dyn Error + Send + Sync>;
+
+/// A former server that has responded, and is not fenced.
+#[derive(Clone)]
+pub(crate) struct RunningServer {
+    node: NodeId,
+    /// The server's root key; `None` if the server has not described itself.
+    pub(crate) root_key: Option<RootKeyId>,
+    /// Why the server is not fenced.
+    pub(crate) why: String,
+}
+
+/// The latest check of one address.
+struct Check {
+    /// The orders that were stored when the check began.
+    orders: BTreeSet<RequestId>,
+    running: Option<RunningServer>,
+}
+
+/// This server's latest check of each address.
+#[derive(Default)]
+pub(crate) struct Checks(Mutex<BTreeMap<String, Check>>);
+
+impl Checks {
+    /// Returns the state of a former server, with the details if it is running.
+    pub(crate) fn state_of(&self, server: &FormerServer) -> (State, Option<RunningServer>) {
+        let checks = self.0.lock();
+        let current = server.addresses.iter().filter_map(|address| checks.get(address.as_str()));
+        let current: Vec<_> = current
+            .filter(|check| server.order_id().is_none_or(|id| check.orders.contains(&id)))
+            .collect();
+        let running =
+            current.iter().flat_map(|check| &check.running).find(|one| one.node == server.node);
+        let state = match (running, &server.order) {
+            (Some(_), _) => State::Running,
+            _ if current.len() < server.addresses.len() => State::Unspecified,
+            _ if server.is_fenced => State::Fenced,
+            (None, Some(_)) => State::Ordered,
+            (None, None) => State::Unreachable,
+        };
+        (state, running.cloned())
+    }
+}
+
+/// The task that watches the former servers.
+#[derive(Clone)]
+pub(crate) struct Watcher {
+    pub(crate) context: Arc<Context>,
+    pub(crate) tls: Arc<TlsReloader>,
+    pub(crate) checks: Arc<Checks>,
+}
+
+impl Watcher {
+    /// Runs until the state store fails. Addresses are only ever added while a server runs.
+    pub(crate) async fn run(self) {
+        let (mut watched, mut tasks) = (BTreeSet::new(), JoinSet::new());
+        while let Some(former) = self.read() {
+            for server in &former.servers {
+                for address in server.addresses.iter().filter(|at| watched.insert(at.to_string())) {
+                    tasks.spawn(self.clone().watch(address.clone()));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn read(&self) -> Option<FormerServers> {
+        let former = query::former_servers(self.context.consensus().state_store());
+        former.inspect_err(|fault| self.context.report_fault(fault)).ok()
+    }
+
+    async fn watch(self, address: Text) {
+        let mut due = Instant::now();
+        while let Some(former) = self.read() {
+            let orders: BTreeSet<_> =
+                former.servers.iter().filter_map(FormerServer::order_id).collect();
+            let is_settled = self
+                .checks
+                .0
+                .lock()
+                .get(address.as_str())
+                .is_some_and(|last| last.running.is_none() && last.orders == orders);
+            let has_waiting_order = former.servers.iter().any(|server| {
+                server.addresses.contains(&address) && server.order.is_some() && !server.is_fenced
+            });
+            if !is_settled || has_waiting_order || due <= Instant::now() {
+                let running = self.check(&address, &former).await;
+                self.publish(&address, Check { orders, running });
+                due = Instant::now() + IDLE_INTERVAL;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Stores a check, and reports all running servers as one fault.
+    fn publish(&self, address: &Text, check: Check) {
+        let mut checks = self.checks.0.lock();
+        checks.insert(address.to_string(), check);
+        let running = checks.iter().filter_map(|(address, check)| {
+            let RunningServer { node, why, .. } = check.running.as_ref()?;
+            Some(format!("former node {node} is running at {address}: {why}"))
+        });
+        let running: Vec<_> = running.collect();
+        let result = if running.is_empty() { Ok(()) } else { Err(running.join("; ")) };
+        self.context.consensus().faults().record(Component::FormerMemberServing, &result);
+    }
+
+    /// Returns the former server that still runs at `address` after any order was delivered.
+    async fn check(&self, address: &Text, former: &FormerServers) -> Option<RunningServer> {
+        let mut running = None;
+        // A call also fails if the server is just exiting, which the second attempt shows.
+        for _ in 0..2 {
+            let connected = within_timeout(self.connect(address)).await;
+            let (node, client) = connected
+                .inspect_err(|error| tracing::debug!(%address, %error, "no former server responds"))
+                .ok()?;
+            let mut steps = Vec::new();
+            let result =
+                within_timeout(exchange(client, (node, address), former, &mut steps)).await;
+            for step in steps {
+                if let Err(error) = self.context.record_fence_step(step).await {
+                    tracing::warn!(%address, %error, event = "fence.record_failed", "the response of a former server could not be recorded");
+                }
+            }
+            let why = match result {
+                Ok(running) => return running,
+                Err(error) => error.downcast_ref::<tonic::Status>().map_or_else(
+                    || with_causes(&*error),
+                    |status| format!("{:?} {}", status.code(), status.message()),
+                ),
+            };
+            // The certificate alone identifies a server that rejects the call, as version 0.1.0 does.
+            let why = format!("it cannot be fenced, so stop it on its host ({})", quoted(&why));
+            let is_former = former.servers.iter().any(|server| server.node == node);
+            running = is_former.then_some(RunningServer { node, root_key: None, why });
+        }
+        running
+    }
+
+    /// Connects to whichever node of this cluster runs at `address`.
+    async fn connect(
+        &self,
+        address: &Text,
+    ) -> Result<(NodeId, FenceServiceClient<Channel>), ProbeError> {
+        let config = probe_client_config(&self.tls.authorities().node(), &self.tls.identity())?;
+        let (parsed, progress) = (address.as_str().parse::<Address>()?, &Progress::default());
+        let secure = |tcp| handshake(&config, parsed.host(), tcp, progress);
+        let stream = net::probe(parsed.host(), parsed.port(), progress, secure).await?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let leaf = Leaf::read(certificate.ok_or("it has no certificate")?)?;
+        let Actor::Node(node) = Actor::from_spiffe_uri(&leaf.uri, self.context.cluster())? else {
+            return Err("it is not a node".into());
+        };
+        // A second connection could reach another node than the one that was identified.
+        let mut stream = Some(TokioIo::new(stream));
+        let once = tower::service_fn(move |_| {
+            std::future::ready(stream.take().ok_or(io::Error::from(io::ErrorKind::NotConnected)))
+        });
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
+        Ok((node, FenceServiceClient::new(endpoint.connect_with_connector_lazy(once))))
+    }
+}
+
+/// Asks a server whether it is superseded, and delivers its order. Returns the server if it is
+/// superseded and continues. What the cluster must record is added to `steps`.
+async fn exchange(
+    mut client: FenceServiceClient<Channel>,
+    (node, address): (NodeId, &Text),
+    former: &FormerServers,
+    steps: &mut Vec<FenceStep>,
+) -> Result<Option<RunningServer>, ProbeError> {
+    let described = client.describe(pb::DescribeRequest {}).await?.into_inner();
+    if described.generation.is_none_or(|generation| generation >= former.generation) {
+        return Ok(None);
+    }
+    let incarnation = Incarnation::from_slice(&described.incarnation)?;
+    let root_key = Some(described.root_key_id.parse()?);
+    let known = former.servers.iter().find(|server| server.is(node, incarnation));
+
+    // Servers that joined or moved after the backup could form a majority of their own. The oldest
+    // backup that fits gives the longest, and therefore the safe, list of newer keys.
+    let origin =
+        known.or_else(|| former.servers.iter().find(|one| one.addresses.contains(address)));
+    let origin = origin.ok_or("the address is not watched")?;
+    let at = |node, incarnation, address| FormerServer {
+        node,
+        incarnation,
+        addresses: vec![address],
+        order: None,
+        ..*origin
+    };
+    let mut servers = vec![at(node, incarnation, address.clone())];
+    for member in described.members.iter().take(limits::MAX_FORMER_SERVERS) {
+        let address = Text::name("peer_address", member.peer_address.clone())?;
+        servers.push(at(
+            NodeId::new(member.node_id),
+            Incarnation::from_slice(&member.incarnation)?,
+            address,
+        ));
+    }
+    if former.clone().add(&servers) {
+        steps.push(FenceStep::Discover { servers });
+    }
+
+    let Some(FormerServer { order: Some(order), is_fenced: was_fenced, .. }) = known else {
+        return Ok(Some(RunningServer { node, root_key, why: "it has no fence order".to_owned() }));
+    };
+    let refusal =
+        client.fence(pb::FenceRequest { order: order.to_bytes() }).await?.into_inner().refusal;
+    let is_fenced = refusal.is_none();
+    if is_fenced != *was_fenced {
+        steps.push(FenceStep::Response { node, order: order.fields().id, is_fenced });
+    }
+    let why = refusal.map(|why| format!("it refuses its fence order: {}", quoted(&why)));
+    Ok(why.map(|why| RunningServer { node, root_key, why }))
+}
+
+async fn within_timeout<T>(
+    step: impl Future<Output = Result<T, ProbeError>>,
+) -> Result<T, ProbeError> {
+    timeout(STEP_TIMEOUT, step).await?
+}
+
+/// Makes a text from a former server safe for terminals and logs.
+fn quoted(text: &str) -> String {
+    text.trim().chars().filter(|one| !one.is_control()).take(MAX_QUOTED_CHARS).collect()
+}
