@@ -57,6 +57,9 @@ components! {
     /// A server from before a restore, which must not run.
     FormerMemberServing = "former_member_serving",
 
+    /// Servers that were started from disk copies and prevent an election.
+    DiskCopiesWaiting = "disk_copies_waiting",
+
     /// The destination of the server's log.
     LogOutput = "log_output",
 
@@ -69,8 +72,14 @@ components! {
     /// The name servers.
     NameResolution = "name_resolution",
 
+    /// A backup at the backup location with changes that the cluster lacks.
+    NewerBackup = "newer_backup",
+
     /// The file that `audit.records_file` names.
     RecordsFile = "records_file",
+
+    /// A rollback to disk copies that no administrator has confirmed.
+    RollbackUnconfirmed = "rollback_unconfirmed",
 
     /// The file, the command or the token that provides the root key.
     RootKeySource = "root_key_source",

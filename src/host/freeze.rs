@@ -13,7 +13,8 @@ use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::with_causes;
 use holdfast_core::clock::SystemClock;
 use holdfast_core::fs::{Fs, StdFs};
-use holdfast_replication::raft::{MAX_FREEZE_DURATION, request_local_freeze};
+use holdfast_proto::peer::v1::ResumeResponse;
+use holdfast_replication::raft::{LocalServer, MAX_FREEZE_DURATION};
 use holdfast_replication::storage::layout::DataDir;
 use holdfast_server::config::{Config, ConfigSources};
 use holdfast_state::StateVersion;
@@ -24,7 +25,8 @@ use serde::Serialize;
 pub(crate) enum FreezeCommand {
     /// Freeze this host's server so that its files can be copied consistently
     ///
-    /// The other servers stay available.
+    /// The other servers stay available. While they cannot, or the host is busy, the command tries
+    /// again for 30 seconds.
     Freeze {
         /// Thaw automatically after this time (at most 10m)
         #[arg(long = "for", value_name = "TIME", default_value = "60s", value_parser = ttl)]
@@ -40,6 +42,19 @@ pub(crate) enum FreezeCommand {
     FreezeStatus(Box<ConfigSources>),
     /// List this server's paths to back up and to exclude, in restore order
     Paths(Box<ConfigSources>),
+    /// Continue from the newest log if servers that were started from disk copies are waiting
+    ///
+    /// Run this on any running server. Without --yes, it only compares the servers. As after a
+    /// restore, the cluster then stores keys, and discloses none until you confirm the restore.
+    ///
+    /// Example: `holdfast backup resume --config /etc/holdfast/server.toml --yes`
+    Resume {
+        /// Give up all changes that are not in the newest log of the running servers
+        #[arg(long)]
+        yes: bool,
+        #[command(flatten)]
+        sources: Box<ConfigSources>,
+    },
 }
 
 pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandResult {
@@ -57,12 +72,13 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
                 context.printer.print(&FreezeView { frozen: false, since_ms: 0, what })?;
                 return Ok(Exit::Ok);
             }
-            request_freeze(&config, Some(at_most)).await?;
+            connect(&config)?.freeze(Some(at_most)).await.map_err(failed)?;
             show(context, &config)
         }
         FreezeCommand::Thaw(sources) => {
             let config = load(sources)?;
-            let was = is_running(&config)? && request_freeze(&config, None).await?;
+            let was =
+                is_running(&config)? && connect(&config)?.freeze(None).await.map_err(failed)?;
             // The examples in `deploy/backup` match on the first of these two messages.
             let what =
                 if was { "the server has resumed writes" } else { "the server was not frozen" };
@@ -70,6 +86,7 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
             Ok(Exit::Ok)
         }
         FreezeCommand::FreezeStatus(sources) => show(context, &load(sources)?),
+        FreezeCommand::Resume { yes, sources } => resume(context, &load(sources)?, yes).await,
         FreezeCommand::Paths(sources) => {
             let file = sources.config.clone();
             let config = load(sources)?;
@@ -84,17 +101,83 @@ fn is_running(config: &Config) -> Result<bool, CliError> {
     used.map_err(|error| CliError::failed(error.to_string()))
 }
 
-/// Asks this host's server to freeze for `at_most`, or to thaw if that is `None`. The request goes
-/// to the peer port with the server's own certificate, so any user who can read the server's
-/// private key is authorised.
-async fn request_freeze(config: &Config, at_most: Option<Duration>) -> Result<bool, CliError> {
+/// Prepares calls to this host's server. They go to the peer port with the server's own certificate,
+/// so any user who can read the server's private key is authorised.
+fn connect(config: &Config) -> Result<LocalServer, CliError> {
     let listen = config.peer_listen;
     // `[::]` includes IPv4, and a host on which IPv6 is disabled has no `::1`.
     let ip = if listen.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen.ip() };
     let address = SocketAddr::new(ip, listen.port()).to_string();
     let options = config.node_options(StateVersion::NEWEST);
-    let asked = request_local_freeze(&options, address, Arc::new(SystemClock), at_most).await;
-    asked.map_err(|error| CliError::failed(with_causes(&error)))
+    LocalServer::new(&options, address, Arc::new(SystemClock)).map_err(failed)
+}
+
+fn failed(error: impl std::error::Error) -> CliError {
+    CliError::failed(with_causes(&error))
+}
+
+async fn resume(context: &Context, config: &Config, yes: bool) -> CommandResult {
+    if !is_running(config)? {
+        return Err(CliError::failed("this host's server is not running: start it first"));
+    }
+    let ResumeResponse { newest, voters } = connect(config)?.resume(yes).await.map_err(failed)?;
+    let servers = voters.into_iter().map(|voter| {
+        let last = voter.condition.as_ref().and_then(|condition| condition.last_log);
+        ComparedServer {
+            node_id: voter.node_id,
+            disk: voter
+                .condition
+                .map_or("missing", |one| if one.copied { "copy" } else { "intact" }),
+            log_term: last.map(|last| last.term),
+            log_index: last.map(|last| last.index),
+        }
+    });
+    let view = ResumeView { resumed: yes, newest_node_id: newest, servers: servers.collect() };
+    context.printer.print(&view)?;
+    if yes {
+        return Ok(Exit::Ok);
+    }
+    let what = "nothing was changed. Start any server or original disk that still exists, because it may hold newer keys. Otherwise pass --yes";
+    Err(CliError::new(Exit::Conflict, what))
+}
+
+#[derive(Serialize)]
+struct ResumeView {
+    resumed: bool,
+    newest_node_id: u64,
+    servers: Vec<ComparedServer>,
+}
+
+#[derive(Serialize)]
+struct ComparedServer {
+    node_id: u64,
+    disk: &'static str,
+    log_term: Option<u64>,
+    log_index: Option<u64>,
+}
+
+impl Show for ResumeView {
+    fn text_output(&self) -> TextOutput {
+        let number = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
+        let rows = self.servers.iter().map(|one| {
+            [
+                one.node_id.to_string(),
+                one.disk.to_owned(),
+                number(one.log_term),
+                number(one.log_index),
+            ]
+        });
+        let output = TextOutput::new().table(["node", "disk", "term", "index"], rows);
+        let newest = self.newest_node_id;
+        if !self.resumed {
+            return output.line(format!(
+                "Node {newest} has the newest log. Changes that it lacks would be lost."
+            ));
+        }
+        output
+            .line(format!("The cluster continues from the log of node {newest}. It stores keys, and discloses none."))
+            .line("Repeat the lost changes (see \"After a restore\" in the manual), run `holdfast cluster confirm-restore`, and unseal the cluster.")
+    }
 }
 
 fn show(context: &Context, config: &Config) -> CommandResult {

@@ -12,7 +12,7 @@ use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{BackupKey, RootKey, RootKeyId, system_rng};
 use holdfast_core::domain::{
-    Actor, AuditCode, AuditDetails, Detail, Epoch, NodeId, PresentedCertificate, RequestId, Text,
+    Actor, AuditCode, AuditDetails, Detail, NodeId, PresentedCertificate, RequestId, Text,
 };
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
@@ -23,7 +23,7 @@ use holdfast_replication::storage::backup::BackupStream;
 use holdfast_replication::storage::layout::{DataDir, ExpectedIdentity, LayoutError};
 use holdfast_server::Credentials;
 use holdfast_server::config::{Config, ConfigSources};
-use holdfast_service::{count_devices, next_epoch};
+use holdfast_service::{count_devices, epoch_after_restore};
 use holdfast_state::{Command, CommandBody, StateMeta, StateVersion, Table, query};
 use serde::Serialize;
 use uuid::Uuid;
@@ -178,7 +178,7 @@ pub(crate) fn complete(
     // support it.
     let versions = (meta.version.get()..StateVersion::NEWEST.get()).map(StateVersion::new);
     let raises = versions.map(|version| CommandBody::RaiseVersion(version.next()));
-    let epoch = next_epoch(&keyring, lost_epochs(), None, root, keyring.cluster).map_err(failed)?;
+    let epoch = epoch_after_restore(&keyring, root, SystemClock.now()).map_err(failed)?;
     let suite = epoch.epoch.public_key.suite().as_str();
     let bodies = raises.chain([
         CommandBody::Restore { details, state_time: meta.time, devices },
@@ -274,15 +274,6 @@ fn administrator(
     let (peer, now) = (PeerCertificates::new(chain, nowhere), SystemClock.now());
     let caller = identify(&peer, &credentials.authorities, config.cluster_id, now);
     caller.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))
-}
-
-/// Returns a number above every epoch that may have been created after the backup, including after
-/// an earlier restore of it. It is the Unix time in seconds, because epochs are never created once
-/// per second. Agents reject an epoch older than one that they have seen, and a key encrypted to a
-/// lost epoch must not be mistaken for a key of the new one.
-fn lost_epochs() -> Epoch {
-    let seconds = SystemClock.now().as_millis() / 1000;
-    Epoch::new(u32::try_from(seconds).unwrap_or(u32::MAX - 1))
 }
 
 fn text(text: String) -> Result<Text, CliError> {

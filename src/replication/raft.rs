@@ -15,6 +15,7 @@ mod contact;
 #[cfg(test)]
 mod decoder_tests;
 mod dial;
+mod disk_copy_state;
 mod distance;
 mod forward;
 mod freeze;
@@ -26,6 +27,7 @@ mod guard;
 mod install;
 mod introspection;
 mod link;
+mod local_server;
 mod membership;
 mod node;
 pub mod peer;
@@ -35,6 +37,7 @@ mod peers;
 mod premature_ack;
 mod relocate;
 mod restore;
+mod rollback;
 pub mod root_key;
 #[cfg(any(test, feature = "testing", feature = "inject-bugs"))]
 mod scratch;
@@ -43,6 +46,7 @@ pub mod staged;
 mod start;
 mod status;
 mod stop;
+mod survey;
 mod time;
 mod transfer;
 mod versions;
@@ -54,7 +58,8 @@ pub use api::{
 };
 pub use contact::QUORUM_FRESHNESS_WINDOW;
 pub use dial::Dial;
-pub use freeze::{FreezeError, MAX_FREEZE_DURATION, request_local_freeze};
+pub use freeze::MAX_FREEZE_DURATION;
+pub use local_server::{LocalServer, LocalServerError};
 pub use node::Node;
 pub use restore::{
     PendingRestore, RestoreError, RestoreTarget, Salvaged, restored_node_id, salvage,

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic_health::server::HealthReporter;
 
-use super::backups::keep_backup_key;
+use super::backups::{complete_rollbacks, keep_backup_key};
 use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
@@ -294,6 +294,7 @@ impl Server {
         background.spawn(background_tasks::apply_due_changes(Arc::clone(context)));
         let backups = BackupService::new(Arc::clone(context), Arc::clone(sealing));
         background.spawn(keep_backup_key(Arc::clone(context), backups));
+        background.spawn(complete_rollbacks(Arc::clone(context), Arc::clone(sealing)));
         background.spawn(background_tasks::continue_erasures(Arc::clone(context)));
         let reports = Arc::clone(&self.reports);
         background.spawn(background_tasks::refresh_reports(Arc::clone(context), reports));

@@ -97,7 +97,7 @@ pub use rekey::NewRootKey;
 pub use report::{ReportHeader, ReportService, ReportStream};
 pub use retention::ScheduledDeletion;
 pub use root_key::{RootKeyService, SealStatus, UnsealProgress};
-pub use rotation::{ResealStep, Rotated, next_epoch};
+pub use rotation::{ResealStep, Rotated, epoch_after_restore, rotate_after_rollback};
 pub use sealing::{
     CommandOutcome, KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_root_key_source,
     refresh_sealing, run_unseal_command,

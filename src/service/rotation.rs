@@ -5,7 +5,8 @@ use holdfast_core::crypto::{
     Binding, CryptoError, EscrowPublicKey, Part, RootKey, UnlockedKeyring, system_rng,
 };
 use holdfast_core::domain::{
-    CipherSuite, ClusterId, Epoch, FieldError, Sealed, SuiteChoice, limits, sealed_digest,
+    Actor, CipherSuite, ClusterId, Epoch, FieldError, Sealed, SuiteChoice, Timestamp, limits,
+    sealed_digest,
 };
 use holdfast_state::{
     Accepted, CommandBody, KeyRef, Keyring, Rejection, Reseal, ResealedKey, Rotate, SealedKey,
@@ -15,7 +16,7 @@ use holdfast_state::{
 use super::context::new_request_id;
 use super::keyring_parts::{epoch_record, keyring_parts};
 use super::sealing::refresh_sealing;
-use super::{KeyDecryptor, RootKeyService, ServiceError};
+use super::{Context, KeyDecryptor, RootKeyService, Sealing, ServiceError};
 
 /// Maximum number of stored keys that one re-encryption step scans.
 const MAX_SCANNED_KEYS: usize = 1000;
@@ -111,14 +112,7 @@ impl RootKeyService {
         suite: Option<CipherSuite>,
     ) -> Result<Rotate, ServiceError> {
         let root = self.sealing.root_key().await?;
-        next_epoch(keyring, above, suite, &root, self.context.cluster()).map_err(|error| match error {
-            // The root key was replaced and this node has not received the new one yet. Another
-            // node may have it.
-            CryptoError::WrongRootKey => ServiceError::Sealed(
-                "this server has an older root key: give it the new one (`holdfast root-key status`)".to_owned(),
-            ),
-            error => ServiceError::Integrity(format!("the new epoch: {error}")),
-        })
+        next_epoch(keyring, above, suite, &root, self.context.cluster()).map_err(epoch_error)
     }
 
     /// Re-encrypts the keys after `after` to the newest epoch, as many as fit in one log entry. The
@@ -165,9 +159,61 @@ impl RootKeyService {
     }
 }
 
+/// Creates an epoch above all that a restore or a rollback may have lost. Its number is the Unix time
+/// in seconds, because epochs are never created once per second. Agents reject an epoch older than
+/// one that they have seen, and a key encrypted to a lost epoch must not be mistaken for a key of
+/// the new one.
+pub fn epoch_after_restore(
+    keyring: &Keyring,
+    root: &RootKey,
+    now: Timestamp,
+) -> Result<Rotate, CryptoError> {
+    let lost = Epoch::new(u32::try_from(now.as_millis() / 1000).unwrap_or(u32::MAX - 1));
+    next_epoch(keyring, lost, None, root, keyring.cluster)
+}
+
+/// Adds the epoch that a rollback needs, if one does.
+///
+/// Like a restore, this reads the root key file although the rollback has sealed the cluster, and
+/// discards the key at once. It does not read the file if a person has sealed the cluster.
+///
+/// # Errors
+/// Returns [`ServiceError::Sealed`] if this node must be unsealed first.
+pub async fn rotate_after_rollback(
+    context: &Context,
+    sealing: &Sealing,
+) -> Result<(), ServiceError> {
+    if !context.state_meta()?.needs_epoch {
+        return Ok(());
+    }
+    context.read(false).await?;
+    let state = context.consensus().state_store();
+    if query::seal(state)?.is_some_and(|seal| !matches!(seal.sealed_by, Actor::Node(_))) {
+        return Err(ServiceError::Sealed("an administrator has sealed the cluster".to_owned()));
+    }
+    let keyring = query::keyring(state)?.ok_or(ServiceError::NotInitialised)?;
+    let rotate = epoch_after_restore(&keyring, &*sealing.root_key().await?, context.now());
+    let rotate = rotate.map_err(epoch_error)?;
+    let (own, body) = (context.node_proposer(), CommandBody::Rotate(rotate));
+    let answer = context.propose_as(own, new_request_id(), body).await?;
+    context.wait_applied(answer.position).await
+}
+
+fn epoch_error(error: CryptoError) -> ServiceError {
+    match error {
+        // The root key was replaced and this node has not received the new one yet. Another node
+        // may have it.
+        CryptoError::WrongRootKey => ServiceError::Sealed(
+            "this server has an older root key: give it the new one (`holdfast root-key status`)"
+                .to_owned(),
+        ),
+        error => ServiceError::Integrity(format!("the new epoch: {error}")),
+    }
+}
+
 /// Creates the next epoch of `keyring`, with a number that is also greater than `above`, and tests
 /// it in its stored form. Without `suite`, it has the cipher suite of the newest epoch.
-pub fn next_epoch(
+fn next_epoch(
     keyring: &Keyring,
     above: Epoch,
     suite: Option<CipherSuite>,

@@ -68,7 +68,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use holdfast_core::domain::{Actor, AuditOutcome, DeviceId, NodeId, Right, Text, limits};
+use holdfast_core::domain::{
+    Actor, AuditOutcome, DeviceId, NodeId, Right, Text, Timestamp, limits,
+};
 
 use super::machine::{Entry, RequestIndex};
 use super::records::Device;
@@ -88,6 +90,8 @@ pub(super) struct Batch<'a, S> {
     /// reads devices from the transaction.
     devices: BTreeMap<DeviceId, CachedDevice>,
     meta: StateMeta,
+    /// The position and the time of the state before the current entry.
+    previous: (Position, Timestamp),
     requests: &'a mut RequestIndex,
     max_remembered_requests: u64,
     supported_version: StateVersion,
@@ -155,6 +159,7 @@ impl<'a, S: Store> Batch<'a, S> {
             txn,
             devices,
             meta,
+            previous: Default::default(),
             requests,
             max_remembered_requests,
             supported_version,
@@ -181,6 +186,7 @@ impl<'a, S: Store> Batch<'a, S> {
         {
             return Err(StoreError::OutOfOrder { last: last.index, next: position.index });
         }
+        self.previous = (self.meta.position.unwrap_or_default(), self.meta.time);
         self.meta.position = Some(position);
         self.auditing = AuditState::default();
         let outcome = match entry {
@@ -299,6 +305,7 @@ impl<'a, S: Store> Batch<'a, S> {
                 self.restore(context, *state_time, *devices)
             }
             CommandBody::ConfirmRestore => self.confirm_restore(context),
+            CommandBody::Rollback { devices, .. } => self.roll_back(context, *devices),
             CommandBody::AcceptClock => self.accept_clock(context),
             CommandBody::RecordRehearsal(_) => self.record_rehearsal(context),
             CommandBody::Fence(step) => self.fence_step(context, step),

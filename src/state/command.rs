@@ -176,6 +176,14 @@ pub enum CommandBody {
         /// The number of devices in the backup.
         devices: u64,
     },
+    /// Records that the cluster continues from disk copies, with the safeguards of a restore. The
+    /// node with the newest log appends it before a leader is elected.
+    Rollback {
+        /// The servers that were compared, for the audit record.
+        details: AuditDetails,
+        /// The number of devices in the state.
+        devices: u64,
+    },
     /// Confirms that the changes undone by the restore have been repeated.
     ConfirmRestore,
     /// Accepts the servers' wall clock as correct while it is in doubt. It needs the approval of a

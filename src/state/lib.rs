@@ -44,7 +44,7 @@ pub use command::{DataSubject, EraseUser, UserRemoval};
 pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
-pub use meta::{ArchivedAudit, RestoreStatus, StateMeta};
+pub use meta::{ArchivedAudit, DiscardedLog, RestoreStatus, StateMeta};
 pub use records::{
     AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, DeletedKey, Deletion,
     Denial, Device, DeviceState, Enrolment, ExemptionRecord, ExemptionState, Grant, Identity,

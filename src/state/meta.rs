@@ -76,10 +76,14 @@ pub struct StateMeta {
     /// When a link, a change of the login settings or the end of a denial last took effect without
     /// two established administrators; zero if never.
     pub identities_changed_at: Timestamp,
-    /// The last restore from a backup, if there was one.
+    /// The last restore from a backup or rollback to disk copies, if there was one.
     pub restored: Option<RestoreStatus>,
     /// When a restore was last rehearsed successfully; zero if never.
     pub rehearsed_at: Timestamp,
+    /// The newest rollbacks to disk copies, oldest first.
+    pub rollbacks: Vec<DiscardedLog>,
+    /// Whether the escrow key still has to be rotated after a rollback.
+    pub needs_epoch: bool,
     /// The version of the newest compliance policy; 0 if none has been set.
     pub compliance_policy: u64,
     /// The number of stored exemptions from the compliance policy.
@@ -97,6 +101,26 @@ pub struct StateMeta {
     pub waiting_day_began: Timestamp,
     /// The newest audit record that was archived and dropped; `None` if the log is complete.
     pub archived: Option<ArchivedAudit>,
+}
+
+/// The log positions that a rollback has given up. Only a server that was missing during the
+/// rollback can have entries there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DiscardedLog {
+    /// The last entry that was kept.
+    pub after: Position,
+    /// The term of the rollback's entry.
+    pub before_term: u64,
+}
+
+impl DiscardedLog {
+    /// Maximum number of rollbacks that the state remembers.
+    pub const MAX_REMEMBERED: usize = 32;
+
+    /// Returns true if the rollback has given up the entry at `position`.
+    pub fn contains(&self, position: Position) -> bool {
+        self.after < position && position.term < self.before_term
+    }
 }
 
 /// The newest audit record that was archived and dropped, which the stored records continue.
@@ -117,6 +141,8 @@ pub struct RestoreStatus {
     /// The time of the last command in the backup. If the backup was of a restored cluster that was
     /// not confirmed yet, this is still the time of that earlier restore's backup.
     pub state_time: Timestamp,
+    /// When the last restored backup was created; zero if there were only rollbacks.
+    pub backup_time: Timestamp,
     /// The number of devices in the backup.
     pub devices: u64,
     /// The number of devices in the backup that have checked in since the restore.
@@ -160,6 +186,12 @@ impl StateMeta {
     /// Returns the last restore if no administrator has confirmed it yet.
     pub fn unconfirmed_restore(&self) -> Option<RestoreStatus> {
         self.restored.filter(|restored| !restored.confirmed)
+    }
+
+    /// Returns the last restore if it was a rollback that no administrator has confirmed yet.
+    pub fn unconfirmed_rollback(&self) -> Option<RestoreStatus> {
+        let index = self.rollbacks.last()?.after.index.saturating_add(1);
+        self.unconfirmed_restore().filter(|restored| restored.index == index)
     }
 
     /// Returns a node id that has never been used.

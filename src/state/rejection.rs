@@ -207,7 +207,7 @@ rejections! {
     /// The cluster was restored, and no administrator has yet confirmed that the undone changes
     /// were repeated.
     #[error(
-        "the cluster was restored from a backup: repeat the denials (`holdfast cert deny`), revoked roles (`holdfast user revoke`), seals and other changes since then \
+        "the cluster was restored from a backup or from disk copies: repeat the denials (`holdfast cert deny`), revoked roles (`holdfast user revoke`), seals and other changes since then \
          (see \"After a restore\" in the manual), and confirm that by `holdfast cluster confirm-restore`"
     )]
     RestoreUnconfirmed(state_time: Timestamp) => "RESTORE_UNCONFIRMED", Precondition("cluster"), "state_time_ms": state_time;

@@ -43,7 +43,7 @@ const BLOCKING_CALLS: &[&str] = &[
 /// The modules that may contain such calls, each with the reason why no async thread waits.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("replication/raft/dial", "the start runs it on the blocking pool"),
-    ("replication/raft/freeze", "only a command reads a file, and not a server"),
+    ("replication/raft/local_server", "only a command reads a file, and not a server"),
     ("replication/raft/restore", "only commands call it, and not a server"),
     ("server/backups", "runs in the bulkhead of the backup location"),
     ("server/checkpoints/file", "runs in the bulkhead of the checkpoint writer"),

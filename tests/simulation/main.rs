@@ -33,6 +33,7 @@ mod net;
 mod operator;
 mod oracle;
 mod probes;
+mod rollback;
 mod run;
 mod scenarios;
 mod seeds;

@@ -1,6 +1,6 @@
 //! The catalogue of fault kinds.
 
-use super::copy::{Backup, DiskRollback, Freeze, Restore};
+use super::copy::{Backup, ClusterRollback, DiskRollback, Freeze, Restore};
 use super::damage::{Corruption, Damage};
 use super::disk::{DiskFull, HungDisk};
 use super::distance::AcrossSites;
@@ -141,6 +141,9 @@ kinds! {
         "backup", "a backup is taken under load, and another one of a killed follower's disk", &[], (0, 500), BOUND, Backup;
         "restore", "all servers are lost, and the cluster is restored from the disk with the newest log", &[], (0, 500), FREE, Restore;
         "put-back", "a killed follower starts from a copy that was taken while it was frozen", &[], (0, 500), BOUND, DiskRollback;
+        "put-back-all", "all servers start from copies of different ages", &[], (0, 500), FREE, ClusterRollback::All;
+        "put-back-two", "two servers start from copies, and the third is intact", &[], (0, 500), FREE, ClusterRollback::OneIntact;
+        "put-back-missing", "two servers continue from copies before the third returns", &[], (0, 500), FREE, ClusterRollback::OneMissing;
     }
     "restart" {
         "rolling-restart", "each server is stopped cleanly and restarted, one after the other", &[], (0, 100), FREE,

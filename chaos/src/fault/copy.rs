@@ -68,6 +68,14 @@ impl DiskRollback {
     fn copy_dir(server: &Server) -> PathBuf {
         server.data_dir().with_extension("copy")
     }
+
+    /// Replaces the data directory of a stopped server with its copy.
+    async fn put_back(server: &Server) -> anyhow::Result<()> {
+        copy(&Self::copy_dir(server), &server.data_dir()).await?;
+        // A restored disk image is durable. Without a sync, a later power failure would destroy
+        // files that the server had synced before the copy was taken.
+        call("sync", &["--file-system", &server.data_dir().display().to_string()]).await.map(drop)
+    }
 }
 
 impl Fault for DiskRollback {
@@ -91,15 +99,82 @@ impl Fault for DiskRollback {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             mark_at_risk(&hit);
             server.kill().await?;
-            copy(&kept, &server.data_dir()).await?;
-            // A restored disk image is durable. Without a sync, a later power failure would destroy
-            // files that the server had synced before the copy was taken.
-            call("sync", &["--file-system", &server.data_dir().display().to_string()]).await?;
+            Self::put_back(server).await?;
             Ok(Injection::observed(
                 &hit,
                 target,
                 "it was killed, and has the files of a second before",
             ))
+        })
+    }
+
+    fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
+        Box::pin(restart_stopped(world))
+    }
+}
+
+/// Rolls a majority back to copies. The newest log is kept, so no acknowledged write may be lost.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ClusterRollback {
+    /// The newest disk is marked as a copy too, so the servers continue automatically.
+    All,
+    /// The newest disk is intact.
+    OneIntact,
+    /// All disks are copies, and one of the older ones starts only after the rollback.
+    OneMissing,
+}
+
+impl ClusterRollback {
+    /// Kills the servers, puts their copies back, and continues the cluster.
+    async fn roll_back(self, world: &World, servers: &[&Server]) -> anyhow::Result<()> {
+        for server in servers {
+            server.signal(Signal::KILL);
+        }
+        let (dir, mut logs) = (tempfile::tempdir_in(world.out())?, Vec::new());
+        for &server in servers {
+            server.kill().await?;
+            let to = dir.path().join(server.host.to_string());
+            logs.push((Backup::recover(world, server, &to).await?, server));
+        }
+        logs.sort_by_key(|(end, _)| *end);
+        let ((_, newest), older) = logs.split_last().context("there is no server")?;
+        for (_, server) in older {
+            DiskRollback::put_back(server).await?;
+        }
+        if self != Self::OneIntact {
+            let marker = DiskRollback::copy_dir(newest).join("FROZEN");
+            copy(&marker, &newest.data_dir().join("FROZEN")).await?;
+        }
+        for (_, server) in logs.iter().skip(usize::from(self == Self::OneMissing)) {
+            world.start(server).await?;
+        }
+        if self != Self::All {
+            backup_writer(world, newest, &["resume", "--yes"]).await?;
+        }
+        restart_stopped(world).await?;
+        world.leader(super::LEADER_TIMEOUT).await?;
+        let unseal = ["root-key", "unseal", "--auto"];
+        anyhow::ensure!(world.holdfast(&unseal).await.is_err(), "unsealed without a confirmation");
+        world.holdfast(&["cluster", "confirm-restore"]).await?;
+        world.holdfast(&unseal).await.map(drop)
+    }
+}
+
+impl Fault for ClusterRollback {
+    fn install<'a>(&'a mut self, world: &'a World, rng: &'a mut StdRng) -> Step<'a, Injection> {
+        Box::pin(async move {
+            let (hit, target) = targets(world, TargetSelector::All, rng).await?;
+            for server in &hit {
+                if let Err(why) = backup_writer(world, server, &["freeze"]).await {
+                    let why = format!("the server refused to freeze: {why}");
+                    return Ok(Injection::skipped(&hit, target, why));
+                }
+                copy(&server.data_dir(), &DiskRollback::copy_dir(server)).await?;
+                backup_writer(world, server, &["thaw"]).await?;
+            }
+            mark_at_risk(&hit);
+            self.roll_back(world, &hit).await?;
+            Ok(Injection::observed(&hit, target, "the cluster continued from the newest log"))
         })
     }
 

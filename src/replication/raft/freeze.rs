@@ -3,31 +3,30 @@
 //! Nothing in the data directory changes during a freeze. The node leaves a freeze marker there,
 //! which becomes part of the copy. A node that starts with the marker may lack entries that it had
 //! acknowledged, and cannot vote until it has caught up with a leader (`guard/disk_copy.rs`).
+//!
+//! A freeze never takes priority over the service: the node writes again if the others need it.
 
-use std::sync::mpsc::{Receiver, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
 
-use holdfast_core::clock::SharedClock;
-use holdfast_core::fs::StdFs;
-use holdfast_proto::peer::v1 as pb;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tonic::Request;
 
 use super::adapter::consensus::stopped;
-use super::api::{Identity, Member, NodeOptions, RaftError};
-use super::dial::TlsDial;
+use super::api::RaftError;
 use super::freezer::Freeze;
 use super::membership::Change;
 use super::node::Node;
-use super::peers::{ConnectionClass, Peers};
-use super::start::StartError;
-use crate::storage::layout::{DataDir, ExpectedIdentity};
+use super::survey::{Condition, Survey, log_end};
 
 /// Maximum duration of a freeze, regardless of the requested duration.
 pub const MAX_FREEZE_DURATION: Duration = Duration::from_secs(600);
 /// Timeout for all disk writes to stop at the start of a freeze.
 const QUIESCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which a frozen node checks that the other voters keep the cluster available.
+const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of consecutive failed checks after which a frozen node writes again.
+const MAX_FAILED_POLLS: u32 = 2;
 
 /// Guard held by the owner of the current freeze. The freeze ends when the guard is dropped, even
 /// if the caller was cancelled.
@@ -50,7 +49,11 @@ impl Node {
     /// Fails if they cannot, or if the node is already frozen. Nothing has changed in that case.
     pub async fn freeze(&self, at_most: Duration) -> Result<(), RaftError> {
         self.check_running()?;
-        self.check_quorum_without_self().await?;
+        if self.0.link.peers.disk_copy.is_copy() {
+            // The thaw would remove the marker that this node still needs.
+            let what = "this server was started from a disk copy and has not caught up yet";
+            return Err(RaftError::Membership(what.into()));
+        }
         let at_most = at_most.min(MAX_FREEZE_DURATION);
         let ((thaw, thawed), (ends, over)) = (channel(), watch::channel(()));
         {
@@ -58,15 +61,11 @@ impl Node {
             if freeze.is_some() {
                 return Err(RaftError::Membership("this server is frozen already".into()));
             }
-            *freeze = Some(Freeze { thaw: Some(thaw), over });
+            *freeze = Some(Freeze { thaw: Some(thaw), over: over.clone(), is_interrupted: false });
         }
-        let done = self
-            .start_freeze(at_most, thawed, FreezeGuard { node: self.clone(), _ends: ends })
-            .await;
-        if done.is_err() {
-            self.signal_thaw();
-        }
-        done
+        self.start_freeze(at_most, thawed, FreezeGuard { node: self.clone(), _ends: ends }).await?;
+        tokio::spawn(self.clone().interrupt_if_needed(over));
+        Ok(())
     }
 
     async fn start_freeze(
@@ -75,11 +74,15 @@ impl Node {
         thawed: Receiver<()>,
         guard: FreezeGuard,
     ) -> Result<(), RaftError> {
-        if self.0.link.raft.is_leader()
-            && let Err(error) = self.0.link.change_here(Change::Transfer(None)).await
-        {
-            // Continue anyway: the other nodes elect a leader while this node is unresponsive.
-            tracing::warn!(%error, event = "freeze.transfer_failed", "transferring leadership before the freeze failed");
+        // This node already reports itself as frozen. Of two nodes that start at the same time, at
+        // least one therefore sees the other.
+        let survey = self.survey().await;
+        if !self.others_serve(&survey, |voter| !voter.frozen) {
+            let what = "the cluster would stop while this server is frozen, because another server is frozen, sealed or unavailable; see `holdfast cluster status`";
+            return Err(RaftError::Membership(what.into()));
+        }
+        if self.is_leader() && survey.voters.len() > 1 {
+            self.0.link.change_here(Change::Transfer(None)).await?;
         }
         let (quiesced, quiesced_rx) = tokio::sync::oneshot::channel();
         let thread = std::thread::Builder::new().name("freeze".to_owned());
@@ -95,19 +98,17 @@ impl Node {
     }
 
     /// Ends the freeze and waits until the node writes again. Returns false if the node was not
-    /// frozen.
+    /// frozen, or has had to write during the freeze.
     pub async fn thaw(&self) -> bool {
-        let Some(mut over) = self.signal_thaw() else { return false };
+        let (mut over, is_interrupted) = {
+            let mut freeze = self.0.freezer.freeze.lock();
+            let Some(freeze) = freeze.as_mut() else { return false };
+            freeze.thaw = None;
+            (freeze.over.clone(), freeze.is_interrupted)
+        };
         // No value is ever sent: the wait ends when the sender is dropped.
         drop(over.changed().await);
-        true
-    }
-
-    fn signal_thaw(&self) -> Option<watch::Receiver<()>> {
-        let mut freeze = self.0.freezer.freeze.lock();
-        let freeze = freeze.as_mut()?;
-        freeze.thaw = None;
-        Some(freeze.over.clone())
+        !is_interrupted
     }
 
     fn run_freeze(
@@ -124,13 +125,16 @@ impl Node {
             // Sending fails only if the caller has stopped waiting.
             drop(quiesced.send(Err(error)));
         } else {
-            let (_engine, _files) = (view.pause_writer(), self.0.freezer.write_barrier.close());
+            let paused = (view.pause_writer(), self.0.freezer.write_barrier.close());
             tracing::info!(at_most = at_most.as_secs(), "frozen: nothing is written to the disk");
             // If the caller has gone away, do not wait for it to end the freeze.
-            let delivered = quiesced.send(Ok(())).is_ok();
-            if delivered
-                && thawed.recv_timeout(at_most) == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
-            {
+            let mut ended = quiesced.send(Ok(())).is_ok().then(|| thawed.recv_timeout(at_most));
+            drop(paused);
+            if ended == Some(Ok(())) {
+                // The marker stays, so that a snapshot which is taken now is still known as a copy.
+                ended = Some(thawed.recv_timeout(at_most.saturating_sub(begun.elapsed())));
+            }
+            if ended == Some(Err(RecvTimeoutError::Timeout)) {
                 tracing::warn!(
                     seconds = at_most.as_secs(),
                     event = "freeze.timed_out",
@@ -146,89 +150,45 @@ impl Node {
         }
     }
 
-    /// Fails if the cluster would lose its quorum without this node.
-    async fn check_quorum_without_self(&self) -> Result<(), RaftError> {
-        let voters = self.statuses(true).await.members.into_iter().filter(|member| member.voter);
+    /// Returns true if the other voters that satisfy `counts` can do all that the cluster can do
+    /// with this node. The only server of a cluster may always be frozen.
+    fn others_serve(&self, survey: &Survey, counts: impl Fn(&Condition) -> bool) -> bool {
         let own = self.0.identity.id;
-        let (answers, all) = voters.fold((0, 0), |(answers, all), member| {
-            let writes = member.report.is_ok_and(|report| !report.frozen);
-            let answers = answers + usize::from(member.member.id != own && writes);
-            (answers, all + 1)
-        });
-        if all <= 1 || answers > all / 2 {
-            return Ok(());
+        let serves = |id, voter: &Condition| id != own && voter.serves && counts(voter);
+        let mut unsealed = survey.present().filter(|(_, voter)| voter.unsealed).peekable();
+        let discloses =
+            unsealed.peek().is_none() || unsealed.any(|(member, voter)| serves(member.id, voter));
+        survey.voters.len() <= 1 || survey.has_quorum(serves) && discloses
+    }
+
+    /// Lets the frozen node write again if the other voters stop serving. Runs until then, or until
+    /// `over` is closed.
+    async fn interrupt_if_needed(self, over: watch::Receiver<()>) {
+        let (mut failed_polls, mut before) = (0, None::<Survey>);
+        while failed_polls < MAX_FAILED_POLLS && over.has_changed().is_ok() {
+            tokio::time::sleep(SERVICE_POLL_INTERVAL).await;
+            let survey = self.survey().await;
+            // A voter whose disk hangs still responds, but applies none of its entries.
+            let is_stalled = |voter: &Condition| {
+                before.iter().flat_map(Survey::present).any(|(_, earlier)| {
+                    (&earlier.process, earlier.applied_index)
+                        == (&voter.process, voter.applied_index)
+                        && log_end(earlier).index > voter.applied_index
+                })
+            };
+            let serves = self.others_serve(&survey, |voter| !is_stalled(voter));
+            failed_polls = if serves { 0 } else { failed_polls + 1 };
+            before = Some(survey);
         }
-        let what = format!(
-            "only {answers} of the other {} servers write at the moment: the cluster would stop while this one is frozen",
-            all - 1
-        );
-        Err(RaftError::Membership(what))
-    }
-}
-
-/// Asks the local server with these options to freeze for up to `at_most`, or to thaw if `at_most`
-/// is `None`. Returns whether the server was frozen before the call.
-pub async fn request_local_freeze(
-    options: &NodeOptions,
-    address: String,
-    clock: SharedClock,
-    at_most: Option<Duration>,
-) -> Result<bool, FreezeError> {
-    let expected = ExpectedIdentity { cluster: options.cluster, node: options.id };
-    let directory = DataDir::identity_of(&StdFs.into(), &options.data_dir, expected)?;
-    let incarnation = directory.incarnation;
-    let identity = Identity { cluster: options.cluster, id: options.id, incarnation };
-    let dial = TlsDial::new(identity, &options.tls).map_err(StartError::from)?;
-    let peers = Peers::new(identity, std::sync::Arc::new(dial), clock);
-    let own = Member {
-        id: options.id,
-        peer_address: address,
-        client_address: String::new(),
-        incarnation,
-    };
-    let mut client = peers.client(&own, ConnectionClass::Control)?;
-    let at_most_ms = encode_duration(at_most);
-    let answer = client.freeze(Request::new(pb::FreezeRequest { at_most_ms })).await;
-    let answer = answer.map_err(|status| FreezeError::Refused(status.message().to_owned()))?;
-    Ok(answer.into_inner().was_frozen)
-}
-
-/// Returns the `at_most_ms` field of a freeze request. 0 means thaw (`None`), so a duration is
-/// encoded as at least 1 ms.
-fn encode_duration(at_most: Option<Duration>) -> u64 {
-    at_most.map_or(0, |at_most| u64::try_from(at_most.as_millis()).unwrap_or(u64::MAX).max(1))
-}
-
-/// The reason why a server could not be frozen or thawed.
-#[derive(Debug, thiserror::Error)]
-pub enum FreezeError {
-    /// The server's data directory or certificates cannot be read.
-    #[error(transparent)]
-    Start(#[from] StartError),
-    /// The call to the server could not be made.
-    #[error(transparent)]
-    Call(#[from] RaftError),
-    /// The server refused the request or did not respond.
-    #[error("{0}")]
-    Refused(String),
-}
-
-impl From<crate::storage::layout::LayoutError> for FreezeError {
-    fn from(error: crate::storage::layout::LayoutError) -> Self {
-        Self::Start(error.into())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_thaw_is_encoded_as_zero() {
-        assert_eq!(encode_duration(None), 0);
-        assert_eq!(encode_duration(Some(Duration::ZERO)), 1);
-        assert_eq!(encode_duration(Some(Duration::from_micros(999))), 1);
-        assert_eq!(encode_duration(Some(Duration::from_secs(60))), 60_000);
-        assert_eq!(encode_duration(Some(Duration::MAX)), u64::MAX);
+        let mut freeze = self.0.freezer.freeze.lock();
+        if let Some(freeze) = freeze.as_mut().filter(|freeze| freeze.over.same_channel(&over))
+            && freeze.thaw.as_ref().is_some_and(|thaw| thaw.send(()).is_ok())
+        {
+            freeze.is_interrupted = true;
+            tracing::warn!(
+                event = "freeze.interrupted",
+                "the other servers can't keep the cluster available; this server writes again before its thaw"
+            );
+        }
     }
 }

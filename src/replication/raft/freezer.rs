@@ -10,16 +10,18 @@ use tokio::sync::watch;
 #[derive(Default)]
 pub(crate) struct Freezer {
     pub(super) write_barrier: WriteBarrier,
-    /// The current freeze: `Some` from its start until the node writes again.
+    /// The current freeze: `Some` from its start until its marker is removed.
     pub(super) freeze: Mutex<Option<Freeze>>,
 }
 
 pub(super) struct Freeze {
     /// Sender that is dropped to make the freeze thread end the freeze. `None` once a thaw was
-    /// requested.
+    /// requested. A message makes the node write again, and keeps the freeze marker.
     pub(super) thaw: Option<Sender<()>>,
     /// Channel that is closed when the freeze has ended.
     pub(super) over: watch::Receiver<()>,
+    /// Whether the node has had to write again before the thaw.
+    pub(super) is_interrupted: bool,
 }
 
 impl Freezer {

@@ -11,7 +11,7 @@ use super::adapter::types::position;
 use super::adapter::wire::{check_sender_vote, snapshot_header_from_wire, vote_to_wire};
 use super::api::Refusal;
 use super::guard::snapshots::is_fault;
-use super::peer::PeerHandle;
+use super::peer::{PeerHandle, check_leader};
 use crate::storage::snapshot::{SnapshotError, SnapshotFile};
 
 /// Disk space needed to install a snapshot, as a multiple of its size. It covers the file and the
@@ -37,6 +37,7 @@ impl PeerHandle {
         let (vote, meta) = snapshot_header_from_wire(header, self.0.0.link.time.now())
             .map_err(|error| malformed(error.0))?;
         check_sender_vote(&vote, sender, true).map_err(|error| malformed(error.0))?;
+        check_leader(&self.0, vote.leader_id.term, meta.last_log_id.iter().map(position))?;
         // The snapshot may contain records that this binary cannot even validate. The node keeps
         // running, because the sender's claim to be the leader is unverified.
         version.check(self.0.0.applied.supported_version).map_err(|newer| {

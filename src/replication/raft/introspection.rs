@@ -75,7 +75,7 @@ impl Node {
             supported_version: self.0.applied.supported_version,
             divergence: self.0.divergence.lock().clone().unwrap_or_default(),
             disk_low: self.0.link.disk_low(),
-            from_disk_copy: self.0.from_disk_copy.load(Ordering::Relaxed),
+            from_disk_copy: self.0.link.peers.disk_copy.is_copy(),
             frozen: self.0.freezer.is_frozen(),
             faults: self.0.faults.current(),
             certificates: self.0.certificates.lock().clone(),
@@ -130,7 +130,7 @@ impl Node {
             last_log: self.0.link.wal.last(),
             process_id: self.0.link.peers.process_id(),
             supported_version: self.0.applied.supported_version,
-            from_disk_copy: self.0.from_disk_copy.load(Ordering::Relaxed),
+            from_disk_copy: self.0.link.peers.disk_copy.is_copy(),
         }
     }
 

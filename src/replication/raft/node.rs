@@ -62,9 +62,6 @@ pub struct Inner {
     pub(crate) snapshot_lock: tokio::sync::Mutex<()>,
     pub(crate) faults: Faults,
     pub(crate) freezer: Freezer,
-    /// Whether the node was started from a disk copy and has not yet caught up with a leader; see
-    /// `guard/disk_copy.rs`.
-    pub(crate) from_disk_copy: AtomicBool,
 }
 
 /// Handle to this server's running Raft node. Cheap to clone.

@@ -16,6 +16,7 @@ use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_state::{Applied, Position};
 
 use super::adapter::consensus::{AppendBatch, RequestVote, stopped};
+use super::adapter::types::position;
 use super::adapter::wire::{
     WireError, append_from_wire, append_result_to_wire, check_sender_vote, log_id_from_wire,
     vote_from_wire, vote_request_from_wire, vote_response_to_wire,
@@ -24,6 +25,8 @@ use super::api::{Hello, RaftError, Refusal};
 use super::membership::{Change, change_from_wire, changed_to_wire};
 use super::node::Node;
 use crate::storage::wal::Wal;
+
+const DISK_COPY_REFUSAL: &str = "this node was started from a disk copy and counts for no quorum";
 
 /// The kind of a peer call, which determines who may make it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,6 +112,9 @@ impl PeerHandle {
     /// leader, knows of entries that this node has lost.
     pub fn hello(&self, sender: NodeId, request: &pb::HelloRequest) -> Hello {
         let hello = self.0.own_hello();
+        if request.discarded {
+            super::guard::outdated::on_log_discarded(&self.0, (sender, request.term));
+        }
         if let Some(acknowledged) = request.acknowledged.as_ref().filter(|_| !hello.from_disk_copy)
         {
             let leader = (sender, request.term);
@@ -199,6 +205,9 @@ impl PeerHandle {
     ) -> Result<RequestVote, RaftError> {
         let request = vote_request_from_wire(request, self.0.0.link.time.now()).map_err(stopped)?;
         check_sender_vote(&request.vote, sender, false).map_err(stopped)?;
+        if !self.0.0.link.peers.disk_copy.may_vote_for(request.last_log_id.as_ref().map(position)) {
+            return Err(stopped(DISK_COPY_REFUSAL));
+        }
         Ok(request)
     }
 
@@ -258,6 +267,20 @@ impl PeerHandle {
         let report = self.0.report();
         let status = super::status::encode(&report);
         pb::StatusResponse { status, certificates: report.certificates }
+    }
+
+    /// Returns this node's condition, and joins a rollback that was announced to this process.
+    pub fn survey(&self, request: &pb::SurveyRequest) -> pb::SurveyResponse {
+        let condition = self.0.condition();
+        if request.rollback_term != 0 && request.process == condition.process {
+            self.0.0.link.peers.disk_copy.join_rollback(request.rollback_term);
+        }
+        condition
+    }
+
+    /// Continues from the newest log, like [`Node::resume`].
+    pub async fn resume(&self, confirmed: bool) -> Result<pb::ResumeResponse, RaftError> {
+        self.0.resume(confirmed).await
     }
 
     /// Freezes the node for up to `at_most`, or thaws it if `at_most` is zero. Returns whether the
@@ -320,8 +343,30 @@ fn accept(node: &Node, sender: NodeId, request: pb::AppendRequest) -> Result<App
     let malformed = |error: WireError| Status::invalid_argument(error.to_string());
     let request = append_from_wire(request, node.0.link.time.now()).map_err(malformed)?;
     check_sender_vote(&request.vote, sender, true).map_err(malformed)?;
+    let term = request.vote.leader_id.term;
+    if age.is_some_and(|age| age < node.0.started.elapsed()) {
+        node.0.link.peers.disk_copy.confirm_leader(term);
+    }
+    let entries = request.entries.iter().map(|entry| &entry.log_id);
+    let known = entries.chain(&request.prev_log_id).chain(&request.leader_commit);
+    check_leader(node, term, known.map(position))?;
     node.record_leader_contact(age, request.leader_commit.as_ref().map(|id| id.index));
     Ok(request)
+}
+
+/// Checks that the node may follow the leader of `term`, whose log has the given entries.
+pub(super) fn check_leader(
+    node: &Node,
+    term: u64,
+    entries: impl Iterator<Item = Position>,
+) -> Result<(), Status> {
+    if !node.0.link.peers.disk_copy.may_follow(term) {
+        return Err(Status::failed_precondition(DISK_COPY_REFUSAL));
+    }
+    if super::guard::outdated::stop_if_contradicted(node, term, entries) {
+        return Err(Status::failed_precondition("the leader lacks committed entries"));
+    }
+    Ok(())
 }
 
 /// Returns true if any of these entries is a command that the log does not contain. If the last

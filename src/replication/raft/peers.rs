@@ -32,6 +32,7 @@ use super::api::{Hello, Identity, Member, RaftError};
 use super::applied::AppliedState;
 use super::confirm::Confirmations;
 use super::dial::Dial;
+use super::disk_copy_state::DiskCopyState;
 use super::distance::{RESPONSE_TIMEOUT, RoundTrips};
 use super::peer_rejections::PeerRejections;
 
@@ -119,6 +120,8 @@ pub(crate) struct Peers {
     /// their copy ends.
     reverted: Mutex<BTreeSet<NodeId>>,
     revert: OnceLock<Box<dyn Fn(NodeId) + Send + Sync>>,
+    /// Whether this node runs on a disk copy, and whom it may then follow and vote for.
+    pub(crate) disk_copy: DiskCopyState,
     /// Notified when a snapshot could not be read or was refused by its receiver.
     refused: Notify,
     quorum_age: OnceLock<QuorumAge>,
@@ -153,6 +156,7 @@ impl Peers {
             acknowledged: Mutex::new(BTreeMap::new()),
             reverted: Mutex::default(),
             revert: OnceLock::new(),
+            disk_copy: DiskCopyState::default(),
             refused: Notify::new(),
             quorum_age: OnceLock::new(),
             book: OnceLock::new(),
@@ -421,9 +425,15 @@ impl Peers {
         let known = pb::HelloRequest {
             acknowledged: seen.map(|seen| pb::LogId { term: seen.term, index: seen.index }),
             term,
+            discarded: false,
         };
-        let hello = self.send_hello(client, member.id, known).await;
+        let hello = self.send_hello(client.clone(), member.id, known).await;
         let hello = hello.map_err(|error| error.to_string())?;
+        if hello.last_log.is_some_and(|last| self.is_discarded(last)) {
+            let notice = pb::HelloRequest { acknowledged: None, term, discarded: true };
+            self.send_hello(client, member.id, notice).await.map_err(|error| error.to_string())?;
+            return Err(format!("node {} has entries that a rollback has given up", member.id));
+        }
         let lost = seen.filter(|seen| hello.last_log.is_none_or(|last| last.index < seen.index));
         match lost {
             None => Ok(hello),
@@ -449,6 +459,14 @@ impl Peers {
                 Err(format!("node {} lost entries that it had acknowledged", member.id))
             }
         }
+    }
+
+    /// Returns true if a rollback has given up the log entry at `position`.
+    fn is_discarded(&self, position: Position) -> bool {
+        let Some(meta) = self.applied.get().map(|applied| applied.meta()) else { return false };
+        let appended = *self.disk_copy.appended.lock();
+        let unapplied = appended.filter(|last| meta.position <= Some(last.after));
+        meta.rollbacks.iter().chain(&unapplied).any(|discarded| discarded.contains(position))
     }
 
     /// Makes a single handshake attempt with `node` at `address`, and returns the response, if any.

@@ -196,11 +196,8 @@ impl PendingRestore {
         let now = commands.last().map_or(machine.meta().time, |last| last.time);
         let root_key = RootKeyId::of(backup_key.authority().root_check());
         let supersede = self.supersede(machine.meta(), root_key, now)?;
-        let commands = commands.iter().chain([&supersede]).map(|one| {
-            // The time since the backup was not measured, so it does not count as elapsed.
-            let reading = holdfast_state::ClockReading { wall: one.time, elapsed_ms: 0 };
-            Entry::Command(codec::with_clock_reading(&codec::encode_command(one), reading))
-        });
+        let commands =
+            commands.iter().chain([&supersede]).map(|one| Entry::Command(encode_unproposed(one)));
         let entries = std::iter::once(self.membership(first)?).chain(commands);
         let positions = (first.index..).map(|index| Position { index, ..first });
         for applied in machine.apply(positions.zip(entries))? {
@@ -275,6 +272,13 @@ impl PendingRestore {
         wal.close();
         Ok(())
     }
+}
+
+/// Encodes a command of a restore or a rollback, which no leader proposes. The time since the state
+/// was saved was not measured, so it does not count as elapsed.
+pub(super) fn encode_unproposed(command: &Command) -> bytes::Bytes {
+    let reading = holdfast_state::ClockReading { wall: command.time, elapsed_ms: 0 };
+    codec::with_clock_reading(&codec::encode_command(command), reading)
 }
 
 /// Submits a WAL request and blocks until it is durable.

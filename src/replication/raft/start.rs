@@ -209,6 +209,7 @@ impl Node {
         let raft = Consensus::start(options.id, config, Network::new(peers.clone()), log, machine);
         let raft = raft.await.map_err(StartError::Raft)?;
         raft.set_voting(!copied);
+        peers.disk_copy.set_copy(copied);
         wire_up_peers(&peers, &raft, &applied, data_dir.addresses()?);
         let time = TimeGuard::new(clock);
         let link = Arc::new(LeaderLink::new(raft, peers, wal, applied.clone(), time));
@@ -238,7 +239,6 @@ impl Node {
             snapshot_lock: tokio::sync::Mutex::default(),
             faults: Faults::default(),
             freezer,
-            from_disk_copy: AtomicBool::new(copied),
         }));
         guard::start(&node, names);
         Ok(node)

@@ -10,6 +10,7 @@
 //! BACKUP_KEY   the node's key for writing backups ([`super::backup_key`])
 //! RESTORING    exists during a restore from a backup; prevents a server from starting
 //! FROZEN       exists while the server is frozen for a copy, and in that copy ([`super::frozen`])
+//! AHEAD        exists if the log has entries that the cluster lost by going back in time
 //! OUTDATED     exists if the directory was found to be an older copy that lacks entries
 //!              which the node had acknowledged (I7)
 //! ID.FENCED    the order by which a restored cluster has stopped this server; prevents a start;
@@ -53,6 +54,7 @@ const JOINED_FILE: &str = "JOINED";
 /// filled up in the meantime does not stop the server (I9).
 const READY_FILE: &str = "JOINED.ready";
 const OUTDATED_FILE: &str = "OUTDATED";
+const AHEAD_FILE: &str = "AHEAD";
 /// Name of the marker file that exists while a backup is being restored; see [`super::restoring`].
 pub(super) const RESTORING_FILE: &str = "RESTORING";
 pub(super) const DIRECTORIES: [&str; 3] = ["wal", "state", "snapshots"];
@@ -141,6 +143,9 @@ impl DataDir {
         if fs.exists(&outdated)? {
             return Err(LayoutError::Outdated { file: outdated });
         }
+        if fs.exists(&path.join(AHEAD_FILE))? {
+            return Err(LayoutError::Ahead { path: path.to_owned() });
+        }
         let identity = if fs.exists(&path.join(IDENTITY_FILE))? {
             read_identity(&fs, path, expected)?
         } else {
@@ -174,8 +179,17 @@ impl DataDir {
 
     /// Marks the directory as an older copy of the node's data, so that it is never used again.
     pub fn mark_outdated(&self, why: &str) -> io::Result<()> {
+        self.mark(OUTDATED_FILE, why)
+    }
+
+    /// Marks the directory as newer than its cluster, so that no leader overwrites its log.
+    pub fn mark_ahead(&self, why: &str) -> io::Result<()> {
+        self.mark(AHEAD_FILE, why)
+    }
+
+    fn mark(&self, name: &str, why: &str) -> io::Result<()> {
         let text = with_checksum(format!("incarnation {}\n{why}\n", self.identity.incarnation));
-        self.fs.write_atomically(&self.path.join(OUTDATED_FILE), &text)
+        self.fs.write_atomically(&self.path.join(name), &text)
     }
 
     /// Returns true if a running server has locked the directory. A directory on a read-only file

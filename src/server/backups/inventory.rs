@@ -161,9 +161,7 @@ impl<'a> Inventory<'a> {
             // After days without backups, retention covers older ones than a lifecycle rule keeps.
             let has_expired =
                 is_backup && self.config.store_deletes && age_ms > self.policy().span_ms();
-            // A time in the future would accept losses that have not happened yet.
-            let before = self.config.accept_loss_before;
-            if has_expired || (file.taken_at < before && before <= now) {
+            if has_expired || self.config.accepts_loss(file.taken_at, now) {
                 self.service.forget(file.name).await?;
             } else {
                 unexpected.push(format!("{} is {how}", file.name));

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep};
 use super::inventory::{Inventory, InventoryError};
 use super::name::{BackupName, is_in_future};
 use super::pieces::pieces;
+use super::rollback::newer_backup;
 use super::storage::BackupLocationError;
 use crate::config::backup::BackupConfig;
 
@@ -166,6 +167,7 @@ impl BackupScheduler {
             never = tests => never,
             fault = self.create_backups() => fault,
             fault = self.check_files() => fault,
+            fault = self.check_for_newer_backups() => fault,
         };
         self.context.report_fault(&fault);
     }
@@ -221,6 +223,40 @@ impl BackupScheduler {
                     if faults.is_failing(Component::BackupLocation) => {}
                 Err(error) => faults.report(Component::BackupFiles, with_causes(&error)),
             }
+        }
+    }
+
+    /// Reports a backup that is newer than the cluster, at the start and periodically.
+    async fn check_for_newer_backups(&self) -> StoreError {
+        let faults = self.context.consensus().faults();
+        let [newer, unlisted] =
+            [Component::NewerBackup, Component::BackupFiles].map(|kind| faults.reporter(kind));
+        let mut delay = Duration::ZERO;
+        loop {
+            // A location that hangs has few threads, which the test write and the backups need.
+            while faults.is_failing(Component::BackupLocation)
+                || !self.context.consensus().knows_leader()
+            {
+                unlisted.clear();
+                sleep(POLL_INTERVAL).await;
+            }
+            delay = backoff(delay, CHECK_BACKOFF);
+            let found = newer_backup(&self.context, &self.service, &self.config).await;
+            if found.is_ok() {
+                unlisted.clear();
+            }
+            match found {
+                Ok(None) => {
+                    newer.clear();
+                    delay = Duration::ZERO;
+                }
+                Ok(Some(name)) => newer.report(format_args!("{name} in {}", self.config.to)),
+                Err(InventoryError::Service(ServiceError::Store(fault))) => return fault,
+                // The lack of a quorum is a fault of its own.
+                Err(InventoryError::Service(_)) => {}
+                Err(error) => unlisted.report(with_causes(&error)),
+            }
+            sleep(if delay.is_zero() { CHECK_INTERVAL } else { delay }).await;
         }
     }
 

@@ -47,6 +47,12 @@ pub(crate) struct BackupConfig {
 }
 
 impl BackupConfig {
+    /// Returns true if the administrators have accepted the loss of what was stored at `taken_at`.
+    pub(crate) fn accepts_loss(&self, taken_at: Timestamp, now: Timestamp) -> bool {
+        // A time in the future would accept losses that have not happened yet.
+        taken_at < self.accept_loss_before && self.accept_loss_before <= now
+    }
+
     /// Validates the settings. Returns `None` if none of them is set.
     pub(crate) fn read(
         reader: SettingsReader<'_>,

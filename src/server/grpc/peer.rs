@@ -136,7 +136,7 @@ impl PeerService for PeerApi {
     ) -> Result<Response<pb::HelloResponse>, Status> {
         // A leader's claim about this node's log has as much effect as its entries, so it is
         // checked like a Raft message.
-        let leads = request.get_ref().acknowledged.is_some();
+        let leads = request.get_ref().acknowledged.is_some() || request.get_ref().discarded;
         let call = if leads { Call::Consensus } else { Call::Handshake };
         let sender = self.check(&request, call)?;
         let hello = self.node.hello(sender, request.get_ref());
@@ -274,6 +274,24 @@ impl PeerService for PeerApi {
             }
             other => stopped(other),
         })
+    }
+
+    async fn survey(
+        &self,
+        request: Request<pb::SurveyRequest>,
+    ) -> Result<Response<pb::SurveyResponse>, Status> {
+        // The caller may have joined after this node's disk was copied.
+        self.check(&request, Call::Consensus)?;
+        Ok(Response::new(self.node.survey(request.get_ref())))
+    }
+
+    async fn resume(
+        &self,
+        request: Request<pb::ResumeRequest>,
+    ) -> Result<Response<pb::ResumeResponse>, Status> {
+        self.check(&request, Call::MembersOnly)?;
+        let resumed = self.node.resume(request.get_ref().confirmed).await;
+        resumed.map(Response::new).map_err(|error| malformed_change(&error))
     }
 
     async fn freeze(

@@ -1,12 +1,15 @@
 //! Scheduled backups and restore tracking. Only one node creates a backup at a time, and every node
 //! knows which files are expected at the backup location.
 
-use holdfast_core::domain::{AuditOutcome, DeviceId, Right, Text, Timestamp, limits};
+use holdfast_core::domain::{AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits};
 
-use super::{Batch, Context, RuleResult, require_node};
+use super::{Batch, Context, RuleResult, generated_text, require_node};
 use crate::query::{backups_from, key_record};
 use crate::records::{BackupFailure, BackupRecord, Device, keys};
-use crate::{Accepted, RestoreStatus, Store, StoreError, StoredFile, Table, codec};
+use crate::{
+    Accepted, Command, CommandBody, DiscardedLog, Rejection, RestoreStatus, Store, StoreError,
+    StoredFile, Table, codec,
+};
 
 impl<S: Store> Batch<'_, S> {
     /// Lets a node start the backup that is due, unless another node is running one, or has stored
@@ -102,8 +105,56 @@ impl<S: Store> Batch<'_, S> {
         state_time: Timestamp,
         devices: u64,
     ) -> RuleResult<Accepted> {
-        let index = context.position.index;
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
+        self.apply_restore_safeguards(context, state_time, devices)?;
+        Ok(accepted)
+    }
+
+    /// Returns true if the command is a rollback that begins its term. An elected leader begins its
+    /// term with a blank entry, so no proposal can pass for a rollback.
+    pub(super) fn is_rollback(&self, context: &Context<'_>) -> bool {
+        matches!(context.command.body, CommandBody::Rollback { .. })
+            && self.previous.0.term < context.position.term
+    }
+
+    /// Records that the cluster continues from disk copies, which is a restore on the same servers.
+    /// The new epoch needs the root key, so a server adds it later.
+    pub(super) fn roll_back(
+        &mut self,
+        context: &Context<'_>,
+        devices: u64,
+    ) -> RuleResult<Accepted> {
+        let Command { actor, body, .. } = context.command;
+        let action = body.audit_action();
+        if !self.is_rollback(context) {
+            return Err(Rejection::NotGranted { actor: actor.clone(), action }.into());
+        }
+        self.record(context, action, AuditOutcome::Ok, body.audit_fields());
+        let (after, state_time) = self.previous;
+        self.apply_restore_safeguards(context, state_time, devices)?;
+        self.put_seal(context, &generated_text("started from disk copies".to_owned()))?;
+        self.meta.needs_epoch = true;
+        let rollbacks = &mut self.meta.rollbacks;
+        rollbacks.push(DiscardedLog { after, before_term: context.position.term });
+        rollbacks.drain(..rollbacks.len().saturating_sub(DiscardedLog::MAX_REMEMBERED));
+        Ok(Accepted::Recorded)
+    }
+
+    /// Discards what may have been withdrawn since `state_time`, and prevents unsealing until an
+    /// administrator has confirmed that the lost changes were repeated.
+    fn apply_restore_safeguards(
+        &mut self,
+        context: &Context<'_>,
+        state_time: Timestamp,
+        devices: u64,
+    ) -> RuleResult<()> {
+        let index = context.position.index;
+        let backup_time = if let CommandBody::Restore { details, .. } = &context.command.body {
+            details.number(Detail::BackupTimeMs).map(Timestamp::from_millis)
+        } else {
+            self.meta.restored.map(|earlier| earlier.backup_time)
+        };
+        let backup_time = backup_time.unwrap_or_default();
         // The age of the backup explains why the clock is ahead of the counted time.
         if matches!(self.meta.clock_status(), crate::ClockStatus::Ahead(_)) {
             self.meta.accept_clock();
@@ -118,10 +169,11 @@ impl<S: Store> Batch<'_, S> {
         }
         self.meta.restored = Some(match self.meta.unconfirmed_restore() {
             // The changes that the earlier restore undid still have to be repeated.
-            Some(earlier) => RestoreStatus { index, newer: 0, ..earlier },
+            Some(earlier) => RestoreStatus { index, backup_time, newer: 0, ..earlier },
             None => RestoreStatus {
                 index,
                 state_time,
+                backup_time,
                 devices,
                 called: 0,
                 newer: 0,
@@ -129,7 +181,7 @@ impl<S: Store> Batch<'_, S> {
                 unplaced: self.meta.restored.map_or(0, |earlier| earlier.unplaced),
             },
         });
-        Ok(accepted)
+        Ok(())
     }
 
     /// Records the time of a successful rehearsal.
@@ -159,6 +211,8 @@ impl<S: Store> Batch<'_, S> {
             && device.first_seen.max(device.last_contact) <= restored.state_time
         {
             restored.called += 1;
+            // A rollback counts the devices before the last entries of the log are applied.
+            restored.devices = restored.devices.max(restored.called);
         }
     }
 

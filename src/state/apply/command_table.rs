@@ -107,6 +107,7 @@ table! {
         of::event(Code::RestoreRehearsed).with(Detail::File, backup);
     Fence(step) => V1, Action::ClusterChange, of::fence(step);
     ConfirmRestore => V1, Action::ClusterChange, of::event(Code::RestoreConfirmed);
+    Rollback { details, .. } => V1, Action::ClusterChange, details.clone();
     AcceptClock => V1, Action::ClusterChange, of::event(Code::ClockAccepted);
     AdmitNode { node, host, certificate } => V1, Action::NodeAdmit,
         AuditDetails::of(Detail::Node, node)

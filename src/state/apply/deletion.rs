@@ -176,7 +176,7 @@ impl<S: Store> Batch<'_, S> {
             (CommandBody::MergeDevice { old, new, .. }, _) => {
                 (vec![*old, *new], AuditCode::DeviceMerged)
             }
-            (CommandBody::Restore { .. }, _) => {
+            (CommandBody::Restore { .. } | CommandBody::Rollback { .. }, _) => {
                 // They may have been cancelled since the backup, and holds may have been placed.
                 let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
                 let all = deletions_from(&self.txn, None, limit)?.into_iter();

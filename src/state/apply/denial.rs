@@ -34,6 +34,10 @@ impl<S: Store> Batch<'_, S> {
     /// may have proposed it twice, and it may have denied its own actor.
     pub(super) fn refuse_denied(&mut self, context: &Context<'_>) -> RuleResult<()> {
         let command = context.command;
+        // The servers have already gone back in time. A rejection would only omit the safeguards.
+        if self.is_rollback(context) {
+            return Ok(());
+        }
         let Some(denied) = self.denial_of(&command.actor, command.certificate)? else {
             return self.refuse_denied_under_new_id(context);
         };

@@ -1,7 +1,7 @@
 //! Bootstrap and keyring changes: epochs, the root key and the escrow signer.
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, ClusterId, DeviceScope, Fingerprint, Right, Role, Sealed,
+    Actor, AuditAction, AuditOutcome, ClusterId, DeviceScope, Fingerprint, Right, Role, Sealed,
 };
 
 use super::grants::put_grant;
@@ -79,12 +79,18 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         rotate: &Rotate,
     ) -> RuleResult<Accepted> {
-        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
+        let follows_rollback =
+            matches!(context.command.actor, Actor::Node(_)) && !self.meta.rollbacks.is_empty();
+        if follows_rollback {
+            // Every server that has the root key proposes an epoch, and the first one counts.
+            if !self.meta.needs_epoch {
+                return Ok(Accepted::Done { changed: false });
+            }
+        } else if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
-        }
-        // A restore adds its epoch to a state that may be sealed, and that cannot be unsealed before
-        // the restore is confirmed.
-        if self.meta.sealed && self.meta.unconfirmed_restore().is_none() {
+        } else if self.meta.sealed && self.meta.unconfirmed_restore().is_none() {
+            // A restore adds its epoch to a state that may be sealed, and that cannot be unsealed
+            // before the restore is confirmed.
             return Err(Rejection::Sealed.into());
         }
         let next = rotate.epoch.epoch;
@@ -100,6 +106,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let epoch = codec::encode(&rotate.epoch);
         self.txn.put(Table::Keyring, &keys::epoch(next), epoch)?;
+        self.meta.needs_epoch &= !follows_rollback;
         self.finish_change(context, true)
     }
 

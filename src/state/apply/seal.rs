@@ -15,6 +15,12 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeKeyring)? {
             return Ok(accepted);
         }
+        let changed = self.put_seal(context, reason)?;
+        self.finish_change(context, changed)
+    }
+
+    /// Seals the cluster in the name of the command's actor. Returns false if it was sealed before.
+    pub(super) fn put_seal(&mut self, context: &Context<'_>, reason: &Text) -> RuleResult<bool> {
         let changed = !self.meta.sealed;
         if changed {
             let seal = Seal {
@@ -26,7 +32,7 @@ impl<S: Store> Batch<'_, S> {
         }
         self.meta.sealed = true;
         self.meta.seals += 1;
-        self.finish_change(context, changed)
+        Ok(changed)
     }
 
     /// Unseals the cluster, on an administrator's order or because a node received enough key

@@ -149,6 +149,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     Restore { details: details, state_time: state_time_ms, devices: devices } as Restore = Restore,
     ConfirmRestore = ConfirmRestore,
     AcceptClock = AcceptClock,
+    Rollback { details: details, devices: devices } as Rollback = Rollback,
     RecordRehearsal(backup) = RecordRehearsal,
     Fence(step) = Fence,
     Deny { subject: subject, reason: reason } as Deny = Deny,

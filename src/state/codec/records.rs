@@ -19,7 +19,8 @@ use crate::records::{
 };
 use crate::records::{InstallationVolume, KnownLogin, Person, RunKey};
 use crate::{
-    AgentCa, DayTotal, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta, StoredFile,
+    AgentCa, DayTotal, DiscardedLog, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta,
+    StoredFile,
 };
 
 keyless! {
@@ -106,7 +107,7 @@ keyed! {
 
 message! {
     StateMeta = StateMeta {
-        clock, deletions, keys_deleted, waiting_days, archived,
+        clock, deletions, keys_deleted, waiting_days, archived, rollbacks, needs_epoch,
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
         sealed, tokens, enrolled, enrolled_again, id_conflicts, approvals, approvals_kept, mass_recoveries,
         version, restored, compliance_policy, exemptions, exemption_writes, changes_proposed;
@@ -124,8 +125,9 @@ message! {
     ClockStep = ClockStep { elapsed_ms, size_ms };
     RestoreStatus = Restored {
         index, devices, called, newer, confirmed, unplaced;
-        state_time: state_time_ms,
+        state_time: state_time_ms, backup_time: backup_time_ms,
     };
+    DiscardedLog = DiscardedLog { after, before_term };
     Volume = Volume {
         run_keys, has_clones, tpm_ordered,
         kind, key, rotation_due, rotation_deferrable, gone, key_imported, key_missing;

@@ -317,3 +317,39 @@ fn format_page_lists_every_table_with_its_number() {
         assert!(page.contains(&row), "{row}");
     }
 }
+
+/// Applies a command of node 1 in `term`.
+fn run_in_term(rig: &mut Rig, term: u64, body: CommandBody) -> Outcome {
+    let index = rig.machine.meta().position.unwrap().index + 1;
+    let command = Command {
+        salt: Default::default(),
+        address: None,
+        actor: node(1),
+        certificate: None,
+        claims: Default::default(),
+        request_id: request(index),
+        time: at(rig.now + index),
+        body,
+    };
+    let entry = Entry::Command(codec::encode_command(&command));
+    rig.machine.apply([(Position { term, index }, entry)]).unwrap().pop().unwrap().outcome
+}
+
+#[test]
+fn rollback_begins_a_term_seals_and_lets_a_node_add_one_epoch() {
+    let mut rig = Rig::ready();
+    let rollback = || CommandBody::Rollback { details: note("copies"), devices: 0 };
+    for body in [rollback(), rotate(7)] {
+        assert!(matches!(run_in_term(&mut rig, 1, body), Err(Rejection::NotGranted { .. })));
+    }
+    let before = rig.machine.meta().time;
+    for term in 2..40 {
+        run_in_term(&mut rig, term, rollback()).unwrap();
+    }
+    let meta = rig.machine.meta();
+    assert_eq!(meta.unconfirmed_rollback().unwrap().state_time, before);
+    assert_eq!((meta.sealed, meta.rollbacks.len()), (true, DiscardedLog::MAX_REMEMBERED));
+    for (epoch, changed) in [(7, true), (8, false)] {
+        assert_eq!(run_in_term(&mut rig, 40, rotate(epoch)), Ok(Accepted::Done { changed }));
+    }
+}

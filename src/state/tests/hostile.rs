@@ -186,6 +186,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::Restore { .. }
         | CommandBody::RecordRehearsal(_)
         | CommandBody::Fence(_)
+        | CommandBody::Rollback { .. }
         | CommandBody::ConfirmRestore
         | CommandBody::AcceptClock
         | CommandBody::EraseUser(_)

@@ -207,6 +207,7 @@ impl Model {
                 | CommandBody::ForgetFile(_)
                 | CommandBody::FinishBackup(_)
                 | CommandBody::Restore { .. }
+                | CommandBody::Rollback { .. }
                 | CommandBody::RecordRehearsal(_)
                 | CommandBody::Fence(_)
                 | CommandBody::ConfirmRestore => {

@@ -7,10 +7,10 @@ use holdfast_devtools::local_cluster::wait_for;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::process::Command;
 
-use crate::support::backups::{copy_dir, escrow, names, text, try_disclose_key};
-use crate::support::harness::{
-    CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir, write_file,
+use crate::support::backups::{
+    confirm_and_unseal, copy_dir, escrow, names, text, try_disclose_key,
 };
+use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, binary, temporary_dir};
 
 /// Runs a subcommand of `holdfast backup` for a node.
 pub(crate) async fn run_backup_writer(
@@ -46,7 +46,7 @@ async fn server_freezes_for_a_copy_and_later_resumes_from_that_copy() {
     let mut harness = Harness::start().await;
     escrow(&harness).await;
     let node = harness.cluster.leader().await.unwrap();
-    let (next, last) = (node % 3 + 1, (node + 1) % 3 + 1);
+    let last = (node + 1) % 3 + 1;
     assert_eq!(
         run_backup_writer(&harness, node, &["thaw"]).await.assert_code(0).json()["frozen"],
         false
@@ -56,12 +56,10 @@ async fn server_freezes_for_a_copy_and_later_resumes_from_that_copy() {
         run_backup_writer(&harness, node, &["freeze", "--for", "5m"]).await.assert_code(0).json();
     assert_eq!(frozen["frozen"], true);
 
-    // The other servers stay available, and cannot be frozen at the same time.
+    // The other servers stay available.
     let data = harness.cluster.node(node).unwrap().data_dir();
     let before = modification_times(&data);
     let second = escrow(&harness).await;
-    let refused = run_backup_writer(&harness, next, &["freeze"]).await.assert_code(1);
-    assert!(refused.stderr().contains("the cluster would stop"), "{}", refused.stderr());
     let copy = temporary_dir();
     copy_dir(&data, &copy.path().join("data"));
     assert_eq!(modification_times(&data), before);
@@ -85,16 +83,102 @@ async fn server_freezes_for_a_copy_and_later_resumes_from_that_copy() {
     assert!(!data.join("FROZEN").exists());
     try_disclose_key(&harness, node, &second).await.unwrap();
     try_disclose_key(&harness, node, &third).await.unwrap();
+}
 
-    // If all servers start from such copies, no newer state exists to wait for.
-    for node in 1..=3 {
-        harness.cluster.stop_node(node).await.unwrap();
-        write_file(&harness.cluster.node(node).unwrap().data_dir().join("FROZEN"), b"");
+/// Waits until the cluster's status has the fault `kind`, or no longer has it.
+async fn wait_for_fault(harness: &Harness, kind: &str, is_expected: bool) {
+    let found = wait_for(kind, WAIT_TIMEOUT, || async {
+        let status = harness.run(&harness.administrator, &["cluster", "status", "-ojson"]).await;
+        let has_fault = status.code() != 0 && status.stdout().contains(kind);
+        if has_fault == is_expected { Ok(()) } else { Err(status.stderr()) }
+    });
+    found.await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn start_from_copies_has_the_safeguards_of_a_restore() {
+    let mut harness = Harness::start().await;
+    let (admin, copies, share) = (harness.administrator.clone(), temporary_dir(), temporary_dir());
+    harness.set_settings(&format!("[backup]\nto = {:?}", text(share.path()))).await;
+    let mut keys = Vec::new();
+    let disks = [1, 2, 3].map(|node| {
+        (node, harness.cluster.node(node).unwrap().data_dir(), copies.path().join(node.to_string()))
+    });
+    for (node, data, copy) in &disks {
+        keys.push(escrow(&harness).await);
+        harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
+        run_backup_writer(&harness, *node, &["freeze"]).await.assert_code(0);
+        copy_dir(data, copy);
+        run_backup_writer(&harness, *node, &["thaw"]).await.assert_code(0);
     }
-    for node in 1..=3 {
-        harness.cluster.spawn_node(node).unwrap();
+    let create = ["backup", "create", "--to", text(share.path())];
+    harness.run(&admin, &create).await.assert_code(0);
+    for (node, data, copy) in &disks {
+        harness.cluster.kill_node(*node).await.unwrap();
+        std::fs::remove_dir_all(data).unwrap();
+        copy_dir(copy, data);
     }
-    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
+    for node in [2, 3] {
+        harness.cluster.start_node(node).await.unwrap();
+    }
+    wait_for_fault(&harness, "disk_copies_waiting", true).await;
+    let compared = run_backup_writer(&harness, 2, &["resume"]).await;
+    assert!(compared.stderr().contains("nothing was changed"), "{}", compared.stderr());
+    let resumed = run_backup_writer(&harness, 2, &["resume", "--yes"]).await.assert_code(0).json();
+    assert_eq!(resumed["newest_node_id"], 3);
+    harness.cluster.start_node(1).await.unwrap();
+
+    let refused = try_disclose_key(&harness, 3, &keys[0]).await.unwrap_err();
+    assert!(refused.to_string().contains("sealed"), "{refused}");
+    let early = harness.run(&admin, &["root-key", "unseal", "--auto"]).await;
+    assert!(early.stderr().contains("repeat the denials"), "{}", early.stderr());
+    let rotated = wait_for("an epoch above the lost ones", WAIT_TIMEOUT, || async {
+        let status = harness.run(&admin, &["root-key", "status", "-ojson"]).await.json();
+        (status["epoch"].as_u64() > Some(1_000_000_000)).then_some(()).ok_or(status.to_string())
+    });
+    rotated.await.unwrap();
+    keys.push(escrow(&harness).await);
+    wait_for_fault(&harness, "rollback_unconfirmed", true).await;
+
+    confirm_and_unseal(&harness, 3).await;
+    wait_for_fault(&harness, "rollback_unconfirmed", false).await;
+    wait_for_fault(&harness, "newer_backup", true).await;
+    for key in &keys {
+        try_disclose_key(&harness, 3, key).await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn simultaneous_freezes_take_turns_and_yield_to_a_failure() {
+    let mut harness = Harness::start().await;
+    let shared = &harness;
+    let backups = (1..=3).map(|node| async move {
+        run_backup_writer(shared, node, &["freeze"]).await.assert_code(0);
+        escrow(shared).await;
+        let servers = shared.cluster.nodes().iter();
+        assert_eq!(servers.filter(|one| one.data_dir().join("FROZEN").exists()).count(), 1);
+        run_backup_writer(shared, node, &["thaw"]).await.assert_code(0);
+    });
+    futures::future::join_all(backups).await;
+
+    run_backup_writer(&harness, 1, &["freeze", "--for", "10m"]).await.assert_code(0);
+    harness.cluster.kill_node(2).await.unwrap();
+    escrow(&harness).await;
+    let frozen = harness.cluster.node(1).unwrap();
+    assert!(frozen.data_dir().join("FROZEN").exists(), "a snapshot would not be known as a copy");
+    // File tools must learn that the files have changed.
+    let config = frozen.config_path();
+    let thaw = ["backup", "thaw", "--config", text(&config)];
+    let thawed = harness.run(&harness.administrator, &thaw).await.assert_code(0);
+    assert!(thawed.stdout().contains("was not frozen"), "{}", thawed.stdout());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn freeze_is_refused_while_another_server_stays_frozen() {
+    let harness = Harness::start().await;
+    run_backup_writer(&harness, 1, &["freeze", "--for", "5m"]).await.assert_code(0);
+    let refused = run_backup_writer(&harness, 2, &["freeze"]).await.assert_code(1);
+    assert!(refused.stderr().contains("the cluster would stop"), "{}", refused.stderr());
     escrow(&harness).await;
 }
 

@@ -261,7 +261,10 @@ async fn stolen_node_key_cannot_stop_other_nodes_or_elections() {
             };
             assert_eq!(error.refusal(), pb::forward_error::Refusal::TooLarge);
         }
-        client.hello(pb::HelloRequest { acknowledged: last, term: u64::MAX }).await.unwrap();
+        client
+            .hello(pb::HelloRequest { acknowledged: last, term: u64::MAX, discarded: true })
+            .await
+            .unwrap();
         client
             .vote(vote_request(u64::MAX, thief))
             .await

@@ -256,6 +256,10 @@ details! {
     BackupTimeMs = "backup_time_ms", Number, "created at Unix time {} ms";
     /// The last log index in the restored backup.
     BackupIndex = "backup_index", Number, "log index {}";
+    /// The servers that were started from disk copies.
+    CopiedNodes = "copied_nodes", Number list, "copies of nodes {}";
+    /// The servers without which a rollback was confirmed.
+    MissingNodes = "missing_nodes", Number list, "without nodes {}";
     /// The actor whose records were read.
     FilterActor = "filter_actor", Login, "actor {}";
     /// Set if the records were selected by a part of a name, which is not recorded.
@@ -340,6 +344,7 @@ codes! {
     FileForgotten = "file-forgotten", "a backup or an archive has expired, or its loss was accepted";
     Restore = "restore", "the cluster was restored from a backup";
     RestoreConfirmed = "restore-confirmed", "the changes that the restore had undone were repeated";
+    Rollback = "rollback", "the cluster continues from the newest log after a start from disk copies";
     ClockAccepted = "clock-accepted", "the servers' clocks were accepted as correct";
     ConnectionTest = "connection-test", "the test of a connection was begun";
     RestoreRehearsed = "restore-rehearsed", "a restore was rehearsed";

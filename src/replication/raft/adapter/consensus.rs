@@ -150,7 +150,7 @@ impl Consensus {
         }
     }
 
-    /// Enables or disables this node's participation in elections.
+    /// Enables or disables this node's campaigns. `DiskCopyState` decides on its votes.
     pub(crate) fn set_voting(&self, votes: bool) {
         self.votes.store(votes, Ordering::Relaxed);
         self.raft.runtime_config().elect(votes && self.builtin_timer.load(Ordering::Relaxed));
@@ -302,7 +302,6 @@ impl Consensus {
         &self,
         request: RequestVote,
     ) -> Result<VoteResponse<TypeConfig>, RaftError> {
-        self.check_voting()?;
         self.raft.vote(request).await.map_err(stopped)
     }
 
@@ -311,7 +310,6 @@ impl Consensus {
         &self,
         request: RequestVote,
     ) -> Result<VoteResponse<TypeConfig>, RaftError> {
-        self.check_voting()?;
         if let Some(vote) = self.renewed_lease() {
             return Ok(VoteResponse::new(vote, None, false));
         }

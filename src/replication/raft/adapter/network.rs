@@ -119,8 +119,8 @@ fn unreachable(error: impl std::error::Error + 'static) -> RPCError<TypeConfig> 
 }
 
 fn status_to_rpc_error(status: &Status) -> RPCError<TypeConfig> {
-    // A full disk does not clear immediately, so make openraft back off.
-    if status.code() == tonic::Code::ResourceExhausted {
+    // Neither a full disk nor a disk copy's refusal ends immediately, so make openraft back off.
+    if matches!(status.code(), tonic::Code::ResourceExhausted | tonic::Code::FailedPrecondition) {
         return RPCError::Unreachable(Unreachable::new(status));
     }
     RPCError::Network(NetworkError::new(status))

@@ -1,11 +1,14 @@
-//! Detects a node whose data directory was rolled back to an older copy.
+//! Stops a node whose log does not fit the cluster's, because one of them has gone back in time.
 //!
-//! Such a directory is internally consistent. However, the node had acknowledged entries that it
+//! If the cluster has gone back, the node may have the only copy of acknowledged keys, which the
+//! leader must not overwrite.
+//!
+//! An older copy is internally consistent. However, the node had acknowledged entries that it
 //! now lacks, some of which may have been committed on the strength of that acknowledgement, and it
 //! could help to elect a leader that lacks them. The leader knows what each member has acknowledged
 //! in its term, and includes this in its handshake. The node then stops permanently, and its
 //! directory is never used again (I7). A leader that was elected later does not have this
-//! information; docs/operate/backup.md describes the consequences.
+//! information; docs/operate/rollback.md describes the consequences.
 //!
 //! The node accepts this claim only from the leader that it follows. A node that has only just
 //! learnt of a leader may not follow it yet. The handshake is then repeated after the next
@@ -16,6 +19,7 @@ use holdfast_proto::peer::v1 as pb;
 use holdfast_state::Position;
 
 use crate::raft::node::Node;
+use crate::storage::layout::{DataDir, LayoutError};
 use crate::storage::wal::Vote;
 
 /// Stops the node if its log, which has just been read to end at `last`, lacks the entry that
@@ -40,11 +44,49 @@ pub(crate) fn check_for_rollback(
          is an older copy: replace the node under a new id",
         acknowledged.index
     );
+    stop_permanently(node, why, DataDir::mark_outdated);
+}
+
+/// Stops the node if it follows `leader`, which has found that a rollback gave up the end of the
+/// node's log.
+pub(crate) fn on_log_discarded(node: &Node, (leader, term): (NodeId, u64)) {
+    let leads = Vote { term, voted_for: Some(leader.get()), committed: true };
+    if node.0.link.wal.vote() == Some(leads) {
+        stop_ahead(node);
+    }
+}
+
+/// Stops the node and returns true if the leader of `term`, whose log has the given entries, lacks
+/// an entry that this node knows to be committed. A majority has then gone back without noticing.
+pub(crate) fn stop_if_contradicted(
+    node: &Node,
+    term: u64,
+    mut entries: impl Iterator<Item = Position>,
+) -> bool {
+    let wal = &node.0.link.wal;
+    let Some(committed) = wal.committed() else { return false };
+    // Terms never decrease along a log.
+    let is_contradicted = entries.any(|at| at.index <= committed.index && at.term > committed.term)
+        && wal.vote().is_some_and(|own| own.term <= term);
+    if is_contradicted {
+        stop_ahead(node);
+    }
+    is_contradicted
+}
+
+fn stop_ahead(node: &Node) {
+    if !node.is_stopping() {
+        let why = LayoutError::Ahead { path: node.0.data_dir.path().to_owned() };
+        stop_permanently(node, why.to_string(), DataDir::mark_ahead);
+    }
+}
+
+/// Marks the data directory so that no server starts on it, and then stops the node.
+fn stop_permanently(node: &Node, why: String, mark: fn(&DataDir, &str) -> std::io::Result<()>) {
     let node = node.clone();
     tokio::spawn(async move {
         let (noting, note) = (node.clone(), why.clone());
-        let noted =
-            holdfast_core::runtime::blocking(move || noting.0.data_dir.mark_outdated(&note)).await;
+        let noted = holdfast_core::runtime::blocking(move || mark(&noting.0.data_dir, &note)).await;
         match noted {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

@@ -70,6 +70,15 @@ pub enum LayoutError {
          fence-status` lists the keys that are newer than the backup (see \"Stop a superseded cluster\" in the manual)"
     )]
     Fenced,
+    /// The cluster has gone back to a state that lacks entries of this directory's log.
+    #[error(
+        "the other servers have gone back to an older state, and {} may hold the only copy of newer keys. \
+         Keep it, and save it with `holdfast backup from-data-dir` (see \"If a server is newer than the cluster\" in the manual)", path.display()
+    )]
+    Ahead {
+        /// The data directory, which has the `AHEAD` marker file.
+        path: PathBuf,
+    },
     /// A restore from a backup is in progress or was interrupted.
     #[error("{} is half-restored from a backup: run `holdfast backup restore` again", path.display())]
     Restoring { path: PathBuf },

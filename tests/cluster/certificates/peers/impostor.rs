@@ -130,6 +130,20 @@ impl PeerService for Impostor {
     ) -> Result<Response<pb::MembershipResponse>, Status> {
         unavailable()
     }
+    async fn survey(
+        &self,
+        _: Request<pb::SurveyRequest>,
+    ) -> Result<Response<pb::SurveyResponse>, Status> {
+        unavailable()
+    }
+
+    async fn resume(
+        &self,
+        _: Request<pb::ResumeRequest>,
+    ) -> Result<Response<pb::ResumeResponse>, Status> {
+        unavailable()
+    }
+
     async fn freeze(
         &self,
         _: Request<pb::FreezeRequest>,

@@ -1,0 +1,87 @@
+//! Reports that the cluster has gone back in time, and adds the epoch that a rollback needs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::console::time;
+use holdfast_core::crypto::RootKeyId;
+use holdfast_core::faults::Component;
+use holdfast_service::{BackupService, Context, Sealing, ServiceError, rotate_after_rollback};
+use holdfast_state::StateMeta;
+
+use super::inventory::InventoryError;
+use super::location::backups_in;
+use super::name::{BackupName, is_in_future};
+use crate::background_tasks::StatePoller;
+use crate::config::backup::BackupConfig;
+
+/// Minimum interval between checks for a rollback.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay before another attempt to add the epoch.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Reports each rollback until it is confirmed, and adds its epoch as soon as this server has the
+/// root key. Runs until the state store fails.
+pub(crate) async fn complete_rollbacks(context: Arc<Context>, sealing: Arc<Sealing>) {
+    let (node, mut poller) = (context.consensus(), StatePoller::new(&context, POLL_INTERVAL));
+    loop {
+        poller.next().await;
+        let unconfirmed = node.current_meta().unconfirmed_rollback().map(|rollback| {
+            format!("the changes after {} may be lost", time(rollback.state_time.as_millis()))
+        });
+        node.faults().record(Component::RollbackUnconfirmed, &unconfirmed.map_or(Ok(()), Err));
+        match rotate_after_rollback(&context, &sealing).await {
+            // A sealed server is a fault of its own.
+            Ok(()) | Err(ServiceError::Sealed(_)) => {}
+            Err(ServiceError::Store(fault)) => return context.report_fault(&fault),
+            Err(error) => {
+                tracing::warn!(%error, event = "backup.rollback_epoch_failed", "failed to rotate the escrow key after a rollback; retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Returns the newest backup at the location that has changes which the cluster lacks. This also
+/// reveals a rollback that the servers could not notice.
+pub(super) async fn newer_backup(
+    context: &Context,
+    service: &BackupService,
+    config: &BackupConfig,
+) -> Result<Option<BackupName>, InventoryError> {
+    let location = config.open().await?;
+    let names = backups_in(&location.files().await?);
+    // The barrier follows the listing, so the state has every backup of its own history.
+    context.consensus().read_barrier().await.map_err(ServiceError::from)?;
+    for name in names.into_iter().rev() {
+        if !is_newer(context, config, &name)? {
+            continue;
+        }
+        // A file that cannot be authenticated counts, because the lost changes may include a new
+        // root key. Only a proven forgery does not.
+        if let Ok(key) = service.key().await
+            && name.root_key == RootKeyId::of(key.authority().root_check())
+            && let Ok(header) = location.header(&name).await
+            && header.and_then(|header| header.verify(key.authority())).is_err()
+        {
+            continue;
+        }
+        return Ok(Some(name));
+    }
+    Ok(None)
+}
+
+fn is_newer(
+    context: &Context,
+    config: &BackupConfig,
+    name: &BackupName,
+) -> Result<bool, ServiceError> {
+    let (state, now) = (context.consensus().state_store(), context.now());
+    let meta = StateMeta::load(state)?;
+    Ok(name.cluster == context.cluster()
+        && !is_in_future(name.taken_at, now)
+        && !config.accepts_loss(name.taken_at, now)
+        && meta.restored.is_none_or(|restored| name.taken_at > restored.backup_time)
+        && !name.is_before_log(&meta)
+        && name.record_in(state)?.is_none())
+}
