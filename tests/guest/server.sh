@@ -79,9 +79,10 @@ sandbox() {
     within="nsenter --target $pid --mount"
     as_server() { $within setpriv --reuid holdfast --regid holdfast --clear-groups --no-new-privs "$@"; }
     as_server touch /var/lib/holdfast/probe && as_server rm /var/lib/holdfast/probe && say "written: a file in /var/lib/holdfast"
-    for directory in /etc/holdfast /usr/bin /var/log /var/lib /srv; do
+    for directory in /etc/holdfast /usr/bin /var/log /var/lib /run/lock; do
         refused "writing to $directory, even for root" $within touch "$directory/probe"
     done
+    refused "writing to /srv" as_server touch /srv/probe
     refused "looking into root's home" as_server ls ~root/admin
     refused "opening a disk" $within head -c 1 /dev/vda
     touch /tmp/of-others
