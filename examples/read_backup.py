@@ -139,7 +139,8 @@ def decrypt_backup(backup, root, output):
 
 def snapshot_records(snapshot):
     """Yields each (table, key, value). CRCs are skipped, because the backup is authenticated."""
-    require(read(snapshot, 12) == b"HFSNAP01\2\0\0\0", "the snapshot has an unknown format")
+    formats = b"HFSNAP01\2\0\0\0", b"HFSNAP01\3\0\0\0"
+    require(read(snapshot, 12) in formats, "the snapshot has an unknown format")
     metadata = protobuf(read(snapshot, read_integer(snapshot, 4) + 4)[:-4])
     count = total = 0
     while read_integer(snapshot, 1) == 1:

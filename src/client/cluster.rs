@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_core::compatibility::MixedVersions;
 use holdfast_core::crypto::{RootKey, SigningMaterial};
 use holdfast_core::domain::{Fingerprint, NodeId, OperatorName, ShareSet};
 use holdfast_proto::v1;
 use zeroize::Zeroizing;
 
 use super::call::CallTimeouts;
-use super::error::ClientError;
+use super::error::{ClientError, Refusal};
 use super::{Client, new_request_id, wire};
 
 /// Timeout of one attempt at a membership change, which waits for snapshots and for catch-up.
@@ -76,7 +77,13 @@ impl Client {
     /// Returns the responding node's status. With `all_members`, also returns each member's status
     /// or the reason why it is missing.
     pub async fn status(&self, all_members: bool) -> Result<v1::GetStatusResponse, ClientError> {
-        self.read(v1::GetStatusRequest { all_members }).await
+        let status = self.read(v1::GetStatusRequest { all_members }).await?;
+        // The status of 0.1.0 has its faults in other fields, and would appear to have none.
+        if status.members.iter().any(|member| member.version == "0.1.0") {
+            let refusal = tonic::Status::failed_precondition(MixedVersions.to_string());
+            return Err(ClientError::Refused(Refusal::from_status(&refusal)));
+        }
+        Ok(status)
     }
 
     /// Has the cluster record that a new server receives the root key and the certificate with this

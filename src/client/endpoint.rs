@@ -34,7 +34,7 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A server's address and TLS configuration.
 pub(super) struct Endpoint {
     address: Address,
-    uri: Uri,
+    grpc: tonic::transport::Endpoint,
     tls: Arc<rustls::ClientConfig>,
     /// The route through a proxy; `None` for a direct connection.
     route: Option<ProxyRoute>,
@@ -74,9 +74,9 @@ impl Endpoint {
         let bad = |what: String| FieldError::new("addr", what);
         ServerName::try_from(address.host().to_owned())
             .map_err(|_| bad(format!("{address} has no valid host name")))?;
-        let uri = Uri::try_from(format!("http://{address}"))
+        let grpc = super::rpc::endpoint(format!("http://{address}"))
             .map_err(|_| bad(format!("{address} is not an address")))?;
-        Ok(Self { address, uri, tls, route: None, attempt: Arc::default() })
+        Ok(Self { address, grpc, tls, route: None, attempt: Arc::default() })
     }
 
     /// Makes the endpoint connect through `proxy`, unless its settings exempt this server.
@@ -123,7 +123,9 @@ impl Endpoint {
                 Ok::<_, ConnectError>(TokioIo::new(NonVectoredStream(stream)))
             }
         });
-        let channel = tonic::transport::Endpoint::from(self.uri.clone())
+        let channel = self
+            .grpc
+            .clone()
             .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
             .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .initial_connection_window_size(4 * 1024 * 1024)

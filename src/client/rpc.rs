@@ -12,13 +12,23 @@ use std::task::{Context, Poll};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
+use holdfast_core::compatibility::API_PRODUCT;
 use http::uri::PathAndQuery;
 use prost::{DecodeError, Message};
 use tonic::body::Body;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::Endpoint;
 use tonic::{Request, Response, Status, Streaming};
 use tower::{BoxError, Service};
+
+/// Returns the endpoint of the public API at `uri`. Its calls state the version of the API.
+///
+/// # Errors
+/// Fails if `uri` is malformed.
+pub fn endpoint(uri: String) -> Result<Endpoint, tonic::transport::Error> {
+    Endpoint::from_shared(uri)?.user_agent(API_PRODUCT)
+}
 
 /// A message of any type that is to be sent. Clones share the message.
 ///

@@ -38,6 +38,26 @@ pub enum OpenMode {
     CreatePrivate,
 }
 
+/// The reason why [`FileSystem::check_owner`] refuses a path. Users are given by their uids.
+#[derive(Debug, thiserror::Error)]
+pub enum OwnerError {
+    /// The path, or the directory in which it would be created, belongs to another user.
+    #[error(
+        "{shown} belongs to another user (uid {owner}), and this process has uid {user}. Start the server with systemctl, and run commands as its user \
+         (runuser -u holdfast -- ...). Only if the server is meant to run as uid {user}: chown -R {user} {shown}", shown = path.display()
+    )]
+    OtherUser { path: PathBuf, owner: u32, user: u32 },
+    /// A file in the user's own directory belongs to another user.
+    #[error(
+        "{} belongs to another user (uid {owner}), who has run a server or copied files here. The disk is not at fault. Run as root: chown -R {user} {}/",
+        file.display(), dir.display()
+    )]
+    Mixed { dir: PathBuf, file: PathBuf, owner: u32, user: u32 },
+    /// An owner cannot be read.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// A shared handle to a file system. Clones refer to the same file system.
 #[derive(Debug, Clone)]
 pub struct Fs(Arc<dyn FileSystem>);
@@ -85,6 +105,13 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
     fn file_len(&self, path: &Path) -> io::Result<u64>;
     /// Returns the free space, in bytes, of the file system that holds `path`.
     fn available_bytes(&self, path: &Path) -> io::Result<u64>;
+
+    /// Checks that this process may write at `path` without mixing the files of two users: it owns
+    /// `path` and everything below it or, if `path` does not exist, the directory above belongs to
+    /// it or to root. A file system without Unix owners accepts every path.
+    fn check_owner(&self, _path: &Path) -> Result<(), OwnerError> {
+        Ok(())
+    }
 
     fn read_file(&self, path: &Path) -> io::Result<Vec<u8>> {
         let file = self.open(path, OpenMode::Read)?;

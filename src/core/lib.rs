@@ -11,6 +11,7 @@ pub mod bug_injection;
 pub mod bulkhead;
 pub mod causes;
 pub mod clock;
+pub mod compatibility;
 pub mod crypto;
 pub mod domain;
 pub mod faults;

@@ -31,7 +31,6 @@ use uuid::Uuid;
 use crate::backup_file::{BackupFile, RootKeyArgs, new_file, snapshot_progress, work_directory};
 use crate::custody::configured_root_key;
 use crate::missing::{EvidenceArgs, Missing};
-use crate::server::check_user;
 
 /// The backup to restore, and the configuration of the target server.
 #[derive(Debug, clap::Args)]
@@ -105,9 +104,8 @@ pub(crate) async fn restore_here(
     let credentials = credentials.map_err(|error| CliError::usage(with_causes(&error)))?;
     let administrator = administrator(chain, &config, &credentials)?;
     let file = BackupFile::open(context.printer, &args.file).await?;
-    if config.data_dir.exists() {
-        check_user(&config)?;
-    }
+    // A refusal comes before the holders of key shares are asked for them.
+    DataDir::check_writable(&StdFs.into(), &config.data_dir).map_err(failed)?;
     let configured =
         if args.root_key.is_given() { None } else { configured_root_key(&config).await? };
     let root = match configured {

@@ -4,7 +4,6 @@
 mod config;
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::MetadataExt as _;
 use std::process::ExitCode;
 
 use holdfast_cli::NamedNode;
@@ -14,7 +13,7 @@ use holdfast_client::{Address, with_causes};
 use holdfast_core::fs::StdFs;
 use holdfast_replication::storage::addresses::Addresses;
 use holdfast_replication::storage::layout::{DataDir, ExpectedIdentity};
-use holdfast_server::config::{Config, ConfigSources};
+use holdfast_server::config::ConfigSources;
 use holdfast_state::StateVersion;
 use serde::Serialize;
 
@@ -94,7 +93,6 @@ pub(crate) fn run(args: ServerArgs, printer: Printer) -> ExitCode {
 
 fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
     let config = args.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
-    check_user(&config)?;
     let failed = |error: &dyn std::error::Error| CliError::failed(with_causes(error));
     if Addresses::read(&StdFs.into(), &config.data_dir).map_err(|error| failed(&error))?.is_none() {
         let what = format!("{}: no server of a cluster has run here", config.data_dir.display());
@@ -125,22 +123,6 @@ fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {
     data_dir.save_addresses(&addresses).map_err(|error| failed(&error))?;
     printer.print(&MemberAddressesView { members })?;
     Ok(Exit::Ok)
-}
-
-/// Fails unless the current user owns the data directory. The server could not read files written
-/// by root.
-pub(crate) fn check_user(config: &Config) -> Result<(), CliError> {
-    let path = config.data_dir.display();
-    let owner = std::fs::metadata(&config.data_dir)
-        .map_err(|error| CliError::failed(format!("{path}: {error}")))?
-        .uid();
-    if owner == rustix::process::geteuid().as_raw() {
-        return Ok(());
-    }
-    let what = format!(
-        "{path} belongs to another user: run this as the one that runs the server (runuser -u holdfast -- ...)"
-    );
-    Err(CliError::failed(what))
 }
 
 /// Returns all cluster members with their peer addresses, including overrides. Fails if two have

@@ -7,6 +7,7 @@
 
 mod admin;
 mod api;
+mod api_version;
 mod audit;
 mod authorizer;
 mod backup;
@@ -51,6 +52,7 @@ mod tests;
 mod unseal;
 mod users;
 
+pub use api_version::ApiVersionCheck;
 pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, check_access, on_behalf_of};
 pub use caller_limits::CallerLimits;
 pub use cluster::encode_member;

@@ -37,7 +37,7 @@ use holdfast_state::StateMeta;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -206,7 +206,8 @@ impl TestServer {
         let uri = format!("http://localhost:{}", self.port);
         let connector = Connector::new(config, SECOND * 5);
         // Use a small flow control window, so that a long response is held back by its reader.
-        let endpoint = Endpoint::from_shared(uri).unwrap().initial_stream_window_size(64 * 1024);
+        let endpoint =
+            holdfast_client::rpc::endpoint(uri).unwrap().initial_stream_window_size(64 * 1024);
         endpoint.connect_with_connector(connector).await.unwrap()
     }
 

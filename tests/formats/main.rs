@@ -43,13 +43,24 @@ fn other_libraries_read_operator_keys() {
 
 #[test]
 fn files_of_every_release_are_still_usable() {
+    check_archives("releases.py", "releases");
+}
+
+#[test]
+fn backups_evidence_and_agents_of_0_1_0_work_and_its_other_calls_are_refused() {
+    require::tools(&["curl", "openssl"]);
+    check_archives("upgrade.py", "upgrade");
+}
+
+/// Runs a script's check on each archive in a directory.
+fn check_archives(script: &str, directory: &str) {
     require::root();
     require::faketime();
     require::tools(&["cryptsetup", "systemd-creds", "xz"]);
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats");
     let programs = Path::new(env!("CARGO_BIN_EXE_holdfast")).parent().unwrap();
-    for archive in std::fs::read_dir(formats.join("releases")).unwrap() {
-        let mut script = Command::new(formats.join("releases.py"));
+    for archive in std::fs::read_dir(formats.join(directory)).unwrap() {
+        let mut script = Command::new(formats.join(script));
         let ran = script.arg("check").arg(programs).arg(archive.unwrap().path()).output().unwrap();
         assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
     }

@@ -21,6 +21,8 @@ from pathlib import Path
 HOME = Path("/run/installation")
 # Time limit, in seconds, for a command or a condition.
 TIMEOUT = 120
+DAY = 86400
+REMEDY = "the upgrade is a backup and a restore"
 HOST_NAME = "frozen.corp.example"
 AGENT_CONFIG = """
 servers = {servers}
@@ -41,6 +43,12 @@ def run(*command, stdin=""):
     done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT)
     assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
     return done.stdout
+
+
+def refused(*command):
+    """Checks that a command fails with the remedy for 0.1.0."""
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
+    assert done.returncode != 0 and REMEDY in done.stderr, f"{command}: {done.stdout}{done.stderr}"
 
 
 def eventually(condition):
@@ -75,10 +83,15 @@ def addresses():
     return [node["client_address"] for node in cluster()["nodes"]]
 
 
-def holdfast(*arguments, user="administrator"):
-    identity = ["--cert", cluster()[user]["cert"], "--key", cluster()[user]["key"]]
-    connection = ["--addr", ",".join(addresses()), "--cacert", cluster()["node_ca"], *identity]
-    return json.loads(run("holdfast", *arguments, *connection, "--timeout", "60", "-o", "json"))
+def command_line(*arguments, user="administrator"):
+    """Returns a command for a user of cluster.json, or for the identity in the directory `user`."""
+    files = cluster().get(user) or {"cert": next(Path(user).glob("*.pem")), "key": next(Path(user).glob("*.key"))}
+    connection = ["--addr", ",".join(addresses()), "--cacert", cluster()["node_ca"]]
+    return ["holdfast", *arguments, *connection, "--cert", files["cert"], "--key", files["key"], "--timeout", "60", "-o", "json"]
+
+
+def holdfast(*arguments, user="administrator", stdin=""):
+    return json.loads(run(*command_line(*arguments, user=user), stdin=stdin))
 
 
 def config(node):
@@ -113,18 +126,49 @@ def recover(volume):
     return True
 
 
-def write(archive):
+@contextlib.contextmanager
+def new_installation(devices):
+    """Runs a new cluster, and prepares a volume and the configuration of an agent."""
     Path("systemd").mkdir()
     run("truncate", "--size=3M", "volume.img")
     run("cryptsetup", "luksFormat", "--batch-mode", "--key-file=-", "--key-size=256", "--pbkdf=pbkdf2",
         "--pbkdf-force-iterations=1000", "--luks2-keyslots-size=768k", "volume.img", stdin="test passphrase")
-    with running(["holdfast", "dev", "--dir", "cluster", "--devices", "20"]):
+    with running(["holdfast", "dev", "--dir", "cluster", "--devices", str(devices)]):
         eventually(Path("cluster/dev.json").exists)
         description = json.loads(Path("cluster/dev.json").read_text())
         Path("cluster.json").write_text(json.dumps({**description, "program": "holdfast"}))
         holdfast("token", "create", "--group", "laptops", "--count", "1", "--out", "setup.toml")
         Path("agent.toml").write_text(AGENT_CONFIG.format(
             servers=json.dumps(addresses()), node_ca=cluster()["node_ca"], home=HOME, host_name=HOST_NAME))
+        yield
+
+
+def set_clock(seconds):
+    """Makes the programs start this long after the archive was written."""
+    offset = int(Path("written").read_text()) + seconds - int(time.time())
+    os.environ.update(FAKETIME=f"{offset:+}", FAKETIME_DONT_FAKE_MONOTONIC="1",
+                      LD_PRELOAD="/usr/$LIB/faketime/libfaketimeMT.so.1")
+
+
+@contextlib.contextmanager
+def restored():
+    """Restores the backup at the address of the first server, and runs that server."""
+    shutil.rmtree("cluster/nodes/1/data", ignore_errors=True)
+    # A restored server needs a new id.
+    if not Path("cluster/nodes/1/node-4.pem").exists():
+        run("holdfast", "cert", "issue", "node", "--dir", "cluster/pki", "--id", "4", "--host", "127.0.0.1",
+            "--out", "cluster/nodes/1")
+    text = Path(config(1)).read_text().replace("node_id = 1", "node_id = 4")
+    Path(config(1)).write_text(text.replace("node-1.", "node-4."))
+    holdfast("backup", "restore", "state.backup", "--keep-node-id", "--config", config(1))
+    with servers(1):
+        eventually(lambda: holdfast("cluster", "confirm-restore"))
+        holdfast("root-key", "unseal", "--auto")
+        yield
+
+
+def write(archive):
+    with new_installation(devices=20):
         with agent():
             eventually(Path("agent/identity.pem").exists)
             run("holdfast-agent", "protect", "--wait", f"{HOME}/volume.img", stdin="test passphrase\n")
@@ -137,49 +181,64 @@ def write(archive):
     run("tar", "--create", "--xz", "--sparse", "--exclude=log.txt", "--file", archive, ".")
 
 
-def check(archive):
-    run("tar", "--extract", "--file", archive)
-    shutil.copy("volume.img", "volume-at-backup.img")
-    # The programs start a minute after the archive was written.
-    offset = int(Path("written").read_text()) + 60 - int(time.time())
-    os.environ.update(FAKETIME=f"{offset:+}", FAKETIME_DONT_FAKE_MONOTONIC="1",
-                      LD_PRELOAD="/usr/$LIB/faketime/libfaketimeMT.so.1")
-    [receipt] = Path("agent/spool/receipts").iterdir()
-    holdfast("key", "verify-receipt", receipt)
-    holdfast("audit", "verify", "audit.jsonl", "--receipt", receipt)
-    print("the audit export and the receipt are valid")
+def check_refusal():
+    """Checks that every command refuses a data directory of 0.1.0, and leaves it unchanged."""
+    data = Path("cluster/nodes/1/data")
 
+    def changes():
+        return {path: path.stat().st_ctime_ns for path in [data, *data.rglob("*")]}
+
+    before = changes()
+    for command in [], ["check-config"], ["set-address", "2=127.0.0.1:1"]:
+        refused("holdfast", "server", *command, "--config", config(1))
+    refused(*command_line("backup", "restore", "state.backup", "--config", config(1)))
+    refused("holdfast", "backup", "from-data-dir", data, "--to", "new.backup", "--key-file", "cluster/root.key")
+    assert changes() == before
+    print("the data directory is refused")
+
+
+def check_servers():
     # This server must compute the same state again from its WAL and its snapshots.
     shutil.rmtree("cluster/nodes/3/data/state")
     with servers(1, 2, 3):
         eventually(lambda: holdfast("cluster", "status", "--safe-to-stop"))
         recover("volume.img")
         holdfast("audit", "verify", user="auditor")
-        print("the servers disclose the key")
+    print("the servers disclose the key")
+
+
+def check(archive):
+    run("tar", "--extract", "--file", archive)
+    set_clock(60)
+    [receipt] = Path("agent/spool/receipts").iterdir()
+    holdfast("key", "verify-receipt", receipt)
+    holdfast("audit", "verify", "audit.jsonl", "--receipt", receipt)
+    print("the audit export and the receipt are valid")
+    if archive.name == "0.1.0.tar.xz":
+        check_refusal()
+    else:
+        check_servers()
+
+    run("holdfast", "backup", "verify", "state.backup", "--key-file", "cluster/root.key")
+    # The agent's certificate is due for renewal by then.
+    set_clock(80 * DAY)
+    identity = Path("agent/identity.pem").read_text()
+    with restored():
+        recover("volume.img")
+        print("the restored backup has the key")
         with agent():
+            run("holdfast-agent", "report")
             run("holdfast-agent", "verify-keys")
             run("holdfast-agent", "rotate")
             eventually(lambda: newest_key()["version"] > 1 and recover("volume.img"))
-        print("the agent rotates the key")
-
-    run("holdfast", "backup", "verify", "state.backup", "--key-file", "cluster/root.key")
-    shutil.rmtree("cluster/nodes/1/data")
-    # A restored server needs a new id.
-    run("holdfast", "cert", "issue", "node", "--dir", "cluster/pki", "--id", "4", "--host", "127.0.0.1",
-        "--out", "cluster/nodes/1")
-    text = Path(config(1)).read_text().replace("node_id = 1", "node_id = 4")
-    Path(config(1)).write_text(text.replace("node-1.", "node-4."))
-    holdfast("backup", "restore", "state.backup", "--keep-node-id", "--config", config(1))
-    with servers(1):
-        eventually(lambda: holdfast("cluster", "confirm-restore"))
-        holdfast("root-key", "unseal", "--auto")
-        recover("volume-at-backup.img")
-    print("the restored backup has the key")
+            eventually(lambda: Path("agent/identity.pem").read_text() != identity)
+        holdfast("audit", "verify", user="auditor")
+    print("the agent reports, rotates the key and renews its certificate")
 
 
-def main():
-    if len(sys.argv) != 4 or sys.argv[1] not in ("write", "check"):
-        sys.exit(__doc__)
+def main(actions, usage):
+    if len(sys.argv) != 4 or sys.argv[1] not in actions:
+        sys.exit(usage)
     if "HOLDFAST_TEST_NAMESPACE" not in os.environ:
         namespaces = ["unshare", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc"]
         os.execvpe("unshare", [*namespaces, sys.executable, *sys.argv], {**os.environ, "HOLDFAST_TEST_NAMESPACE": "1"})
@@ -194,8 +253,8 @@ def main():
     run("mount", "--bind", "/run/machine-id", "/etc/machine-id")
     HOME.mkdir()
     os.chdir(HOME)
-    {"write": write, "check": check}[sys.argv[1]](archive)
+    actions[sys.argv[1]](archive)
 
 
 if __name__ == "__main__":
-    main()
+    main({"write": write, "check": check}, __doc__)

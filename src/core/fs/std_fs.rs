@@ -2,6 +2,8 @@
 
 #[cfg(windows)]
 mod access;
+#[cfg(unix)]
+mod owner;
 #[cfg_attr(unix, path = "std_fs/unix.rs")]
 #[cfg_attr(windows, path = "std_fs/windows.rs")]
 mod system;
@@ -103,6 +105,11 @@ impl FileSystem for StdFs {
 
     fn file_len(&self, path: &Path) -> io::Result<u64> {
         fs::metadata(path).map(|m| m.len()).map_err(|e| with_path(path, "get the length of", e))
+    }
+
+    #[cfg(unix)]
+    fn check_owner(&self, path: &Path) -> Result<(), super::OwnerError> {
+        owner::check(path, rustix::process::geteuid().as_raw())
     }
 
     fn available_bytes(&self, path: &Path) -> io::Result<u64> {

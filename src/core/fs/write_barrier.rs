@@ -81,6 +81,10 @@ impl FileSystem for BarrierFs {
         self.inner.file_len(path)
     }
 
+    fn check_owner(&self, path: &Path) -> Result<(), super::OwnerError> {
+        self.inner.check_owner(path)
+    }
+
     fn available_bytes(&self, path: &Path) -> io::Result<u64> {
         self.inner.available_bytes(path)
     }

@@ -27,6 +27,7 @@ use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, Tex
 use holdfast_core::crypto::RootKey;
 use holdfast_core::fs::private::replace_private;
 use holdfast_core::fs::text;
+use holdfast_core::fs::{FileSystem as _, StdFs};
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -99,6 +100,7 @@ impl Show for WrappedView {
 
 /// Encrypts the root key on standard input, and stores it once the token has decrypted it again.
 pub(crate) fn wrap(args: &TokenArgs, printer: Printer) -> CommandResult {
+    StdFs.check_owner(&args.wrapped).map_err(|error| CliError::failed(error.to_string()))?;
     let root = offline_copy::read_stdin()?;
     let (hash, ciphertext) = with_token(args, |token| token.encrypt(&root))?;
     let line = format!("{PREFIX}{}:{}\n", hash.name, STANDARD.encode(ciphertext));

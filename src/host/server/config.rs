@@ -7,6 +7,7 @@ use holdfast_client::console::{CliError, Exit, Format, Printer, Show, TextOutput
 use holdfast_client::with_causes;
 use holdfast_core::fs::StdFs;
 use holdfast_replication::storage::addresses::Addresses;
+use holdfast_replication::storage::layout::DataDir;
 use holdfast_server::Credentials;
 use holdfast_server::config::{Config, ConfigSources};
 use serde::Serialize;
@@ -78,6 +79,8 @@ pub(crate) fn run(command: ConfigCommand, printer: Printer) -> CommandResult {
                     name.display()
                 ));
             }
+            DataDir::check_version(&StdFs.into(), &config.data_dir)
+                .map_err(|error| CliError::failed(error.to_string()))?;
             let known_at = differing_recorded_address(&config)?;
             let (node_id, peer_address) = (config.node_id.get(), config.peer_address);
             let valid = true;

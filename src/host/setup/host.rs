@@ -10,6 +10,7 @@ use holdfast_client::console::{CliError, Printer};
 use holdfast_core::fs::{StdFs, text};
 use holdfast_core::net::{self, SavedAddresses, all_addresses};
 use holdfast_devtools::local_cluster::{http_get, wait_for};
+use holdfast_replication::storage::layout::DataDir;
 use holdfast_server::config::{Config, ConfigSources};
 
 use super::steps::{Steps, failed, run};
@@ -90,6 +91,8 @@ pub(super) fn check() -> Result<(), CliError> {
         ));
     }
     let data = Path::new(DATA).join("data");
+    DataDir::check_version(&StdFs.into(), &data)
+        .map_err(|error| CliError::usage(error.to_string()))?;
     if data.exists() {
         return Err(CliError::usage(format!(
             "{} has the data of a server: `holdfast backup restore` or a new start uses it; else move it away",
@@ -277,10 +280,10 @@ pub(super) fn config() -> Result<Config, CliError> {
     sources.load().map_err(|error| CliError::usage(error.to_string()))
 }
 
-/// Creates `/var/lib/holdfast`, owned by the server's user, as the systemd service would.
+/// Creates the data directory for a restore. It belongs to root until [`own_data`] is called.
 pub(super) fn data(steps: &mut Steps) -> Result<(), CliError> {
     steps.directory(Path::new(DATA), 0o700)?;
-    own_data()
+    steps.directory(&Path::new(DATA).join("data"), 0o700)
 }
 
 /// Makes the server's user the owner of everything in `/var/lib/holdfast`.

@@ -27,6 +27,7 @@ use holdfast_client::views::ChangedView;
 use holdfast_client::views::MIN_REDUNDANT_VOTERS;
 use holdfast_client::{Client, ErrorReason, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::compatibility::PROTOCOL_VERSION;
 use holdfast_core::crypto::{
     Authority, RootKey, RootKeyId, RootKeyTransfer, certificate_pem, system_rng,
 };
@@ -394,6 +395,7 @@ impl Inviter<'_> {
         let invitation = Invitation(pb::Invitation {
             restore: self.restorer.is_some(),
             token: protocol::random_bytes(),
+            protocol_version: PROTOCOL_VERSION,
             ca: dialer.ca.clone(),
             host: host.to_owned(),
         });

@@ -9,7 +9,7 @@ use tonic::{Status, Streaming};
 
 pub use super::api::{PeerRefusal, Sender};
 pub use super::peers::{
-    CLUSTER, FROM_INCARNATION, FROM_NODE, MAX_PEER_MESSAGE_BYTES, TO_INCARNATION, TO_NODE,
+    CLUSTER, FROM_INCARNATION, FROM_NODE, MAX_PEER_MESSAGE_BYTES, PROTOCOL, TO_INCARNATION, TO_NODE,
 };
 
 use holdfast_core::domain::{ClusterId, NodeId};

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use holdfast_core::clock::SharedClock;
+use holdfast_core::compatibility::{PROTOCOL_VERSION, check_protocol};
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{Incarnation, NodeId, Timestamp};
 use holdfast_core::net::ConnectError;
@@ -38,6 +39,8 @@ use super::peer_rejections::PeerRejections;
 
 /// Metadata key in every peer call: the cluster id (UUID).
 pub const CLUSTER: &str = "holdfast-cluster";
+/// Metadata key in every peer call: the sender's protocol version.
+pub const PROTOCOL: &str = "holdfast-protocol";
 /// Metadata key in every peer call: the sender's node id.
 pub const FROM_NODE: &str = "holdfast-from-node";
 /// Metadata key in every peer call: the sender's incarnation (UUID).
@@ -310,6 +313,7 @@ impl Peers {
             return Err(RaftError::Membership(what));
         }
         let mut values = vec![
+            (PROTOCOL, PROTOCOL_VERSION.to_string()),
             (CLUSTER, self.identity.cluster.to_string()),
             (FROM_NODE, self.identity.id.to_string()),
             (FROM_INCARNATION, self.identity.incarnation.to_string()),
@@ -505,6 +509,8 @@ impl Peers {
         let mut request = Request::new(known);
         request.set_timeout(RESPONSE_TIMEOUT);
         let hello = client.hello(request).await?.into_inner();
+        check_protocol(hello.protocol_version)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         if hello.node_id != to.get() {
             return Err(Status::failed_precondition(format!(
                 "node {} answers there",

@@ -27,7 +27,9 @@ use super::api::Member;
 use super::start::bounds_of;
 use crate::storage::layout::{DataDir, ExpectedIdentity, LayoutError};
 use crate::storage::recovery::{self, RecoveryError};
-use crate::storage::snapshot::{SnapshotError, SnapshotFile, SnapshotReader, Snapshots};
+use crate::storage::snapshot::{
+    SnapshotError, SnapshotFile, SnapshotReader, Snapshots, to_current_format,
+};
 use crate::storage::state_store::{StateStore, StateStoreError, StateStoreOptions};
 use crate::storage::wal::{DurableCallback, Vote, Wal, WalError, WalOptions};
 
@@ -300,7 +302,8 @@ fn load(
         SnapshotError::Io(error) => RestoreError::Unreadable(error),
         other => other.into(),
     };
-    let reader = SnapshotReader::new(Box::new(&mut *content), size, Path::new("in the backup"));
+    let converted = to_current_format(&mut *content).map_err(RestoreError::Unreadable)?;
+    let reader = SnapshotReader::new(Box::new(converted), size, Path::new("in the backup"));
     let reader = reader.map_err(of_backup)?;
     let meta = reader.state_meta();
     meta.version.check(StateVersion::NEWEST)?;
@@ -350,6 +353,7 @@ pub struct Salvaged {
 /// Fails if a server is using the directory, or if the log yields no complete state with any
 /// snapshot or with the state store.
 pub fn salvage(fs: Fs, from: &Path, work: &Path) -> Result<Salvaged, RestoreError> {
+    DataDir::check_version(&fs, from)?;
     if DataDir::is_in_use(&fs, from)? {
         return Err(LayoutError::InUse { path: from.to_owned() }.into());
     }

@@ -43,8 +43,10 @@ use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_core::fs::{self, File, Fs, OpenMode};
 pub use joined::JoinedMarker;
 
-/// The data directory layout version that this program writes, and the newest that it can read.
-pub const FORMAT: u32 = 1;
+/// The data directory layout version that this program writes and reads.
+pub const FORMAT: u32 = 2;
+/// The layout version of 0.1.0. Its log must not be applied, because the rules have changed.
+const FORMAT_OF_0_1: u32 = 1;
 
 const LOCK_FILE: &str = "LOCK";
 const FORMAT_FILE: &str = "FORMAT";
@@ -110,10 +112,30 @@ impl DataDir {
         mint: impl FnOnce() -> Incarnation,
     ) -> Result<Self, LayoutError> {
         let fs = fs.into();
+        Self::check_writable(&fs, path)?;
         if Self::is_half_restored(&fs, path)? {
             return Err(LayoutError::Restoring { path: path.to_owned() });
         }
         Self::open(fs, path, expected, mint)
+    }
+
+    /// Checks, without changing anything, that this process may write to the directory, which need
+    /// not exist.
+    ///
+    /// # Errors
+    /// Fails if the directory belongs to another user or to another version.
+    pub fn check_writable(fs: &Fs, path: &Path) -> Result<(), LayoutError> {
+        fs.check_owner(path)?;
+        Self::check_version(fs, path)
+    }
+
+    /// Fails if the directory states another layout version than this program's. A damaged or
+    /// missing `FORMAT` file states none, so that it does not prevent a backup of the last disk.
+    pub fn check_version(fs: &Fs, path: &Path) -> Result<(), LayoutError> {
+        match check_format(fs, path, false) {
+            Err(LayoutError::Damaged { .. }) => Ok(()),
+            checked => checked,
+        }
     }
 
     pub(super) fn open(
@@ -270,7 +292,8 @@ fn check_format(fs: &Fs, path: &Path, must_exist: bool) -> Result<(), LayoutErro
     }
     let text = read_checked(fs, &file)?;
     match field::<u32>(&text, "version") {
-        Some(1..=FORMAT) => Ok(()),
+        Some(FORMAT) => Ok(()),
+        Some(FORMAT_OF_0_1) => Err(LayoutError::FirstRelease { path: path.to_owned() }),
         Some(found) if found > FORMAT => {
             Err(LayoutError::NewerFormat { path: path.to_owned(), found })
         }

@@ -21,6 +21,7 @@ impl DataDir {
         expected: ExpectedIdentity,
     ) -> Result<Self, LayoutError> {
         let fs = fs.into();
+        Self::check_writable(&fs, path)?;
         let again = fs.exists(&path.join(RESTORING_FILE))?;
         let mint = || Incarnation::new(holdfast_core::runtime::random_uuid());
         let directory = Self::open(fs, path, expected, mint)?;

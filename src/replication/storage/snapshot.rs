@@ -6,6 +6,7 @@
 //! modified or repaired: a damaged snapshot is reported and skipped.
 
 mod background;
+mod conversion;
 #[cfg(test)]
 mod crashes;
 mod file;
@@ -25,6 +26,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+pub(crate) use conversion::to_current_format;
 pub use file::SnapshotFile;
 pub(crate) use reader::SnapshotReader;
 pub use write::SnapshotReceiver;

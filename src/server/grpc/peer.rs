@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use holdfast_auth::{Authorities, Caller, identify_cached};
 use holdfast_core::clock::SharedClock;
+use holdfast_core::compatibility::{PROTOCOL_VERSION, check_protocol};
 use holdfast_core::domain::{Actor, ClusterId, Incarnation, NodeId, Timestamp};
 use holdfast_core::tls::PeerCertificates;
 use holdfast_proto::peer::v1 as pb;
@@ -81,6 +82,10 @@ pub(super) fn sender<T>(
         return Err(Status::permission_denied("the certificate is not a node's"));
     };
     let metadata = request.metadata();
+    let protocol = metadata.get(peer::PROTOCOL).and_then(|value| value.to_str().ok()?.parse().ok());
+    // A server of 0.1.0 shows the message of this code in its log and its status.
+    check_protocol(protocol.unwrap_or_default())
+        .map_err(|error| Status::permission_denied(error.to_string()))?;
     let claimed = NodeId::new(number(metadata, peer::FROM_NODE)?);
     if claimed != authenticated {
         let what = format!(
@@ -141,6 +146,7 @@ impl PeerService for PeerApi {
         let sender = self.check(&request, call)?;
         let hello = self.node.hello(sender, request.get_ref());
         Ok(Response::new(pb::HelloResponse {
+            protocol_version: PROTOCOL_VERSION,
             node_id: hello.id.get(),
             incarnation: Bytes::copy_from_slice(hello.incarnation.as_bytes()),
             last_log: hello.last_log.map(|at| pb::LogId { term: at.term, index: at.index }),

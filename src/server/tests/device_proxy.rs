@@ -32,7 +32,8 @@ async fn through(
             tls.connect("localhost".try_into().unwrap(), stream).await.map(TokioIo::new)
         }
     });
-    Endpoint::from_static("http://localhost").connect_with_connector(connector).await.unwrap()
+    let endpoint = holdfast_client::rpc::endpoint("http://localhost".to_owned()).unwrap();
+    endpoint.connect_with_connector(connector).await.unwrap()
 }
 
 /// Returns the methods that are not refused because of the proxy.

@@ -12,7 +12,7 @@ use holdfast_core::tls::{Connector, Identity, client_config};
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 use tonic_health::pb::health_client::HealthClient;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
@@ -29,7 +29,7 @@ pub(crate) async fn connect(harness: &Harness, node: u64, who: &IssuedPaths) -> 
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();
     let address = harness.cluster.node(node).unwrap().ports().client_address();
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    let endpoint = holdfast_client::rpc::endpoint(format!("http://{address}")).unwrap();
     endpoint.connect_with_connector(Connector::new(config, WAIT_TIMEOUT)).await.unwrap()
 }
 

@@ -15,7 +15,7 @@ use holdfast_proto::peer::v1::peer_service_client::PeerServiceClient;
 use rustls::ClientConfig;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 use uuid::Uuid;
 
@@ -57,6 +57,7 @@ impl Claims {
         };
         put("holdfast-cluster", &self.cluster);
         put("holdfast-from-node", &self.from.to_string());
+        put("holdfast-protocol", "2");
         put("holdfast-from-incarnation", &self.from_incarnation);
         put("holdfast-to-node", &self.to.to_string());
         if let Some(incarnation) = &self.to_incarnation {
@@ -75,7 +76,7 @@ pub(crate) async fn connect(
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();
     let connector = holdfast_core::tls::Connector::new(config, WAIT_TIMEOUT);
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    let endpoint = holdfast_client::rpc::endpoint(format!("http://{address}")).unwrap();
     endpoint.connect_with_connector(connector).await.map_err(|error| error.to_string())
 }
 

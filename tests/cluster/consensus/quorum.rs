@@ -11,7 +11,7 @@ use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 use rustix::process::Signal;
 use serde_json::Value;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use tonic_types::StatusExt as _;
 use uuid::Uuid;
 
@@ -49,7 +49,7 @@ async fn connect(harness: &Harness, node: u64, who: &IssuedPaths) -> Channel {
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();
     let address = harness.cluster.node(node).unwrap().ports().client_address();
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+    let endpoint = holdfast_client::rpc::endpoint(format!("http://{address}")).unwrap();
     endpoint.connect_with_connector(Connector::new(config, WAIT_TIMEOUT)).await.unwrap()
 }
 

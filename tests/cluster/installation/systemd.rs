@@ -31,6 +31,20 @@ fn root_key_moves_to_a_tpm_and_to_a_pkcs11_token_under_the_shipped_unit() {
     run_scenario(binary().as_ref(), "custody");
 }
 
+#[test]
+fn service_starts_beside_failing_shares_and_other_users_cannot_write_its_data() {
+    require::root();
+    require::tools(&["systemd", "ip", "curl", "bindfs"]);
+    run_scenario(binary().as_ref(), "shares");
+}
+
+#[test]
+fn service_restarts_while_its_dependencies_hang_refuse_or_are_slow() {
+    require::root();
+    require::tools(&["systemd", "ip", "curl", "bindfs", "openssl", "python3", "strace"]);
+    run_scenario(binary().as_ref(), "dependencies");
+}
+
 fn run_scenario(program: &Path, scenario: &str) {
     let dir = temporary_dir();
     let script =

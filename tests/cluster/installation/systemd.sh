@@ -1,10 +1,11 @@
 #!/bin/bash
 # Runs a scenario on a host with a real systemd and the shipped units. The host is a container over
 # a copy of this machine's files, with its own processes and network.
-#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout|custody|idle
+#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout|custody|shares|dependencies|idle
 # The scenario `rollout` is in rollout.sh, and takes the agent from the directory of PROGRAM.
 # The scenario `custody` is in custody.sh. The scenario `idle` is an empty host for install/manual.py,
 # which shares /media/safe, /mnt/backup and /mnt/packages with it.
+# The scenarios `shares` and `dependencies` are in dependencies.sh.
 set -euo pipefail
 
 # The software TPM that the scenario `custody` starts.
@@ -171,6 +172,17 @@ logins() {
 
 rollout() { . /test/rollout.sh; }
 custody() { . /test/custody.sh; }
+shares() {
+    . /test/dependencies.sh
+    starts_beside_shares
+    refuses_other_users
+    echo PASSED
+}
+dependencies() {
+    . /test/dependencies.sh
+    starts_without_dependencies
+    echo PASSED
+}
 idle() { touch /run/idle && sleep infinity; }
 
 boot() {
@@ -180,7 +192,7 @@ boot() {
     mount -t proc proc proc && mount --bind proc/sys proc/sys && mount -o remount,bind,ro proc/sys
     mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
     mount -t tmpfs run run && mount -t tmpfs tmp tmp && mount -t tmpfs dev dev
-    for device in null zero full random urandom tty; do cp -a "/dev/$device" dev/; done
+    for device in null zero full random urandom tty fuse; do cp -a "/dev/$device" dev/; done
     mkdir dev/pts dev/shm && mount -t devpts -o newinstance devpts dev/pts && ln -s pts/ptmx dev/ptmx
     mkdir old && pivot_root . old
     # systemd mounts the credentials of a service in a namespace, from which they must propagate.
@@ -201,6 +213,10 @@ contain() {
     case $scenario in
     logins) installed+=-agent ;;
     custody) cp "$(dirname "$0")"/{custody.sh,../../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
+    shares | dependencies)
+        limit=600
+        cp "$(dirname "$0")"/{dependencies.sh,../dependencies/services.py} "$root/test/"
+        ;;
     idle)
         limit=${HOLDFAST_TEST_HOST_SECONDS:-900} installed=$root/test/program
         for shared in /media/safe /mnt/backup /mnt/packages; do
@@ -235,6 +251,6 @@ END
 }
 
 case $1 in
-portal | logins | rollout | custody | idle | boot | contain) "$@" ;;
+portal | logins | rollout | custody | shares | dependencies | idle | boot | contain) "$@" ;;
 *) exec unshare --mount --propagation private "$0" contain "$@" ;;
 esac

@@ -65,10 +65,10 @@ async fn data_directory_of_a_newer_format_is_refused_unchanged() {
     let mut cluster = prepared(&dir);
     let data = create_data_dir(&mut cluster).await;
     let format = std::fs::read(data.join("FORMAT")).unwrap();
-    let text = "version 2\n";
+    let text = "version 3\n";
     let newer = format!("{text}crc32c {:08x}\n", crc32c::crc32c(text.as_bytes()));
     write_file(&data.join("FORMAT"), newer.as_bytes());
-    assert_refuses_data_dir(&mut cluster, 1, &["layout version 2", "start the newer version"])
+    assert_refuses_data_dir(&mut cluster, 1, &["layout version 3", "start the newer version"])
         .await;
     write_file(&data.join("FORMAT"), &format);
 

@@ -1,6 +1,7 @@
 //! The new server's side of a join.
 
 use holdfast_client::console::{CliError, Printer};
+use holdfast_core::compatibility::PROTOCOL_VERSION;
 use holdfast_core::crypto::{
     DeviceKey, PrivateKey, RootKey, RootKeyTransfer, SealedRootKey, system_rng,
 };
@@ -50,6 +51,7 @@ pub(in crate::setup) async fn request_admission(
         token,
         csr: key.csr(None).map_err(failed)?.into(),
         seal_to: seal_to.public_key().bytes().clone(),
+        protocol_version: PROTOCOL_VERSION,
         commitment: commitment(&nonce),
     };
     let answer = inviter.introduce(introduction.clone()).await.map_err(refused)?.into_inner();

@@ -2,6 +2,7 @@
 //! one candidate to the task that asks the administrator.
 
 use bytes::Bytes;
+use holdfast_core::compatibility::check_protocol;
 use holdfast_core::crypto::{RootKeyTransfer, read_csr};
 use holdfast_core::domain::{CertificateKey, KemPublicKey};
 use holdfast_proto::setup::v1 as pb;
@@ -71,6 +72,8 @@ impl JoinService for JoinListener {
                 "the token does not match the pending invitation",
             ));
         }
+        check_protocol(request.protocol_version)
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
         let key = read_csr(&request.csr, &self.uri)
             .map_err(|error| Status::invalid_argument(format!("csr: {error}")))?;
         let seal_to = KemPublicKey::new("seal_to", RootKeyTransfer::SUITE, &request.seal_to)
@@ -120,6 +123,7 @@ mod tests {
 
     fn introduction(nonce: &[u8]) -> pb::IntroduceRequest {
         pb::IntroduceRequest {
+            protocol_version: holdfast_core::compatibility::PROTOCOL_VERSION,
             token: invitation().0.token,
             csr: DeviceKey::generate().unwrap().csr(None).unwrap().into(),
             seal_to: PrivateKey::generate(RootKeyTransfer::SUITE, &mut system_rng())
@@ -155,6 +159,8 @@ mod tests {
         let join = |nonce: &'static [u8]| {
             listener.join(Request::new(pb::JoinRequest { nonce: Bytes::from_static(nonce) }))
         };
+        let old = pb::IntroduceRequest { protocol_version: 0, ..introduction(b"own") };
+        assert!(introduce(old).await.unwrap_err().message().contains("Upgrade from 0.1.0"));
         let stranger = pb::IntroduceRequest { token: random_bytes(), ..introduction(b"own") };
         assert_eq!(introduce(stranger).await.unwrap_err().code(), Code::PermissionDenied);
         assert_eq!(join(b"own").await.unwrap_err().code(), Code::PermissionDenied);

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use holdfast_cli::Context;
 use holdfast_client::console::CliError;
+use holdfast_core::compatibility::check_protocol;
 use holdfast_core::crypto::system_rng;
 use holdfast_core::fs::text;
 use holdfast_proto::setup::v1 as pb;
@@ -43,8 +44,10 @@ impl Invitation {
     }
 
     /// Rejects a `--host` other than the invited one, for which the certificate would not be valid,
-    /// and a restore that only one side expects.
+    /// a restore that only one side expects, and an inviter of 0.1.0.
     pub(in crate::setup) fn check(&self, host: &str, restores: bool) -> Result<(), CliError> {
+        check_protocol(self.0.protocol_version)
+            .map_err(|error| CliError::usage(format!("the invitation is from 0.1.0: {error}")))?;
         let invited = &self.0.host;
         if !invited.eq_ignore_ascii_case(host) {
             return Err(CliError::usage(format!(

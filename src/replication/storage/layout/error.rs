@@ -3,7 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use holdfast_core::compatibility::UPGRADE_REMEDY;
 use holdfast_core::domain::{ClusterId, NodeId};
+use holdfast_core::fs::OwnerError;
 
 use super::FORMAT;
 
@@ -37,6 +39,12 @@ pub enum LayoutError {
         /// The configured node.
         expected: NodeId,
     },
+    /// The data directory, or a file in it, belongs to another user.
+    #[error(transparent)]
+    Owner(#[from] OwnerError),
+    /// The data directory was written by 0.1.0.
+    #[error("{} was written by Holdfast 0.1.0, and is left unchanged. {UPGRADE_REMEDY}", path.display())]
+    FirstRelease { path: PathBuf },
     /// The data directory has a newer layout version than this program can read.
     #[error("{} has layout version {found}; this program reads up to {FORMAT}: start the newer version", path.display())]
     NewerFormat {

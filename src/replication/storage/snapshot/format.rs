@@ -21,7 +21,7 @@ use crate::storage::state_store::TableRecord;
 
 pub(super) const MAGIC: &[u8; 8] = b"HFSNAP01";
 /// The snapshot file format version that is written and read.
-pub(super) const VERSION: u32 = 2;
+pub(super) const VERSION: u32 = 3;
 /// Body size, in bytes, at which a snapshot block is closed and the next one begins.
 pub(super) const BLOCK_BYTES: usize = 128 * 1024;
 /// Maximum accepted size of a block body. It exceeds [`BLOCK_BYTES`] because a very large record

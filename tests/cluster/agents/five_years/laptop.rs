@@ -15,7 +15,7 @@ use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
 use serde_json::Value;
 use tokio::process::{Child, Command};
 use tonic::Request;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 use uuid::Uuid;
 
 use crate::agents::shared_id::FAKE_IDS_SCRIPT;
@@ -249,7 +249,7 @@ impl Laptop {
         let ca = Authority::from_pem_file("node", &cluster.client_ca()).unwrap();
         let connector = Connector::new(client_config(&ca, None).unwrap(), WAIT_TIMEOUT);
         let address = cluster.node(SELF_SERVICE_NODE).unwrap().ports().client_address();
-        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+        let endpoint = holdfast_client::rpc::endpoint(format!("http://{address}")).unwrap();
         RecoveryServiceClient::new(endpoint.connect_with_connector(connector).await.unwrap())
     }
 

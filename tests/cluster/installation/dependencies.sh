@@ -1,0 +1,140 @@
+# The scenarios `shares` and `dependencies` of systemd.sh: the table in docs/troubleshoot/network.md,
+# with the unit that the setup installs. tests/cluster/dependencies.rs tests the program alone.
+trap 'echo "failed in line $LINENO"; journalctl --unit holdfast --lines 20' ERR
+cd /test
+config=/etc/holdfast/server.toml data=/var/lib/holdfast/data
+mkdir /etc/systemd/system/holdfast.service.d
+printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStartSec=20\n' >/etc/systemd/system/holdfast.service.d/test.conf
+holdfast setup server --host localhost --no-ca-passphrase >/dev/null
+install -d -o holdfast export export/{holdfast,nested}
+
+# `setup check` escrows, finds and discloses a key.
+discloses() { has_metric 'holdfast_unsealed 1' && holdfast setup check >/dev/null 2>&1; }
+has_metric() { [[ $(curl --silent http://127.0.0.1:7403/metrics) == *$'\n'"$1"* ]]; }
+is_leader() { has_metric 'holdfast_raft_is_leader 1'; }
+in_sandbox() { nsenter --target "$(property MainPID)" --mount setpriv --reuid holdfast --regid holdfast --clear-groups "$@"; }
+# refused TEXT COMMAND...
+refused() {
+    local output
+    ! output=$("${@:2}" 2>&1) && [[ $output == *"$1"* ]] || { echo "${*:2}: $output" && return 1; }
+}
+# Mounts a FUSE file system in place of a share, and adds its daemon to `daemons`.
+mount_share() {
+    mkdir -p "$1"
+    bindfs -f -o nonempty,attr_timeout=0,entry_timeout=0 /test/export "$1" &
+    daemons+=($!)
+    wait_for grep -q " $1 fuse" /proc/mounts
+}
+
+starts_beside_shares() {
+    mount_share /mnt/backup
+    systemctl restart holdfast
+    in_sandbox touch /mnt/backup/holdfast/probe
+    for point in /mnt /home /srv/share; do mount_share $point; done
+    # NFS and DFS mount further file systems inside a share.
+    mount -t tmpfs tmpfs /srv/share/nested
+    for signal in STOP KILL; do
+        kill -$signal "${daemons[@]}"
+        systemctl restart holdfast
+        wait_for discloses
+    done
+    for directory in /etc/holdfast /usr /var/lib /run/lock; do
+        refused 'Read-only file system' in_sandbox touch $directory/probe
+    done
+}
+
+refuses_other_users() {
+    local other='belongs to another user' before administrator=(/etc/holdfast/pki/administrator/*.{pem,key})
+    holdfast backup create --to /test/state.backup
+    local restore=(holdfast backup restore /test/state.backup --config $config --cert "${administrator[0]}" --key "${administrator[1]}")
+    systemctl stop holdfast
+    before=$(find /var/lib/holdfast -printf '%p %C@\n')
+    for directory in $data /var/lib/holdfast/new/data; do
+        refused "$other" timeout 20 holdfast server --config $config --data-dir $directory
+        refused "$other" "${restore[@]}" --data-dir $directory
+    done
+    refused "$other" holdfast server set-address --config $config 1=localhost:7402
+    refused "$other" holdfast root-key wrap --module /none --token-label none --key-label none </etc/holdfast/root.key
+    holdfast backup from-data-dir $data --to /test/disk.backup --key-file /etc/holdfast/root.key
+    [ "$(find /var/lib/holdfast -printf '%p %C@\n')" = "$before" ]
+
+    # The error for a file that root has left names the command that repairs it.
+    chown root $data/wal/*.log
+    systemctl start holdfast
+    wait_for has_logged "log $other"
+    $(has_logged "log $other" | grep -o "chown -R [0-9]* $data/" | tail -n 1)
+    systemctl restart holdfast
+    wait_for discloses
+}
+
+start_dependencies() {
+    daemons=()
+    mount_share /mnt/backup
+    rm -f ready
+    python3 services.py services.pem services.key 8025 8514 8443 8636 >ready 2>/dev/null &
+    daemons+=($!)
+    wait_for test -s ready
+}
+
+# fail_dependencies hangs|refuses|slow
+fail_dependencies() {
+    case $1 in
+    hangs) kill -STOP "${daemons[@]}" && systemctl kill --signal=STOP systemd-journald ;;
+    refuses) kill -KILL "${daemons[@]}" ;;
+    slow)
+        kill -USR1 "${daemons[1]}"
+        strace -qq -o /dev/null -e inject=%file:delay_enter=2s -p "${daemons[0]}" &
+        wait_for grep -q 'TracerPid:.[1-9]' "/proc/${daemons[0]}/status"
+        ;;
+    esac
+}
+
+# Restarts the service during each kind of failure, and waits for a condition.
+restart_during_failures() {
+    for failure in hangs refuses slow; do
+        fail_dependencies $failure
+        local start=$SECONDS
+        systemctl restart holdfast
+        wait_for "$1"
+        echo "$failure: $1 after $((SECONDS - start)) s"
+        systemctl kill --signal=CONT systemd-journald
+        [ $failure = refuses ] || kill -KILL "${daemons[@]}"
+        umount --lazy --no-canonicalize /mnt/backup
+        start_dependencies
+        wait_for discloses
+    done
+}
+
+starts_without_dependencies() {
+    local new_key=(openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes)
+    "${new_key[@]}" -keyout ca.key -out ca.pem -subj /CN=ca 2>/dev/null
+    "${new_key[@]}" -keyout services.key -out services.pem -subj /CN=localhost -CA ca.pem -CAkey ca.key \
+        -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE 2>/dev/null
+    install -m 0600 /dev/stdin secret <<<whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw
+    start_dependencies
+    cat >settings.toml <<END
+backup.to = '/mnt/backup/holdfast'
+mail = { server = 'smtp://127.0.0.1:8025', from = 'holdfast@example.org', addresses.CORP = '{name}@example.org' }
+oidc = { issuer = 'https://localhost:8443', ca_file = 'ca.pem' }
+[audit]
+records_file = '/mnt/backup/audit.jsonl'
+syslog = 'tcp://127.0.0.1:8514'
+webhook = 'https://localhost:8443/in'
+webhook_ca_file = 'ca.pem'
+webhook_secret_file = 'secret'
+END
+    holdfast settings set --file settings.toml
+    printf '%s\n' '[audit]' 'checkpoint_file = "/mnt/backup/checkpoints"' 'syslog_spool = "/mnt/backup/spool"' >>$config
+    restart_during_failures discloses
+    # The sandbox lets the server write to a share that was mounted after its start.
+    rm -f export/audit.jsonl
+    wait_for discloses
+    wait_for test -s export/audit.jsonl
+
+    # Without its root key, the server starts sealed, and unseals once the share is back.
+    cp -p /etc/holdfast/root.key export/
+    sed -i 's,^auto_unseal_key_file.*,auto_unseal_key_file = "/mnt/backup/root.key",' $config
+    restart_during_failures is_leader
+    sed -i 's,^auto_unseal_key_file.*,auto_unseal_command = ["/bin/cat"\, "/mnt/backup/root.key"],' $config
+    restart_during_failures is_leader
+}
