@@ -266,6 +266,12 @@ impl<'a> Inventory<'a> {
         let mut expired = policy.expired(own, now);
         expired.retain(|name| name.root_key != root_key);
         expired.extend(policy.expired(current, now));
+        // A file outside the inventory may be damaged after its header, so a backup that has been
+        // read back expires only in favour of others that have been.
+        let intact = self.checked.iter().filter(|(_, (_, is_intact))| *is_intact);
+        let intact: Vec<BackupName> = intact.filter_map(|(name, _)| name.parse().ok()).collect();
+        let superseded = policy.expired(intact.clone(), now);
+        expired.retain(|name| !intact.contains(name) || superseded.contains(name));
         Ok(expired)
     }
 

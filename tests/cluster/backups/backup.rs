@@ -3,6 +3,7 @@
 use holdfast_devtools::local_cluster::wait_for;
 use tokio::process::Command;
 
+use super::stores::{KEEP_ONE, long_due, wait_for_backup};
 use crate::disclosure::refusals::{sealed, send};
 use crate::support::backups::{escrow, names, text, with_root_key};
 use crate::support::harness::{
@@ -61,6 +62,26 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     with_root_key(&harness, &["verify", text(&file)]).await.assert_code(0);
     let listed = harness.run(&harness.auditor, &list).await.assert_code(0).json();
     assert_eq!(listed["backups"][1]["verified"], true);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_that_was_never_read_back_does_not_replace_one_that_was() {
+    let (harness, dir) = (Harness::start().await, temporary_dir());
+    let (to, at) = (text(dir.path()), long_due());
+    harness.set_settings(&format!("[backup]\nto = {to:?}\nat = ['{at}']")).await;
+    let scheduled = wait_for_backup(&harness, "").await;
+    let create = async || {
+        let args = ["backup", "create", "--to", to, "-o", "json"];
+        let created = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+        dir.path().join(created["file"].as_str().unwrap())
+    };
+    let (expired, damaged) = (create().await, create().await);
+    let damaged = std::fs::File::options().write(true).open(damaged).unwrap();
+    damaged.set_len(damaged.metadata().unwrap().len() - 100).unwrap();
+    harness.set_settings(&format!("[backup]\n{KEEP_ONE}")).await;
+    let is_removed = || async { if expired.exists() { Err(String::new()) } else { Ok(()) } };
+    wait_for("retention has been applied", WAIT_TIMEOUT, is_removed).await.unwrap();
+    assert!(names(dir.path()).contains(&scheduled));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -16,7 +16,7 @@ use crate::support::stores::{CREDENTIALS, S3Server, Share};
 
 const MANUAL: &str = include_str!("../../../docs/operate/backup-bucket.md");
 const LOCATION_FAILING: &str = "holdfast_component_failing{component=\"backup_location\"}";
-const KEEP_ONE: &str = "keep_days = 0\nkeep_weeks = 0\nkeep_months = 0\n";
+pub(super) const KEEP_ONE: &str = "keep_days = 0\nkeep_weeks = 0\nkeep_months = 0\n";
 
 /// Returns the first code block of a language after a heading of the manual.
 fn block(heading: &str, language: &str) -> &'static str {
@@ -44,7 +44,7 @@ async fn backups(harness: &Harness) -> Value {
 }
 
 /// Waits until the cluster has recorded another backup than `previous`, and returns its name.
-async fn wait_for_backup(harness: &Harness, previous: &str) -> String {
+pub(super) async fn wait_for_backup(harness: &Harness, previous: &str) -> String {
     let is_stored = || async {
         let status = backups(harness).await;
         let newest = status["newest_name"].as_str().filter(|new| ![previous, ""].contains(new));
@@ -59,7 +59,7 @@ fn set_day(harness: &Harness, day: u32) {
 }
 
 /// Returns a `backup.at` whose last time was hours ago, so that it is every server's turn.
-fn long_due() -> String {
+pub(super) fn long_due() -> String {
     let hour = SystemClock.now().as_millis() / 3_600_000;
     format!("{:02}:00", (hour + 12) % 24)
 }
