@@ -23,9 +23,9 @@ use cryptoki::object::{Attribute, AttributeType, KeyType, ObjectClass, ObjectHan
 use cryptoki::session::{Session, UserType};
 use cryptoki::slot::{Slot, TokenInfo};
 use cryptoki::types::AuthPin;
+use holdfast_cli::pki::{PkiError, write_private};
 use holdfast_client::console::{CliError, CommandResult, Exit, Printer, Show, TextOutput};
 use holdfast_core::crypto::RootKey;
-use holdfast_core::fs::private::replace_private;
 use holdfast_core::fs::text;
 use holdfast_core::fs::{FileSystem as _, StdFs};
 use serde::Serialize;
@@ -104,8 +104,15 @@ pub(crate) fn wrap(args: &TokenArgs, printer: Printer) -> CommandResult {
     let root = offline_copy::read_stdin()?;
     let (hash, ciphertext) = with_token(args, |token| token.encrypt(&root))?;
     let line = format!("{PREFIX}{}:{}\n", hash.name, STANDARD.encode(ciphertext));
-    let written = replace_private(&args.wrapped, line.as_bytes());
-    written.map_err(|error| CliError::failed(error.to_string()))?;
+    // Only a server can tell whether this is the cluster's root key, so an existing file may be the
+    // last copy of the right one.
+    write_private(&args.wrapped, line.as_bytes()).map_err(|error| match error {
+        PkiError::Exists(path) => CliError::usage(format!(
+            "{} exists: rename it, and keep it until the server has unsealed with the new file",
+            path.display()
+        )),
+        error => error.into(),
+    })?;
     printer.print(&WrappedView { file: args.wrapped.display().to_string(), hash: hash.name })?;
     Ok(Exit::Ok)
 }

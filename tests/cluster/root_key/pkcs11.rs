@@ -183,6 +183,8 @@ fn ambiguous_tokens_and_keys_and_unusable_files_are_refused() {
     let (token, (root_key, text)) = (Token::soft(dir.path()), new_root_key(dir.path()));
     assert_fails(&token.wrap(&token.dir.join("pin")), "must hold holdfast-root-key-v1:");
     succeeded(token.wrap(&root_key));
+    let other = temporary_dir();
+    assert_fails(&token.wrap(&new_root_key(other.path()).0), "exists: rename it");
     assert_eq!(succeeded(token.unwrap()), text);
 
     let wrapped = std::fs::read_to_string(token.dir.join("wrapped")).unwrap();
