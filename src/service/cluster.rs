@@ -400,9 +400,30 @@ impl ClusterService {
         request_id: RequestId,
         node: NodeId,
     ) -> Result<Position, ServiceError> {
+        self.refuse_last_unsealed(node).await?;
         self.audit_change(permit, request_id, change_details(AuditCode::RemoveNode, Some(node)))
             .await?;
         self.with_membership_timeout(self.context.consensus().remove(node)).await
+    }
+
+    /// Fails if `node` is the only member that can decrypt keys. A removal is permanent, and nobody
+    /// has shown yet that the root key exists anywhere else.
+    async fn refuse_last_unsealed(&self, node: NodeId) -> Result<(), ServiceError> {
+        let consensus = self.context.consensus();
+        // This avoids waiting for the status of a dead member, which is the usual one to remove.
+        if node != self.context.node() && consensus.report().unsealed {
+            return Ok(());
+        }
+        let members = consensus.statuses(true).await.members;
+        let unsealed = members.iter().filter(|it| it.report.as_ref().is_ok_and(|it| it.unsealed));
+        if members.len() > 1 && unsealed.map(|status| status.member.id).eq([node]) {
+            return Err(RaftError::Membership(format!(
+                "node {node} is the only server that is known to be unsealed: unseal another one first (see `holdfast root-key status`), or stop \
+                 or deny node {node} if it must leave at once"
+            ))
+            .into());
+        }
+        Ok(())
     }
 
     /// Transfers leadership, and returns the new leader.
