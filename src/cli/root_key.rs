@@ -1,11 +1,11 @@
 //! `holdfast root-key`: manages the root key and its shares, which servers need to decrypt recovery
 //! keys.
 
+mod generate;
 mod given;
 mod init;
 mod nodes;
 mod rekey;
-mod shares;
 mod unseal;
 
 use std::path::PathBuf;
@@ -20,7 +20,8 @@ use crate::escrow_key::suite_name;
 use crate::{Context, pki};
 use nodes::MemberSealStatus;
 
-pub use given::{prompt_root_key, read_share};
+pub use given::combine_shares;
+pub use rekey::is_in_memory;
 
 /// A server whose state is this many milliseconds old may have missed a change.
 const OUTDATED_AFTER_MS: u64 = 2000;
@@ -28,14 +29,14 @@ const OUTDATED_AFTER_MS: u64 = 2000;
 /// Subcommands of `holdfast root-key`, except those that work on the host of a server.
 #[derive(Debug, clap::Subcommand)]
 pub enum RootKeyCommand {
-    /// Generate a root key file, for an installation by hand
+    /// Generate a root key, as a file or as key shares
     ///
-    /// Keep a copy in a safe: without the root key, no recovery key can ever be disclosed.
-    Generate {
-        /// Output file (mode 0400); must not be inside a data directory
-        #[arg(long)]
-        out: PathBuf,
-    },
+    /// The cluster does not change until you give the file or the shares to another command, such as
+    /// `holdfast root-key rekey`. Keep them safe: without the root key, no recovery key can ever be
+    /// disclosed.
+    ///
+    /// Example: `holdfast root-key generate --key-shares 5 --key-threshold 3`
+    Generate(generate::GenerateArgs),
     /// Decrypt the copy of the root key that `holdfast setup server` has put beside the CAs
     ///
     /// Write the result to a removable medium, or to memory for a command that needs the file.
@@ -52,17 +53,11 @@ pub enum RootKeyCommand {
     },
     /// Initialise a cluster whose root key is split into key shares
     ///
-    /// The shares are shown only once. To have the servers read the root key from a file instead,
-    /// use `holdfast cluster init`.
+    /// Create the shares with `holdfast root-key generate`. Their holders then enter them here. To
+    /// have the servers read the root key from a file instead, use `holdfast cluster init`.
     ///
     /// Example: `holdfast root-key init --pki pki --node
-    /// 1=keys1.corp.example:7401,keys1.corp.example:7402 --admin alice --key-shares 5
-    /// --key-threshold 3`
-    // clap does not wrap the generated usage.
-    #[command(override_usage = concat!(
-        "holdfast root-key init [OPTIONS] --pki <DIR> --node <ID=HOST> --admin <NAME>\n",
-        "           --key-shares <N> --key-threshold <N>"
-    ))]
+    /// 1=keys1.corp.example:7401,keys1.corp.example:7402 --admin alice`
     Init(init::SplitInitArgs),
     /// Show whether each server is sealed, and what it needs to be unsealed
     ///
@@ -83,11 +78,12 @@ pub enum RootKeyCommand {
         #[arg(long)]
         reason: String,
     },
-    /// Replace the root key, and split the new one into shares
+    /// Replace the root key with one from `holdfast root-key generate`
     ///
-    /// Requires the current root key, as shares or as a file. The old shares cannot decrypt
-    /// anything that is encrypted after the next `holdfast escrow-key rotate`, and must be
-    /// destroyed.
+    /// Requires the new and the current root key, each as shares or as a file. The old root key
+    /// cannot decrypt anything that is encrypted after the next `holdfast escrow-key rotate`.
+    ///
+    /// Example: `holdfast root-key rekey --key-file new.key --current-key-file root.key`
     Rekey(rekey::RekeyArgs),
 }
 
@@ -97,10 +93,7 @@ pub fn run(context: &Context, command: RootKeyCommand) -> crate::CommandFuture<'
 
 async fn execute(context: &Context, command: RootKeyCommand) -> CommandResult {
     match command {
-        RootKeyCommand::Generate { out } => {
-            context.printer.print(&pki::generate_root_key(out)?)?;
-            Ok(Exit::Ok)
-        }
+        RootKeyCommand::Generate(args) => generate::run(context, args).await,
         RootKeyCommand::Decrypt { copy, out, passphrase } => {
             context.printer.print(&pki::decrypt_root_key(&copy, out, &passphrase)?)?;
             Ok(Exit::Ok)

@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
-use holdfast_cli::root_key::{prompt_root_key, read_share};
+use holdfast_cli::root_key::combine_shares;
 use holdfast_client::console::{CliError, Exit, Printer, ProgressMeter, TextOutput, Unit};
 use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_core::crypto::{RootKey, RootKeyId, Share};
+use holdfast_core::crypto::{RootKey, RootKeyId};
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::fs::StdFs;
 use holdfast_proto::v1::SnapshotProgress;
@@ -48,21 +48,18 @@ impl RootKeyArgs {
 
     /// Loads the root key from its file, or combines it from shares. `needed` appears in messages.
     pub(crate) fn load(&self, context: &Context, needed: RootKeyId) -> Result<RootKey, CliError> {
-        let wrong = |error| CliError::usage(with_causes(&error));
         if let Some(path) = &self.key_file {
             return crate::custody::offline_copy::read(path);
         }
-        if !self.share_files.is_empty() {
-            let shares = self.share_files.iter().map(|path| read_share(Some(path)));
-            let shares = shares.collect::<Result<Vec<_>, _>>()?;
-            return Share::combine(&shares.iter().collect::<Vec<_>>()).map_err(wrong);
+        if self.share_files.is_empty() {
+            let what =
+                format!("root key {needed} is needed: give its file, or enough of its shares");
+            if !std::io::stdin().is_terminal() {
+                return Err(CliError::usage(format!("{what} (see --help)")));
+            }
+            context.printer.progress(what);
         }
-        let what = format!("root key {needed} is needed: give its file, or enough of its shares");
-        if !std::io::stdin().is_terminal() {
-            return Err(CliError::usage(format!("{what} (see --help)")));
-        }
-        context.printer.progress(what);
-        prompt_root_key(context)
+        combine_shares(context, &self.share_files, "the root key").map(|(root, _)| root)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Replaces the root key. The client generates and splits the new key, as for a new cluster, and
-//! this node rewraps the keyring with it.
+//! Replaces the root key. The client reads the new key from its holders or its file, and this node
+//! rewraps the keyring with it.
 
 use std::sync::Arc;
 

@@ -63,7 +63,7 @@ fn ca_keys_are_encrypted_by_default_and_every_use_needs_the_passphrase() {
         ("node", "cert issue node --id 1 --host a".to_owned()),
         ("agent", "cert issue agent --device 8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5".to_owned()),
         ("node", format!("cluster init {init}")),
-        ("node", format!("root-key init {init} --key-shares 3 --key-threshold 2")),
+        ("node", format!("root-key init {init}")),
         ("node", format!("escrow-key renew-signer --pki pki {who}")),
         ("agent", "setup check --pki pki".to_owned()),
         ("agent", format!("bench escrow --leave-test-data --pki pki {who}")),

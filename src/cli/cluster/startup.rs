@@ -41,8 +41,8 @@ where
     }
 }
 
-/// An unknown outcome is not retried: a later refusal would hide it, and `root-key init` would then
-/// discard key shares that the cluster may need.
+/// An unknown outcome is not retried: a later refusal would hide it, and the operator might then
+/// discard a root key that the cluster needs.
 fn can_retry(error: &ClientError) -> bool {
     error.has_reason(ErrorReason::NodeNotReady) && !error.outcome_unknown()
 }

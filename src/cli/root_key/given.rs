@@ -2,11 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_client::Client;
 use holdfast_client::console::CliError;
-use holdfast_core::crypto::{RootKey, Share};
+use holdfast_core::crypto::{RootKey, Share, ShareLabel};
+use holdfast_core::domain::{ClusterId, ShareSet};
 use holdfast_core::fs::text;
-use holdfast_proto::v1;
 use zeroize::Zeroizing;
 
 use crate::Context;
@@ -14,124 +13,86 @@ use crate::Context;
 /// Maximum size of a share file in bytes.
 const MAX_SHARE_FILE_BYTES: u64 = 4096;
 
-/// The current root key, which is required to change the root key.
+/// The shares of a root key that is about to take effect.
 #[derive(Debug, clap::Args)]
-pub(crate) struct CurrentKeyArgs {
-    /// File with a share of the current root key (repeat for each share)
+pub(crate) struct NewShareArgs {
+    /// File with a share of the new root key (repeat for each share)
     ///
-    /// If omitted, the shares are prompted for without echo.
-    #[arg(long = "current-share-file", value_name = "FILE", conflicts_with = "current_key_file")]
+    /// If omitted, the shares are prompted for without echo. Use the copies that the holders keep.
+    #[arg(long = "share-file", value_name = "FILE")]
     share_files: Vec<PathBuf>,
-    /// File with the current root key, if the servers read it from a file
-    #[arg(long, value_name = "FILE")]
-    current_key_file: Option<PathBuf>,
 }
 
-impl CurrentKeyArgs {
-    /// Loads the current root key from its file, or combines it from the threshold number of
-    /// shares. If the root key is not split and no file is given, the key in `new` is used: it may
-    /// already be current because a response was lost, which the server then reports.
-    pub(super) async fn read(
+impl NewShareArgs {
+    /// Combines the new root key from shares that the servers of `cluster` will accept.
+    pub(super) fn read(
         &self,
         context: &Context,
-        client: &Client,
-        new: Option<&Path>,
-    ) -> Result<RootKey, CliError> {
-        let load = |path: &Path| {
-            RootKey::load_without_data_dir(path).map_err(|error| CliError::usage(error.to_string()))
-        };
-        if let Some(path) = &self.current_key_file {
-            return load(path);
+        cluster: ClusterId,
+    ) -> Result<(RootKey, ShareSet), CliError> {
+        let (root, label) = combine_shares(context, &self.share_files, "the new root key")?;
+        if label.cluster != cluster {
+            return Err(CliError::usage(format!(
+                "the new shares are for cluster {}, and this is cluster {cluster}: create others with `holdfast root-key generate`",
+                label.cluster
+            )));
         }
-        let status = client.seal_status(true).await?;
-        let Some(set) = status.share_set else {
-            return new.map(load).unwrap_or_else(|| {
-                Err(CliError::usage(
-                    "--current-key-file: is missing: the current root key is in a file, not in shares",
-                ))
-            });
-        };
-        let shares = if self.share_files.is_empty() {
-            prompt_shares(context, &set)?
-        } else {
-            read_all(&self.share_files, &set)?
-        };
-        Share::combine(&shares.iter().collect::<Vec<_>>())
-            .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))
+        Ok((root, label.set))
     }
 }
 
-/// Prompts for shares of the current root key until the threshold is reached.
-fn prompt_shares(context: &Context, set: &v1::ShareSet) -> Result<Vec<Share>, CliError> {
+/// Combines a root key from the shares in `files`, or prompts for shares if there are no files.
+/// Also returns the label of the first share, which determines the share set. `key` names the root
+/// key in prompts and errors.
+pub fn combine_shares(
+    context: &Context,
+    files: &[PathBuf],
+    key: &str,
+) -> Result<(RootKey, ShareLabel), CliError> {
     let mut shares = Vec::new();
-    while shares.len() < set.threshold as usize {
-        let (number, of) = (shares.len() + 1, set.threshold);
-        let prompt = format!("share {number} of {of} of the current root key: ");
-        match prompt_share(&prompt)?.and_then(|share| check_share(share, &set.id, &shares)) {
+    for path in files {
+        let share = check_share(read_share(Some(path))?, &shares);
+        shares.push(share.map_err(|why| CliError::usage(format!("{}: {why}", path.display())))?);
+    }
+    let label = loop {
+        match shares.first().map(|first| *first.label()) {
+            Some(label) if shares.len() >= label.set.threshold().into() => break label,
+            Some(label) if !files.is_empty() => {
+                let (needed, given) = (label.set.threshold(), shares.len());
+                let what = format!("{key} needs {needed} shares, and there are {given}");
+                return Err(CliError::usage(what));
+            }
+            Some(_) | None => {}
+        }
+        let typed = prompt_share(&format!("share {} of {key}: ", shares.len() + 1));
+        match typed.map_err(|error| error.about(key))?.and_then(|it| check_share(it, &shares)) {
             Ok(share) => shares.push(share),
             // Retry instead of failing, because the other holders have already typed their shares.
             Err(why) => context.printer.progress(format!("{why}; try again")),
         }
-    }
-    Ok(shares)
+    };
+    let root = Share::combine(&shares.iter().collect::<Vec<_>>());
+    Ok((root.map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?, label))
 }
 
-/// Prompts for shares until they give a root key. The first share determines the share set.
-pub fn prompt_root_key(context: &Context) -> Result<RootKey, CliError> {
-    let mut shares: Vec<Share> = Vec::new();
-    let set_of = |shares: &[Share]| shares.first().map(|first| first.label().set);
-    while set_of(&shares).is_none_or(|set| shares.len() < set.threshold().into()) {
-        let typed = prompt_share(&format!("share {} of the root key: ", shares.len() + 1))?;
-        let checked = typed.and_then(|share| {
-            let set = set_of(&shares).unwrap_or(share.label().set);
-            check_share(share, &set.id().to_string(), &shares)
-        });
-        match checked {
-            Ok(share) => shares.push(share),
-            Err(why) => context.printer.progress(format!("{why}; try again")),
-        }
-    }
-    Share::combine(&shares.iter().collect::<Vec<_>>())
-        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))
-}
-
-fn read_all(files: &[PathBuf], set: &v1::ShareSet) -> Result<Vec<Share>, CliError> {
-    let mut shares = Vec::new();
-    for path in files {
-        let share = check_share(read_share(Some(path))?, &set.id, &shares).map_err(|why| {
-            CliError::usage(format!("--current-share-file: {}: {why}", path.display()))
-        })?;
-        shares.push(share);
-    }
-    if shares.len() < set.threshold as usize {
-        return Err(CliError::usage(format!(
-            "--current-share-file: the current root key needs {} shares, and there are {}",
-            set.threshold,
-            shares.len()
-        )));
-    }
-    Ok(shares)
-}
-
-/// Checks that a share belongs to the current share set and has not been given already.
-fn check_share(share: Share, set: &str, others: &[Share]) -> Result<Share, String> {
-    let label = share.label();
-    if label.set.id().to_string() != set {
-        let of = label.set.id();
+/// Checks that a share belongs to the set of the `others`, and is not among them.
+fn check_share(share: Share, others: &[Share]) -> Result<Share, String> {
+    let ShareLabel { set, number, .. } = *share.label();
+    if let Some(first) = others.first().filter(|first| first.label().set != set) {
+        let (own, first) = (set.id(), first.label().set.id());
         return Err(format!(
-            "share {} is from set {of}, and the valid ones are from set {set}",
-            label.number
+            "share {number} is from set {own}, and the first one from set {first}"
         ));
     }
-    if others.iter().any(|other| other.label().number == label.number) {
-        return Err(format!("share {} was given already", label.number));
+    if others.iter().any(|other| other.label().number == number) {
+        return Err(format!("share {number} was given already"));
     }
     Ok(share)
 }
 
 /// Reads a root key share from a file, from standard input (`-`), or, if `path` is `None`, from the
 /// terminal without echo.
-pub fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
+pub(super) fn read_share(path: Option<&Path>) -> Result<Share, CliError> {
     let (text, from) = match path {
         None => {
             return prompt_share("share: ")?.map_err(CliError::usage);

@@ -1,130 +1,135 @@
-//! `holdfast root-key rekey`: replaces the root key. The new key is generated and split locally, as
-//! for a new cluster.
+//! `holdfast root-key rekey`: replaces the root key with one that is read from its holders or from
+//! its file.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use holdfast_client::console::{CliError, CommandResult};
-use holdfast_client::console::{Exit, Show, TextOutput};
-use holdfast_client::{Client, ClientError, ErrorReason};
-use holdfast_core::crypto::{RootKey, Share, system_rng};
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
+use holdfast_client::{ClientError, ErrorReason};
+use holdfast_core::crypto::{RootKey, RootKeyId};
 use holdfast_core::domain::ClusterId;
 use serde::Serialize;
 
-use super::given::CurrentKeyArgs;
-use super::shares::{ShareArgs, SharesView, may_have_been_applied};
+use super::generate::SharesView;
+use super::given::{NewShareArgs, combine_shares};
 use crate::Context;
+
+/// The types of tmpfs and ramfs in statfs(2).
+const MEMORY_FILE_SYSTEMS: [i128; 2] = [0x0102_1994, 0x8584_58f6];
 
 /// Arguments of `holdfast root-key rekey`.
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("where").required(true).args(["key_shares", "key_file"]))]
 pub struct RekeyArgs {
-    /// Number of key shares to create (at most 32)
-    #[arg(long, value_name = "N", requires = "key_threshold")]
-    key_shares: Option<u8>,
-    /// Number of key shares needed to unseal a server (at least 2)
-    #[arg(long, value_name = "N", requires = "key_shares")]
-    key_threshold: Option<u8>,
     #[command(flatten)]
-    output: ShareArgs,
-    #[command(flatten)]
-    current: CurrentKeyArgs,
-    /// Use the new root key in this file instead of creating shares
+    shares: NewShareArgs,
+    /// File with the new root key, if it is not split into shares
     ///
-    /// Create the file with `holdfast root-key generate`, and install it on every server.
-    #[arg(long, value_name = "FILE")]
+    /// Use the offline copy that you will keep. A file in memory (tmpfs) is refused.
+    #[arg(long, value_name = "FILE", conflicts_with = "share_files")]
     key_file: Option<PathBuf>,
+    /// File with a share of the current root key (repeat for each share)
+    ///
+    /// If omitted, the shares are prompted for without echo.
+    #[arg(long = "current-share-file", value_name = "FILE", conflicts_with = "current_key_file")]
+    current_share_files: Vec<PathBuf>,
+    /// File with the current root key, if it is not split into shares
+    #[arg(long, value_name = "FILE")]
+    current_key_file: Option<PathBuf>,
 }
 
 pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
     let client = context.connection.client()?;
-    match (args.key_file, args.key_shares, args.key_threshold) {
-        (Some(path), ..) => {
-            let root = RootKey::load_without_data_dir(&path)
-                .map_err(|error| CliError::usage(error.to_string()))?;
-            let current = args.current.read(context, &client, Some(&path)).await?;
-            let changed = client.rekey(&current, &root, None).await;
-            let changed = changed.map_err(|error| file_after_failure(error, &path))?;
-            context.printer.print(&RekeyView { changed, shares: None })?;
-            context.printer.progress(format!(
-                "note: {} must replace auto_unseal_key_file on every server before it restarts",
-                path.display()
-            ));
-            Ok(Exit::Ok)
-        }
-        (None, Some(shares), Some(threshold)) => {
-            // Read the current key first, before new shares are generated and shown to the caller.
-            let current = args.current.read(context, &client, None).await?;
-            split(context, &client, &current, (shares, threshold), &args.output).await
-        }
-        (None, ..) => Err(CliError::usage("give --key-shares and --key-threshold, or --key-file")),
-    }
-}
-
-/// Adds advice to a failed rekey. A user who believes that it was rejected might destroy the new
-/// key file.
-fn file_after_failure(error: ClientError, path: &Path) -> CliError {
-    let outcome_uncertain = may_have_been_applied(&error);
-    let is_other = error.has_reason(ErrorReason::OtherRootKey);
-    let mut error = CliError::from(error);
-    if is_other {
-        error.add_advice("if it is in a file, name that with --current-key-file".to_owned());
-    }
-    if outcome_uncertain {
-        error.add_advice(format!(
-            "it is not known whether the root key was changed. Keep {} and the current one, and repeat the command until it succeeds: then the \
-             new root key is in effect",
-            path.display()
-        ));
-    }
-    error
-}
-
-async fn split(
-    context: &Context,
-    client: &Client,
-    current: &RootKey,
-    splitting: (u8, u8),
-    output: &ShareArgs,
-) -> CommandResult {
+    let status = client.seal_status(true).await?;
     let cluster = client.status(false).await?.cluster_id;
     let cluster: ClusterId = cluster.parse().map_err(ClientError::Field)?;
-    let root = RootKey::generate(&mut system_rng());
-    let shares = Share::split(&root, cluster, splitting, &mut system_rng())
-        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
-    let handed = output.distribute(context, &shares)?;
-    drop(shares);
-    let rekeyed = client.rekey(current, &root, Some(handed.set)).await;
-    drop(root);
-    match rekeyed {
-        // Only this command has the new root key. If it was already current, an earlier attempt of
-        // this command set it.
-        Ok(_) => {
-            let shares = Some(SharesView::new(handed));
-            context.printer.print(&RekeyView { changed: true, shares })?;
-            context.printer.progress(
-                "note: the servers keep running; give each its new shares with `holdfast root-key unseal` before it restarts, then rotate. Have the \
-                 old shares, or the old root key's file, destroyed: with a server's disk they still open what was stored until then",
-            );
-            Ok(Exit::Ok)
+    let (root, set) = match &args.key_file {
+        Some(path) => (load_durable(path)?, None),
+        None => args.shares.read(context, cluster).map(|(root, set)| (root, Some(set)))?,
+    };
+    let check = root.check_value(cluster).map_err(|error| CliError::failed(error.to_string()))?;
+    let root_key_id = RootKeyId::of(&check).to_string();
+    let changed = root_key_id != status.root_key_id;
+    let current = match &args.current_key_file {
+        // A repetition after a lost response needs no other key.
+        _ if !changed => None,
+        Some(path) => Some(load(path)?),
+        None if status.share_set.is_some() => {
+            Some(combine_shares(context, &args.current_share_files, "the current root key")?.0)
         }
-        Err(error) => {
-            let done = "the root key was changed";
-            Err(handed.after_failure(error, done, context.printer))
+        None => {
+            let what = "--current-key-file: is missing: the current root key is not in shares";
+            return Err(CliError::usage(what));
         }
+    };
+    client.rekey(current.as_ref().unwrap_or(&root), &root, set).await.map_err(with_advice)?;
+    context.printer.print(&RekeyView { changed, root_key_id, shares: set.map(Into::into) })?;
+    if changed {
+        let next = args.key_file.map_or_else(
+            || "have the holders give the servers the new shares with `holdfast root-key unseal`".to_owned(),
+            |path| format!("no server has stored the new root key yet. Keep {} as its offline copy, and install it on every server", path.display()),
+        );
+        context.printer.progress(format!(
+            "note: {next}. Keep the old root key until you have completed \"Replace the root key\" in the manual"
+        ));
     }
+    Ok(Exit::Ok)
+}
+
+fn load(path: &Path) -> Result<RootKey, CliError> {
+    RootKey::load_without_data_dir(path).map_err(|error| CliError::usage(error.to_string()))
+}
+
+/// Loads the new root key, and ensures that its file survives a power failure. Until a server has
+/// stored the key, that file may be its only copy.
+fn load_durable(path: &Path) -> Result<RootKey, CliError> {
+    let root = load(path)?;
+    let sync = || {
+        if is_in_memory(path)? {
+            return Err(std::io::Error::other(
+                "is in memory, so a power failure could lose every recovery key: move it to a disk or a removable medium",
+            ));
+        }
+        // Unlike fsync, syncfs covers the file's directories and works on a read-only medium.
+        Ok(rustix::fs::syncfs(File::open(path)?)?)
+    };
+    sync().map_err(|error| CliError::usage(format!("--key-file: {}: {error}", path.display())))?;
+    Ok(root)
+}
+
+/// Returns true if `path` is on a file system that is lost with the power.
+pub fn is_in_memory(path: &Path) -> std::io::Result<bool> {
+    Ok(MEMORY_FILE_SYSTEMS.contains(&rustix::fs::statfs(path)?.f_type.into()))
+}
+
+/// Adds advice to a failed rekey, which may have taken effect. A user who believes that it was
+/// rejected might destroy the new root key.
+fn with_advice(error: ClientError) -> CliError {
+    let is_rejected = error.has_reason(ErrorReason::OtherRootKey) && !error.outcome_unknown();
+    let mut error = CliError::from(error);
+    if !is_rejected {
+        error
+            .add_advice("keep both root keys, and repeat the command until it succeeds".to_owned());
+    }
+    error
 }
 
 #[derive(Serialize)]
 struct RekeyView {
     changed: bool,
+    root_key_id: String,
     #[serde(flatten)]
     shares: Option<SharesView>,
 }
 
 impl Show for RekeyView {
     fn text_output(&self) -> TextOutput {
-        let note = if self.changed { "" } else { " (nothing changed)" };
-        let output = TextOutput::new().line(format!("the root key was changed{note}"));
+        let id = &self.root_key_id;
+        // Holders who have entered their old shares by mistake must not take those for replaced.
+        let output = TextOutput::new().line(if self.changed {
+            format!("the root key was changed to {id}")
+        } else {
+            format!("nothing changed: the key that you gave as the new one, {id}, is already the root key")
+        });
         match &self.shares {
             Some(shares) => shares.add_to(output),
             None => output,

@@ -6,11 +6,12 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::pki::{Unlocker, is_encrypted};
+use holdfast_cli::root_key::is_in_memory;
 use holdfast_client::console::CliError;
 use holdfast_core::crypto::RootKey;
 use holdfast_core::domain::ClusterId;
 use holdfast_core::fs::{parent, text};
-use rustix::fs::{Advice, FsWord};
+use rustix::fs::Advice;
 use zeroize::Zeroizing;
 
 /// Maximum size of a root key file, in bytes.
@@ -32,8 +33,6 @@ const HOST_DIRECTORIES: [&str; 12] = [
 ];
 /// Maximum size of `/etc/fstab`, in bytes.
 const MAX_FSTAB_BYTES: u64 = 1024 * 1024;
-/// The type of tmpfs in statfs(2).
-const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
 fn unusable(path: &Path, why: impl std::fmt::Display) -> CliError {
     CliError::usage(format!("{}: {why}", path.display()))
@@ -45,13 +44,13 @@ pub(crate) fn is_on_this_host(path: &Path) -> Result<bool, CliError> {
     let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let dir = &parent(&real).canonicalize().map_err(|error| unusable(parent(&real), error))?;
     let device = dir.metadata().map_err(|error| unusable(dir, error))?.dev();
-    let kind = rustix::fs::statfs(dir).map_err(|error| unusable(dir, error))?.f_type;
+    let in_memory = is_in_memory(dir).map_err(|error| unusable(dir, error))?;
     let mut own = mounted_at_boot()?;
     // Other mounts are not examined, because one of them may hang.
     own.retain(|mount| dir.starts_with(mount));
     own.extend(HOST_DIRECTORIES.map(PathBuf::from));
     let shares_device = |own: &PathBuf| own.metadata().is_ok_and(|own| own.dev() == device);
-    Ok(kind == TMPFS_MAGIC || own.iter().any(shares_device))
+    Ok(in_memory || own.iter().any(shares_device))
 }
 
 /// Returns the mount points that `/etc/fstab` lists without the option `noauto`.

@@ -56,8 +56,7 @@ impl<'a> Remedy<'a> {
             Seal => run("root-key seal").reason(),
             Rekey if details.has(Detail::KeyShares) => run("root-key rekey")
                 .current_root_key()
-                .options("--key-shares", details.get(Detail::KeyShares))
-                .options("--key-threshold", details.get(Detail::KeyThreshold)),
+                .lacks("--share-file", "FILE", "a share of the new root key; repeat the option"),
             Rekey => run("root-key rekey")
                 .current_root_key()
                 .lacks("--key-file", "FILE", "a file for the new root key"),

@@ -13,6 +13,7 @@ use holdfast_replication::storage::backup::{BackupHeader, BackupStream};
 use serde_json::Value;
 
 use crate::certificates::enrolment::{Fleet, new_device, paths};
+use crate::root_key::seal::{generate, repeated};
 use crate::support::backups::{
     escrow, names, restore, start_restored_node, text, try_disclose_key, with_root_key,
 };
@@ -147,12 +148,12 @@ async fn assert_matches_the_specification(
 
 /// Replaces the root key with one of two shares, and returns the arguments that give the new key.
 async fn rekey(harness: &Harness) -> Vec<String> {
-    let [dir, root] = ["shares", "root.key"].map(|name| harness.cluster.dir().join(name));
-    let rekey = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2"];
-    let files = ["--share-dir", text(&dir), "--current-key-file", text(&root)];
-    let rekeyed = admin_at(harness, 1, &[&rekey[..], &files].concat()).await;
-    let shares = rekeyed["share_files"].as_array().unwrap().iter();
-    shares.flat_map(|file| ["--share-file", file.as_str().unwrap()].map(str::to_owned)).collect()
+    let root = harness.cluster.dir().join("root.key");
+    let files = generate(harness, "shares", ["2", "2"], &[]).await;
+    let shares = repeated("--share-file", &files);
+    let rekey = ["root-key", "rekey", "--current-key-file", text(&root)];
+    admin_at(harness, 1, &[&rekey[..], &shares].concat()).await;
+    shares.into_iter().map(str::to_owned).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

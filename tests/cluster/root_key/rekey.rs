@@ -4,38 +4,74 @@
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::root_key::seal::{
-    disclose, escrowed, init_with_shares, status, submit_share, wait_for_unsealed,
+    disclose, escrowed, generate, init_with_shares, rekey, repeated, status, submit_share,
+    wait_for_unsealed,
 };
-use crate::support::harness::{Harness, WAIT_TIMEOUT};
+use crate::support::backups::{text, with_root_key};
+use crate::support::harness::{Harness, WAIT_TIMEOUT, temporary_dir};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backups_and_unsealing_use_the_old_root_key_until_the_new_one_is_shown() {
+    let (mut harness, backups) = (Harness::start().await, temporary_dir());
+    let protector = escrowed(&harness).await;
+    let admin = async |args: &[&str]| harness.run(&harness.administrator, args).await;
+    let [root, pki] = ["root.key", "other-pki"].map(|name| harness.cluster.dir().join(name));
+    let current = ["--current-key-file", text(&root)];
+    // The output of these commands is lost.
+    let split = ["--key-shares", "3", "--key-threshold", "2"];
+    admin(&[&["root-key", "rekey"], &split[..], &current].concat()).await.assert_code(2);
+    admin(&[&["root-key", "generate"], &split[..]].concat()).await.assert_code(0);
+
+    admin(&["cert", "init-pki", "--no-ca-passphrase", "--dir", text(&pki)]).await.assert_code(0);
+    let foreign = generate(&harness, "foreign", ["2", "2"], &["--pki", text(&pki)]).await;
+    let own = generate(&harness, "own", ["2", "2"], &[]).await;
+    for (files, why) in [
+        (vec![own[0].clone()], "needs 2 shares, and there are 1"),
+        (vec![own[0].clone(); 2], "was given already"),
+        (vec![own[0].clone(), foreign[1].clone()], "is from set"),
+        (foreign, "the new shares are for cluster"),
+    ] {
+        let refused = rekey(&harness, &files, &current).await.assert_code(2);
+        assert!(refused.stderr().contains(why), "{}", refused.stderr());
+    }
+    let memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let new = memory.path().join("new.key");
+    admin(&["root-key", "generate", "--out", text(&new)]).await.assert_code(0);
+    let to_file = [&["--key-file", text(&new)], &current[..]].concat();
+    let refused = rekey(&harness, &[], &to_file).await.assert_code(2);
+    assert!(refused.stderr().contains("is in memory"), "{}", refused.stderr());
+
+    admin(&["backup", "create", "--to", text(backups.path())]).await.assert_code(0);
+    with_root_key(&harness, &["rehearse", text(backups.path())]).await.assert_code(0);
+    harness.cluster.stop().await.unwrap();
+    harness.cluster.start_nodes().await.unwrap();
+    for node in 1..=3 {
+        harness.wait_for_metric(node, "holdfast_unsealed", 1.0).await;
+    }
+    disclose(&harness, protector).await.assert_code(0);
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_rekey_old_shares_are_rejected_and_new_shares_unseal_the_servers() {
     let (mut harness, old) = init_with_shares().await;
     let protector = escrowed(&harness).await;
-    let dir = harness.cluster.dir().join("new-shares").display().to_string();
-    let rekey = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2", "-o", "json"];
-    let rekey: Vec<&str> = rekey.into_iter().chain(["--share-dir", &dir]).collect();
+    let new = generate(&harness, "new-shares", ["2", "2"], &[]).await;
     // The current shares are required. Otherwise a single administrator could take the root key
     // away from its share holders.
-    let given = |files: &[&String]| {
-        let files = files.iter().flat_map(|file| ["--current-share-file", file.as_str()]);
-        rekey.iter().copied().chain(files).map(ToOwned::to_owned).collect::<Vec<_>>()
-    };
     for (files, why) in [
-        (vec![&old[0]], "needs 3 shares, and there are 1"),
-        (vec![&old[0], &old[0]], "was given already"),
+        (vec![old[0].clone()], "needs 3 shares, and there are 1"),
+        (vec![old[0].clone(); 2], "was given already"),
+        (new.clone(), "OTHER_ROOT_KEY"),
     ] {
-        let args = given(&files);
-        let args: Vec<&str> = args.iter().map(String::as_str).collect();
-        let refused = harness.run(&harness.administrator, &args).await.assert_code(2);
+        let current = repeated("--current-share-file", &files);
+        let refused = rekey(&harness, &new, &current).await.assert_code(2);
         assert!(refused.stderr().contains(why), "{}", refused.stderr());
-        assert!(!std::path::Path::new(&dir).exists(), "no new shares are made");
     }
-    let args = given(&[&old[0], &old[1], &old[2]]);
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let rekeyed = harness.run(&harness.administrator, &args).await.assert_code(0).json();
-    assert_eq!((&rekeyed["changed"], &rekeyed["threshold"]), (&true.into(), &2.into()));
-    let new: Vec<_> = rekeyed["share_files"].as_array().unwrap().iter().collect();
+    let current = repeated("--current-share-file", &old[..3]);
+    for changed in [true, false] {
+        let rekeyed = rekey(&harness, &new, &current).await.assert_code(0).json();
+        assert_eq!((&rekeyed["changed"], &rekeyed["threshold"]), (&changed.into(), &2.into()));
+    }
     disclose(&harness, protector).await.assert_code(0);
     let after = status(&harness).await;
     let open: Vec<_> = after["nodes"].as_array().unwrap().iter().map(|n| &n["unsealed"]).collect();
@@ -50,7 +86,7 @@ async fn after_rekey_old_shares_are_rejected_and_new_shares_unseal_the_servers()
     let stale = stale.await.unwrap().assert_code(2);
     assert!(stale.stderr().contains("the root key was split again"), "{}", stale.stderr());
     for file in new {
-        submit_share(&harness, file.as_str().unwrap()).await.assert_code(0);
+        submit_share(&harness, &file).await.assert_code(0);
     }
     wait_for_unsealed(&harness, 3).await;
     disclose(&harness, protector).await.assert_code(0);
@@ -62,11 +98,9 @@ async fn servers_without_the_new_root_key_report_it_and_the_others_disclose() {
     wait_for_unsealed(&harness, 3).await;
     let protector = escrowed(&harness).await;
     let admin = async |args: &[&str]| harness.run(&harness.administrator, args).await;
-    let [dir, root] =
-        ["shares", "root.key"].map(|name| harness.cluster.dir().join(name).display().to_string());
-    let rekey = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2"];
-    let rekey = [&rekey[..], &["--share-dir", &dir, "--current-key-file", &root]].concat();
-    admin(&rekey).await.assert_code(0);
+    let root = harness.cluster.dir().join("root.key");
+    let shares = generate(&harness, "shares", ["2", "2"], &[]).await;
+    rekey(&harness, &shares, &["--current-key-file", text(&root)]).await.assert_code(0);
     for step in ["rotate", "reseal"] {
         admin(&["escrow-key", step]).await.assert_code(0);
     }
@@ -94,8 +128,8 @@ async fn servers_without_the_new_root_key_report_it_and_the_others_disclose() {
     let listed = ["audit", "list", "--action", "disclose", "-o", "json"];
     let listed = harness.run(&harness.auditor, &listed).await.assert_code(0).json();
     assert_eq!(listed["records"].as_array().unwrap().len(), 1, "who gave no key recorded none");
-    for share in ["share-1-of-2.txt", "share-2-of-2.txt"] {
-        submit_share(&harness, &format!("{dir}/{share}")).await.assert_code(0);
+    for share in &shares {
+        submit_share(&harness, share).await.assert_code(0);
     }
     for node in 1..=3 {
         harness.wait_for_metric(node, "holdfast_unsealed", 1.0).await;
@@ -108,8 +142,10 @@ async fn rekey_to_a_file_is_idempotent_and_outdated_key_files_are_reported() {
     let harness = Harness::start().await;
     wait_for_unsealed(&harness, 3).await;
     let admin = async |args: &[&str]| harness.run(&harness.administrator, args).await;
-    let [new, root] = ["new-root.key", "root.key"]
-        .map(|name| harness.cluster.dir().join(name).display().to_string());
+    // The usual temporary directory may be in memory.
+    let safe = tempfile::tempdir_in("/var/tmp").unwrap();
+    let [new, root] =
+        [safe.path(), harness.cluster.dir()].map(|dir| dir.join("root.key").display().to_string());
     admin(&["root-key", "generate", "--out", &new]).await.assert_code(0);
     let rekey = ["root-key", "rekey", "--key-file", &new];
     // The command does not specify the file with the current root key.
@@ -129,6 +165,7 @@ async fn rekey_to_a_file_is_idempotent_and_outdated_key_files_are_reported() {
     // Each server would read the old file at its next start. It reports this once it has checked
     // the file.
     wait_for_status_code("a server has found its old file", 7).await;
-    std::fs::rename(&new, &root).unwrap();
+    std::fs::remove_file(&root).unwrap();
+    std::fs::copy(&new, &root).unwrap();
     wait_for_status_code("all servers have read the new file", 0).await;
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use holdfast_client::ErrorKind;
 use holdfast_core::crypto::{RootKey, Share, system_rng};
-use holdfast_core::domain::{ClusterId, ProtectorId, Role};
+use holdfast_core::domain::{ClusterId, NodeId, ProtectorId, Role};
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use serde_json::Value;
@@ -43,29 +43,59 @@ async fn init_with(
         more(config);
     });
     harness.cluster.start_nodes().await.unwrap();
-    let dir = harness.cluster.dir().join("shares");
-    let (dir, pki) = (dir.display().to_string(), harness.cluster.dir().join("pki"));
+    let pki = harness.cluster.dir().join("pki").display().to_string();
+    let mut options = vec!["--pki", &pki];
+    options.extend(holders.iter().flat_map(ShareHolder::args));
+    let files = generate(&harness, "shares", [shares, threshold], &options).await;
+    let files = if holders.is_empty() { files } else { decrypt_all(holders, &files) };
     let mut args: Vec<String> =
         ["root-key", "init", "--admin", "admin", "-o", "json"].map(str::to_owned).into();
-    args.extend(["--pki".to_owned(), pki.display().to_string()]);
-    let split = ["--key-shares", shares, "--key-threshold", threshold, "--share-dir", &dir];
-    args.extend(split.map(str::to_owned));
-    args.extend(holders.iter().flat_map(ShareHolder::args));
+    args.extend(["--pki".to_owned(), pki]);
     for node in harness.cluster.nodes() {
         let (id, ports) = (node.id(), node.ports());
         args.push("--node".to_owned());
         args.push(format!("{id}={},{}", ports.client_address(), ports.peer_address()));
     }
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let enough = repeated("--share-file", &files[..threshold.parse().unwrap()]);
+    let too_few = [&args, &enough[2..]].concat();
+    let refused = harness.run(&harness.administrator, &too_few).await.assert_code(2);
+    assert!(refused.stderr().contains("the new root key needs"), "{}", refused.stderr());
+    let args = [args, enough].concat();
     let created = harness.run(&harness.administrator, &args).await.assert_code(0).json();
     assert_eq!(created["threshold"].to_string(), threshold);
-    let files = created["share_files"].as_array().unwrap().iter();
-    let files: Vec<_> = files.map(|file| file.as_str().unwrap().to_owned()).collect();
-    assert_eq!(files.len().to_string(), shares);
     let cluster = &harness.cluster;
     cluster.grant(&operator("helen"), &[Role::HelpDesk]).await.unwrap();
     cluster.grant(&operator("arthur"), &[Role::Auditor]).await.unwrap();
     (harness, files)
+}
+
+/// Generates key shares in the directory `name`, and returns the paths of their files.
+pub(crate) async fn generate(
+    harness: &Harness,
+    name: &str,
+    [shares, threshold]: [&str; 2],
+    options: &[&str],
+) -> Vec<String> {
+    let dir = harness.cluster.dir().join(name).display().to_string();
+    let split = ["--key-shares", shares, "--key-threshold", threshold, "--share-dir", &dir];
+    let args = [&["root-key", "generate", "-o", "json"], &split[..], options].concat();
+    let created = harness.run(&harness.administrator, &args).await.assert_code(0).json();
+    let files: Vec<String> = serde_json::from_value(created["share_files"].clone()).unwrap();
+    assert_eq!(files.len().to_string(), shares);
+    files
+}
+
+/// Returns the arguments that give `option` once for each file.
+pub(crate) fn repeated<'a>(option: &'a str, files: &'a [String]) -> Vec<&'a str> {
+    files.iter().flat_map(|file| [option, file]).collect()
+}
+
+/// Runs `root-key rekey` with the `new` shares, and the arguments that give the current root key.
+pub(crate) async fn rekey(harness: &Harness, new: &[String], current: &[&str]) -> CommandOutput {
+    let new = repeated("--share-file", new);
+    let args = [&["root-key", "rekey", "-o", "json"], &new[..], current].concat();
+    harness.run(&harness.administrator, &args).await
 }
 
 pub(crate) async fn status(harness: &Harness) -> Value {
@@ -265,6 +295,23 @@ async fn server_that_missed_the_seal_stays_locked_until_a_quorum_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_only_unsealed_server_is_not_removed_until_another_one_is_unsealed() {
+    let (harness, files) = init_with_shares().await;
+    let seen = status(&harness).await;
+    let only = seen["nodes"].as_array().unwrap().iter().find(|node| node["unsealed"] == true);
+    let only = NodeId::new(only.unwrap()["node_id"].as_u64().unwrap());
+    for asked in 1..=3 {
+        let client = harness.client_of_node(asked, &harness.administrator);
+        let refused = client.remove_node(only).await.unwrap_err().to_string();
+        assert!(refused.contains("unseal another one first"), "{refused}");
+    }
+    for file in &files[..3] {
+        submit_share(&harness, file).await.assert_code(0);
+    }
+    harness.client(&harness.administrator).remove_node(only).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn dead_server_is_listed_and_delays_neither_seal_status_nor_unseal() {
     let (mut harness, files) = init_with_shares().await;
     harness.cluster.kill_node(3).await.unwrap();
@@ -289,34 +336,37 @@ async fn shares_are_encrypted_to_their_holders_who_unseal_with_what_they_decrypt
     let keys = tempfile::tempdir().unwrap();
     let holders = ["one", "two"].map(|name| ShareHolder::new(keys.path().join(name)));
     let (mut harness, first) = init_with(|_| {}, ["2", "2"], &holders).await;
-    let dir = harness.cluster.dir().join("holders");
-    std::fs::create_dir(&dir).unwrap();
-    let path = |name: &str| dir.join(name).display().to_string();
-    let mut args = ["root-key", "rekey", "--key-shares", "2", "--key-threshold", "2", "-o", "json"]
-        .map(str::to_owned)
-        .to_vec();
-    args.extend(["--share-dir".to_owned(), path("shares")]);
-    for (holder, file) in holders.iter().zip(&first) {
-        let opened = path(&format!("{}.txt", holder.recipient));
-        write_file(opened.as_ref(), holder.decrypt(file).as_bytes());
-        args.extend(["--current-share-file".to_owned(), opened]);
-    }
-    args.extend(holders.iter().flat_map(ShareHolder::args));
-    let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let wrong = harness.run(&harness.administrator, &args[..args.len() - 2]).await.assert_code(2);
-    assert!(wrong.stderr().contains("there are 2 shares, not 1"), "{}", wrong.stderr());
-    harness.run(&harness.administrator, &args).await.assert_code(0);
+    let recipients: Vec<_> = holders.iter().flat_map(ShareHolder::args).collect();
+    let split = ["root-key", "generate", "--key-shares", "3", "--key-threshold", "2"];
+    let args = [&split[..], &["--share-dir", keys.path().to_str().unwrap()], &recipients].concat();
+    let wrong = harness.run(&harness.administrator, &args).await.assert_code(2);
+    assert!(wrong.stderr().contains("there are 3 shares, not 2"), "{}", wrong.stderr());
+    let files = generate(&harness, "next", ["2", "2"], &recipients).await;
+    let current = repeated("--current-share-file", &first);
+    // Shares that no holder has decrypted cannot take effect.
+    rekey(&harness, &files, &current).await.assert_code(2);
+    rekey(&harness, &decrypt_all(&holders, &files), &current).await.assert_code(0);
 
     harness.cluster.stop().await.unwrap();
     harness.cluster.start_nodes().await.unwrap();
     let protector = escrowed(&harness).await;
-    for (holder, file) in holders.iter().zip(["share-1-of-2.age", "share-2-of-2.age"]) {
-        let share = holder.decrypt(&path(&format!("shares/{file}")));
+    for (holder, file) in holders.iter().zip(&files) {
+        let share = holder.decrypt(file);
         let args = ["root-key", "unseal", "--share-file", "-"];
         harness.run_with_input(&harness.auditor, &args, &share).await.assert_code(0);
     }
     wait_for_unsealed(&harness, 3).await;
     disclose(&harness, protector).await.assert_code(0);
+}
+
+/// Has each holder decrypt a share into a file, and returns the paths of those files.
+fn decrypt_all(holders: &[ShareHolder], files: &[String]) -> Vec<String> {
+    let decrypt = |(holder, file): (&ShareHolder, &String)| {
+        let opened = format!("{file}.txt");
+        write_file(opened.as_ref(), holder.decrypt(file).as_bytes());
+        opened
+    };
+    holders.iter().zip(files).map(decrypt).collect()
 }
 
 /// The holder of a key share, with a key pair for `age`.
@@ -333,8 +383,8 @@ impl ShareHolder {
         Self { key, recipient }
     }
 
-    fn args(&self) -> [String; 2] {
-        ["--share-recipient".to_owned(), self.recipient.clone()]
+    fn args(&self) -> [&str; 2] {
+        ["--share-recipient", &self.recipient]
     }
 
     fn decrypt(&self, file: &str) -> String {

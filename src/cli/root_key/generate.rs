@@ -1,4 +1,7 @@
-//! Distributes new key shares: they are written to files or shown, exactly once.
+//! `holdfast root-key generate`: creates a root key, as a file or as key shares.
+//!
+//! This command never sends the key to a server. Only `init` and `rekey` do, and they have to read
+//! it back from its holders, so a key that nobody has received can never take effect.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -6,49 +9,32 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use holdfast_client::console::CliError;
-use holdfast_client::console::{Format, Printer, TextOutput};
-use holdfast_client::{ClientError, ErrorReason};
-use holdfast_core::crypto::Share;
-use holdfast_core::domain::ShareSet;
+use holdfast_client::ClientError;
+use holdfast_client::console::{CliError, CommandResult, Exit, Format, Printer, Show, TextOutput};
+use holdfast_core::crypto::{RootKey, Share, system_rng};
+use holdfast_core::domain::{ClusterId, ShareSet};
 use serde::Serialize;
 
-use crate::Context;
+use crate::{Context, pki};
 
-/// Returns true if the request may have been applied although the call failed: either in the last
-/// attempt, or in an earlier one that the rejection does not cover.
-pub(super) fn may_have_been_applied(error: &ClientError) -> bool {
-    match error {
-        _ if error.outcome_unknown() => true,
-        // A rejected request has changed nothing. A server that cannot tell the outcome uses one of
-        // these reasons.
-        ClientError::Refused(refusal) => {
-            refusal.reason.is_empty()
-                || ErrorReason::is_among(
-                    &refusal.reason,
-                    &[ErrorReason::IntegrityCheckFailed, ErrorReason::LocalFault, ErrorReason::Bug],
-                )
-        }
-        ClientError::Unreachable { .. }
-        | ClientError::IdentityRefused { .. }
-        | ClientError::ServerNotTrusted { .. }
-        | ClientError::Deferred(_)
-        | ClientError::File { .. }
-        | ClientError::Field(_)
-        | ClientError::Format(_)
-        | ClientError::Encryption(_)
-        | ClientError::EscrowKey(_)
-        | ClientError::Receipt(_)
-        | ClientError::AuditChain(_) => false,
-        ClientError::BadResponse(_) => true,
-    }
-}
-
-/// The destination of new key shares.
+/// Arguments of `holdfast root-key generate`.
 #[derive(Debug, clap::Args)]
-pub(crate) struct ShareArgs {
+#[command(group = clap::ArgGroup::new("form").required(true).args(["out", "key_shares"]))]
+pub struct GenerateArgs {
+    /// Output file (mode 0400); must not be inside a data directory
+    #[arg(long, conflicts_with_all = ["key_threshold", "pki", "share_dir", "share_recipients"])]
+    out: Option<PathBuf>,
+    /// Number of key shares to create, one for each holder (at most 32)
+    #[arg(long, value_name = "N", requires = "key_threshold")]
+    key_shares: Option<u8>,
+    /// Number of key shares needed to unseal a server (at least 2)
+    #[arg(long, value_name = "N")]
+    key_threshold: Option<u8>,
+    /// PKI directory that names the cluster of the shares (default: ask the servers)
+    #[arg(long, value_name = "DIR")]
+    pki: Option<PathBuf>,
     /// Write each share to its own file in this directory instead of showing it
-    #[arg(long, value_name = "DIR", requires = "key_shares")]
+    #[arg(long, value_name = "DIR")]
     share_dir: Option<PathBuf>,
     /// Encrypt each share file to its holder's age recipient (repeatable)
     ///
@@ -57,27 +43,54 @@ pub(crate) struct ShareArgs {
     share_recipients: Vec<String>,
 }
 
-impl ShareArgs {
-    /// Writes each share to a new owner-only file, or shows all shares. On failure no file is left,
-    /// and the root key must not be sent to any server.
-    pub(super) fn distribute(
-        &self,
-        context: &Context,
-        shares: &[Share],
-    ) -> Result<DistributedShares, CliError> {
+pub(super) async fn run(context: &Context, args: GenerateArgs) -> CommandResult {
+    match (&args.out, args.key_shares.zip(args.key_threshold)) {
+        (Some(out), _) => context.printer.print(&pki::generate_root_key(out.clone())?)?,
+        (None, Some(splitting)) => args.split(context, splitting).await?,
+        (None, None) => {
+            return Err(CliError::usage("give --key-shares and --key-threshold, or --out"));
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+impl GenerateArgs {
+    async fn split(&self, context: &Context, splitting: (u8, u8)) -> Result<(), CliError> {
+        let cluster = self.cluster(context).await?;
+        let root = RootKey::generate(&mut system_rng());
+        let shares = Share::split(&root, cluster, splitting, &mut system_rng())
+            .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
         let Some(set) = shares.first().map(|share| share.label().set) else {
             return Err(CliError::usage("--key-shares: must be 2 or more"));
         };
-        let files = match &self.share_dir {
-            Some(dir) => Some(self.write(dir, context, shares)?),
-            None => {
-                show(shares, context.printer)?;
-                None
-            }
+        let share_files = match &self.share_dir {
+            Some(dir) => self.write(dir, context, &shares)?,
+            None => show(&shares, context.printer).map(|()| Vec::new())?,
         };
-        Ok(DistributedShares { files, set })
+        context.printer.print(&SharesView { share_files, ..set.into() })?;
+        context.printer.progress(format!(
+            "note: these shares are not in effect yet. Hand them out, and have {} holders enter theirs in `holdfast root-key rekey`, or for a new \
+             cluster in `holdfast root-key init`",
+            set.threshold()
+        ));
+        Ok(())
     }
 
+    async fn cluster(&self, context: &Context) -> Result<ClusterId, CliError> {
+        if let Some(dir) = &self.pki {
+            return Ok(pki::Pki::open(dir)?.cluster());
+        }
+        let ask = async {
+            let id = context.connection.client()?.status(false).await?.cluster_id;
+            Ok(id.parse().map_err(ClientError::Field)?)
+        };
+        ask.await.map_err(|mut error: CliError| {
+            error.add_advice("for a cluster that is not initialised yet, pass --pki".to_owned());
+            error
+        })
+    }
+
+    /// Writes each share to a new owner-only file. On failure, no file is left.
     fn write(
         &self,
         dir: &Path,
@@ -173,44 +186,6 @@ fn remove(files: &[PathBuf], printer: Printer) {
     }
 }
 
-/// New root key shares that their holders have received or can retrieve. Only then may the root key
-/// be sent to a server.
-pub(super) struct DistributedShares {
-    /// The share files; `None` if the shares were printed.
-    pub(super) files: Option<Vec<PathBuf>>,
-    pub(super) set: ShareSet,
-}
-
-impl DistributedShares {
-    /// Converts the error of the call that should have activated the new shares, and cleans up. The
-    /// share files are removed if the shares are certainly invalid. Otherwise they are kept,
-    /// because they may be the only copy of the root key. `done` describes the operation for the
-    /// error message.
-    pub(super) fn after_failure(
-        self,
-        error: ClientError,
-        done: &str,
-        printer: Printer,
-    ) -> CliError {
-        let may_have_been_applied = may_have_been_applied(&error);
-        let mut error = CliError::from(error);
-        match (&self.files, may_have_been_applied) {
-            (Some(files), false) => remove(files, printer),
-            (None, false) => {
-                error.add_advice("the shares that were shown are not valid".to_owned())
-            }
-            (_, true) => {
-                let set = self.set.id();
-                error.add_advice(format!(
-                    "it is not known whether {done}. Keep the new shares, and ask `holdfast root-key status` in a minute: they are valid if it names \
-                     set {set}, and not valid if it names another one"
-                ));
-            }
-        }
-        error
-    }
-}
-
 /// The share set and its files, for the command output.
 #[derive(Serialize)]
 pub(super) struct SharesView {
@@ -222,16 +197,24 @@ pub(super) struct SharesView {
     share_files: Vec<PathBuf>,
 }
 
-impl SharesView {
-    pub(super) fn new(DistributedShares { files, set }: DistributedShares) -> Self {
+impl From<ShareSet> for SharesView {
+    fn from(set: ShareSet) -> Self {
         Self {
             share_set: set.id().to_string(),
             threshold: set.threshold(),
             count: set.shares(),
-            share_files: files.unwrap_or_default(),
+            share_files: Vec::new(),
         }
     }
+}
 
+impl Show for SharesView {
+    fn text_output(&self) -> TextOutput {
+        self.add_to(TextOutput::new())
+    }
+}
+
+impl SharesView {
     /// Appends the share set to the text output.
     pub(super) fn add_to(&self, output: TextOutput) -> TextOutput {
         let output = output.key_values([
@@ -240,34 +223,5 @@ impl SharesView {
         ]);
         let files = self.share_files.iter();
         files.fold(output, |output, path| output.line(path.display().to_string()))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use holdfast_client::Refusal;
-    use holdfast_core::crypto::RootKey;
-    use holdfast_core::crypto::testing::{CLUSTER, rng};
-    use tonic::Status;
-
-    use super::*;
-
-    #[test]
-    fn share_files_are_removed_only_if_no_attempt_can_have_succeeded() {
-        let dir = tempfile::tempdir().unwrap();
-        let shares = Share::split(&RootKey::generate(&mut rng()), CLUSTER, (3, 2), &mut rng());
-        let set = shares.unwrap()[0].label().set;
-        for outcome_unknown in [true, false] {
-            let path = dir.path().join("share-1-of-3.txt");
-            File::create(&path).unwrap();
-            let changed = Refusal::from_status(&Status::failed_precondition("changed meanwhile"));
-            let reason = "KEYRING_CHANGED".to_owned();
-            let refused = ClientError::Refused(Refusal { outcome_unknown, reason, ..changed });
-            let handed = DistributedShares { files: Some(vec![path.clone()]), set };
-            let printer = Printer::new(Format::Table);
-            let error = handed.after_failure(refused, "it was done", printer).to_string();
-            assert_eq!(path.exists(), outcome_unknown);
-            assert_eq!(error.contains(&set.id().to_string()), outcome_unknown, "{error}");
-        }
     }
 }
