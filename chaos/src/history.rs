@@ -284,6 +284,9 @@ pub struct Audit {
     pub hash: String,
 }
 
+/// The fault kind under which a stop is recorded that the cluster's status has permitted.
+pub const SAFE_STOP: &str = "safe-stop";
+
 /// The injection or heal of a fault.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultEvent {
@@ -364,8 +367,8 @@ pub struct NodeStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
     pub at: Micros,
-    /// The check that it belongs to: "plaintext", "panic", "renewal", "leak", "converge", "damage" or
-    /// "backup".
+    /// The check that it belongs to: "plaintext", "panic", "renewal", "leak", "converge", "damage",
+    /// "backup" or [`SAFE_STOP`].
     pub checker: String,
     /// True for an anomaly. False for an expected result, such as a scan that found nothing.
     pub bad: bool,

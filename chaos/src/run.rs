@@ -2,9 +2,11 @@
 
 mod after;
 mod faults;
+mod safe_stop;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
@@ -15,14 +17,16 @@ use tokio::sync::watch;
 
 use crate::env::command::call_blocking;
 use crate::env::{ADMINISTRATOR, AUDITOR, Interrupt, World, WorldConfig};
-use crate::fault::{Kind, plain_unsupported_reason, unsupported_reason};
-use crate::history::{Begin, Event};
+use crate::fault::{Injection, Kind, plain_unsupported_reason, unsupported_reason};
+use crate::history::{Begin, Effect, Event, FaultEvent, FaultStep, SAFE_STOP};
 use crate::recorder::Recorder;
 use crate::sample;
 use crate::workload::{Agent, FinalPass, Operator, Workload, WorkloadOptions};
 
 /// Time allowed for the cluster to become healthy after a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which the servers are sampled under load after the last heal.
+const FINAL_SAMPLING_WINDOW: Duration = Duration::from_secs(4);
 /// File name of the history in a run's directory.
 pub const HISTORY_FILE: &str = "history.jsonl";
 
@@ -76,6 +80,8 @@ struct Run {
     world: Arc<World>,
     recorder: Arc<Recorder>,
     interrupt: Interrupt,
+    /// The number of the next fault.
+    next_fault: AtomicU64,
 }
 
 /// Executes a run. Must be called outside a runtime, because the runtime's threads must be in the
@@ -101,7 +107,7 @@ pub fn run(options: Options) -> anyhow::Result<RunEnd> {
     };
     let recorder = Recorder::create(&options.out.join(HISTORY_FILE))?;
     world.set_recorder(Arc::clone(&recorder));
-    let run = Run { options, world, recorder, interrupt };
+    let run = Run { options, world, recorder, interrupt, next_fault: AtomicU64::new(1) };
     run.begin()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let driven = runtime.block_on(run.drive(identities));
@@ -210,6 +216,30 @@ impl Run {
         self.recorder.record(&Event::Phase { at: self.recorder.now(), name: name.to_owned() });
     }
 
+    fn next_fault_number(&self) -> u64 {
+        self.next_fault.fetch_add(1, Ordering::Relaxed)
+    }
+
+    fn record(
+        &self,
+        at: u64,
+        number: u64,
+        kind: &str,
+        hit: &Injection,
+        (step, effect): (FaultStep, Effect),
+    ) {
+        self.recorder.record(&Event::Fault(FaultEvent {
+            at,
+            until: self.recorder.now(),
+            number,
+            kind: kind.to_owned(),
+            target: hit.target.clone(),
+            nodes: hit.nodes.clone(),
+            step,
+            effect,
+        }));
+    }
+
     async fn drive(&self, identities: Identities) -> anyhow::Result<RunEnd> {
         let (stop, stopped) = watch::channel(false);
         let work = async {
@@ -260,7 +290,21 @@ impl Run {
         if let Err(error) = self.world.wait_healthy(RECOVERY_TIMEOUT).await {
             self.world.finding("converge", true, format!("after all faults: {error:#}"));
         }
-        pause(Duration::from_secs(12), &stop).await;
+        // A status that never permits a stop must not pass.
+        match self.wait_safe_to_stop(RECOVERY_TIMEOUT).await {
+            _ if *stop.borrow() => {}
+            Ok(()) => {
+                let mut rng = StdRng::seed_from_u64(options.seed ^ 0x7374_6f70);
+                self.stop_one(&workload, &[], "after all faults", &mut rng).await?;
+                if let Err(error) = workload.escrow_and_disclose(RECOVERY_TIMEOUT, &mut rng).await {
+                    self.world.finding("converge", true, format!("after all faults: {error:#}"));
+                }
+            }
+            Err(error) => {
+                self.world.finding(SAFE_STOP, true, format!("after all faults: {error:#}"))
+            }
+        }
+        pause(FINAL_SAMPLING_WINDOW, &stop).await;
         workload.stop().await?;
         if *stop.borrow() {
             return Ok(());

@@ -15,6 +15,7 @@ mod help_desk;
 mod life_cycle;
 mod options;
 mod portal;
+mod probe;
 mod registry;
 mod request;
 mod shared;

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_chaos::env::disk::{Disk, unmount_all_below};
 use holdfast_chaos::fault::{CATALOGUE, Kind, find_kind};
-use holdfast_chaos::history::{Effect, Event, FaultStep};
+use holdfast_chaos::history::{Effect, Event, FaultStep, SAFE_STOP};
 
 /// Twice the duration of the longest run.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
@@ -142,7 +142,7 @@ fn assert_completed(out: &Path, faults: &[&str]) {
     let log = std::fs::read_to_string(out.with_extension("txt")).unwrap();
     let events = events(out);
     assert!(matches!(events.last(), Some(Event::End { .. })), "it came to its end\n{log}");
-    for expected in faults {
+    for expected in faults.iter().chain(&[SAFE_STOP]) {
         for step in [FaultStep::Install, FaultStep::Heal] {
             assert!(took_effect(&events, expected, step), "{expected}, {step:?}\n{log}");
         }

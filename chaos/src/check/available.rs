@@ -13,15 +13,20 @@ use serde::Serialize;
 use super::index::{History, Record};
 use super::verdict::CheckResult;
 use super::windows::{FaultWindow, windows};
-use crate::history::{Call, Micros, seconds};
+use crate::history::{Call, Micros, SAFE_STOP, seconds};
 
 /// Time allowed for the cluster to recover from another fault. Also the bound for a fault kind that
 /// is no longer in the catalogue.
 const RECOVERY_WINDOW: Micros = 5_000_000;
+/// The outage bound for a stop that the status has permitted, whichever other fault is active.
+const SAFE_STOP_BOUND: Micros = 10_000_000;
 
 /// Returns the catalogue's outage bound for a fault kind, or `None` if the fault affects several
 /// servers.
 pub(crate) fn bound(kind: &str) -> Option<Micros> {
+    if kind == SAFE_STOP {
+        return Some(SAFE_STOP_BOUND);
+    }
     let Some(kind) = crate::fault::find_kind(kind) else { return Some(RECOVERY_WINDOW) };
     kind.bound.map(|seconds| seconds.saturating_mul(1_000_000))
 }
@@ -135,7 +140,13 @@ fn single_fault_intervals(
 ) -> Vec<(Micros, Micros)> {
     let mut parts = vec![(window.from, window.to.min(end))];
     let others = all.iter().filter(|w| w.number != window.number && w.may_have_effect());
-    for other in others.filter(|other| other.nodes != window.nodes) {
+    // No fault excuses an outage during a permitted stop, and such a stop excuses no later fault.
+    let excuses = |other: &&FaultWindow| match (window.kind.as_str(), other.kind.as_str()) {
+        (SAFE_STOP, _) => false,
+        (_, SAFE_STOP) => other.overlaps(window.from, window.to),
+        _ => other.nodes != window.nodes,
+    };
+    for other in others.filter(excuses) {
         let cut = |(from, to): (Micros, Micros)| {
             let left = (from, to.min(other.from));
             // The effects of another fault may last until the cluster has recovered from it.
@@ -298,6 +309,15 @@ mod tests {
         builder.call(20 * SECOND, 21 * SECOND, disclose(1, 1), refused("QUOTA_EXCEEDED"));
         let result = result(&builder);
         assert_eq!(result.status, Status::Held, "{result:?}");
+    }
+
+    #[test]
+    fn permitted_stop_has_its_own_bound_despite_another_fault() {
+        for (until, status) in [(28, Status::Held), (31, Status::Violated)] {
+            let mut builder = run("delay", 20, until);
+            builder.fault(2, SAFE_STOP, &[3], (19 * SECOND, 35 * SECOND));
+            assert_eq!(result(&builder).status, status);
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::workload::Portals;
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl World {
-    pub(super) fn client_at(
+    pub(crate) fn client_at(
         &self,
         addresses: &str,
         who: &str,

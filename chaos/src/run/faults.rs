@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use rand::SeedableRng as _;
 use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;
 
 use super::{RECOVERY_TIMEOUT, Run, pause};
 use crate::fault::{Fault, Injection, Kind};
-use crate::history::{Effect, Event, FaultEvent, FaultStep};
+use crate::history::{Effect, FaultStep};
 use crate::schedule::{Schedule, ScheduledFault};
 use crate::workload::Workload;
 
@@ -18,6 +18,11 @@ use crate::workload::Workload;
 const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 /// How long faults that found no target are retried.
 const SKIPPED_RETRY_WINDOW: Duration = Duration::from_secs(120);
+/// Probability that a server is stopped after a heal. A stop after every heal would make runs much
+/// longer, and leave the checker `leak` no long-lived process.
+const STOP_AFTER_HEAL_PROBABILITY: f64 = 0.25;
+/// How long the permission to stop a server is awaited after a heal.
+const PERMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Run {
     pub(super) async fn faults(
@@ -34,11 +39,11 @@ impl Run {
             .collect();
         let millis = u64::try_from(self.options.duration.as_millis())?;
         let count = possible.len();
-        let mut schedule = (1..).zip(Schedule::new(possible, self.options.seed, millis));
+        let mut schedule = Schedule::new(possible, self.options.seed, millis);
         if self.options.once {
             let mut skipped = Vec::new();
-            for (number, next) in schedule.by_ref().take(count) {
-                if self.one_fault(number, next, load, stop).await? {
+            for next in schedule.take(count) {
+                if self.one_fault(next, load, stop).await? {
                     skipped.push(next);
                 }
             }
@@ -46,19 +51,16 @@ impl Run {
             // soon.
             let deadline = Instant::now() + SKIPPED_RETRY_WINDOW;
             for next in skipped {
-                while let Some((number, _)) = schedule.next()
-                    && self.one_fault(number, next, load, stop).await?
-                    && Instant::now() < deadline
-                {}
+                while self.one_fault(next, load, stop).await? && Instant::now() < deadline {}
             }
             return Ok(());
         }
         let deadline = Instant::now() + self.options.duration;
         while Instant::now() < deadline
             && !*stop.borrow()
-            && let Some((number, next)) = schedule.next()
+            && let Some(next) = schedule.next()
         {
-            self.one_fault(number, next, load, stop).await?;
+            self.one_fault(next, load, stop).await?;
         }
         // This waits only if this machine supports none of the selected faults.
         pause(deadline.saturating_duration_since(Instant::now()), stop).await;
@@ -68,7 +70,6 @@ impl Run {
     /// Runs one fault. Returns true if it was skipped.
     async fn one_fault(
         &self,
-        number: u64,
         next: ScheduledFault,
         load: &Workload,
         stop: &watch::Receiver<bool>,
@@ -76,19 +77,36 @@ impl Run {
         if *stop.borrow() {
             return Ok(false);
         }
-        let mut fault = (next.kind.make)();
+        let (number, mut fault) = (self.next_fault_number(), (next.kind.make)());
         let hit = self.install(number, next, fault.as_mut(), stop).await;
         // Give the clients the new node ID of a replaced server.
         load.set_endpoints(self.endpoints());
-        pause(Duration::from_millis(next.hold), stop).await;
+        // A skipped fault is repeated with its seed, and request ids must not repeat.
+        let mut rng = StdRng::seed_from_u64(next.seed.wrapping_add(number));
+        let stops_afterwards = rng.random_bool(STOP_AFTER_HEAL_PROBABILITY);
+        let [during, after] = ["during", "after"]
+            .map(|when| format!("{when} fault {number}, {} of {}", next.kind.name, hit.target));
+        let (hold, rest) = (Duration::from_millis(next.hold), Duration::from_millis(next.rest));
+        let heal_at = Instant::now() + hold;
+        // The first half measures the fault alone, and lets the servers notice it.
+        pause(hold / 2, stop).await;
+        if !*stop.borrow() && self.wait_safe_to_stop(Duration::ZERO).await.is_ok() {
+            self.stop_one(load, &hit.nodes, &during, &mut rng).await?;
+        }
+        pause(heal_at.saturating_duration_since(Instant::now()), stop).await;
         self.heal(number, next.kind, fault.as_mut(), &hit).await?;
         load.set_endpoints(self.endpoints());
-        if let Err(error) = self.world.wait_healthy(RECOVERY_TIMEOUT).await {
-            let what =
-                format!("after fault {number}, {} of {}: {error:#}", next.kind.name, hit.target);
-            self.world.finding("converge", true, what);
+        // The first permission after a heal is the one that is most likely to be premature.
+        if stops_afterwards
+            && !*stop.borrow()
+            && self.wait_safe_to_stop(PERMISSION_TIMEOUT).await.is_ok()
+        {
+            self.stop_one(load, &hit.nodes, &after, &mut rng).await?;
         }
-        pause(Duration::from_millis(next.rest), stop).await;
+        if let Err(error) = self.world.wait_healthy(RECOVERY_TIMEOUT).await {
+            self.world.finding("converge", true, format!("{after}: {error:#}"));
+        }
+        pause(rest, stop).await;
         Ok(matches!(hit.effect, Effect::Skipped { .. }))
     }
 
@@ -112,7 +130,7 @@ impl Run {
             Err(_) => indeterminate(format!("it took longer than {STEP_TIMEOUT:?}")),
         };
         tracing::info!("fault {number}: {} of {}: {:?}", next.kind.name, hit.target, hit.effect);
-        self.record(at, number, next.kind, &hit, (FaultStep::Install, hit.effect.clone()));
+        self.record(at, number, next.kind.name, &hit, (FaultStep::Install, hit.effect.clone()));
         hit
     }
 
@@ -132,7 +150,7 @@ impl Run {
             Ok(seen) => Effect::Installed { seen: seen.clone() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
-        self.record(at, number, kind, hit, (FaultStep::Heal, effect));
+        self.record(at, number, kind.name, hit, (FaultStep::Heal, effect));
         if let Err(error) = healed {
             let what = format!(
                 "fault {number}, {} of {}, is not healed: {error:#}",
@@ -142,26 +160,6 @@ impl Run {
             anyhow::bail!(what);
         }
         Ok(())
-    }
-
-    fn record(
-        &self,
-        at: u64,
-        number: u64,
-        kind: &Kind,
-        hit: &Injection,
-        (step, effect): (FaultStep, Effect),
-    ) {
-        self.recorder.record(&Event::Fault(FaultEvent {
-            at,
-            until: self.recorder.now(),
-            number,
-            kind: kind.name.to_owned(),
-            target: hit.target.clone(),
-            nodes: hit.nodes.clone(),
-            step,
-            effect,
-        }));
     }
 }
 

@@ -1,0 +1,61 @@
+//! An escrow and a disclosure on demand. The other clients may have used up their disclosures.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, ensure};
+use rand::rngs::StdRng;
+
+use super::Workload;
+use super::agent::AgentClient;
+use super::calls::CallRoute;
+use super::help_desk::disclose;
+use super::registry::new_uuid;
+use super::request::DiscloseRequest;
+use crate::history::Outcome;
+
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+impl Workload {
+    /// Escrows a new key and has it disclosed, through any server. The calls are recorded, so the
+    /// checkers verify their results.
+    ///
+    /// # Errors
+    /// Fails if a call is still unsuccessful after `limit`.
+    pub async fn escrow_and_disclose(
+        &self,
+        limit: Duration,
+        rng: &mut StdRng,
+    ) -> anyhow::Result<()> {
+        let (shared, deadline) = (&*self.shared, Instant::now() + limit);
+        let id = shared.new_client();
+        let mut agent = AgentClient::new(shared, id, usize::try_from(id)?, None);
+        let key = loop {
+            agent.escrow_once(shared, rng).await;
+            if let Some(key) = agent.newest_key() {
+                break key;
+            }
+            ensure!(Instant::now() < deadline, "no escrow succeeded within {limit:?}");
+            tokio::time::sleep(RETRY_DELAY).await;
+        };
+        let operators = shared.options.help_desk.iter().enumerate().zip(shared.registry.charges());
+        let ((index, operator), _) =
+            operators.min_by_key(|(_, charges)| *charges).context("there is no help desk")?;
+        shared.registry.charge(index, u32::MAX, u32::MAX);
+        let (node, client) =
+            shared.connection(&operator.files, None, 0).client(&shared.endpoints)?;
+        let request = DiscloseRequest {
+            request: new_uuid(rng),
+            protector: key.protector,
+            version: key.version,
+        };
+        loop {
+            match disclose(&shared.caller, CallRoute { client: id, node }, &client, request).await {
+                Outcome::Ok { .. } => return Ok(()),
+                Outcome::Refused { message, .. } | Outcome::Unknown { message, .. } => {
+                    ensure!(Instant::now() < deadline, "no disclosure within {limit:?}: {message}");
+                }
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
