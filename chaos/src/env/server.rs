@@ -23,6 +23,8 @@ pub(crate) const BUG_ENV: &str = "HOLDFAST_INJECT_BUG";
 
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time that the kernel may take to remove a process that has exited.
+const REAP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses of a host's server.
 #[derive(Debug, Clone)]
@@ -276,6 +278,28 @@ impl Server {
             }
             Some(_) | None => Ok(()),
         }
+    }
+
+    /// Like [`Self::stop`], but abandons a process that has exited and that the kernel cannot remove,
+    /// as systemd does after its timeout. A frozen FUSE mount keeps a process in that state.
+    pub async fn stop_or_abandon(&self) -> anyhow::Result<()> {
+        let Some(pid) = self.pid() else { return Ok(()) };
+        let is_stuck = async {
+            // The command line is empty once the main thread has exited.
+            while !std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.is_empty()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            tokio::time::sleep(REAP_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            stopped = self.stop() => return stopped,
+            () = is_stuck => {}
+        }
+        tracing::warn!("node {} has exited, but its process remains; abandoning it", self.id());
+        *self.process.lock().await = None;
+        self.pid.store(0, Ordering::SeqCst);
+        Ok(())
     }
 
     /// Starts the server unless it is running, and waits until it listens.

@@ -62,7 +62,7 @@ impl Run {
         tracing::info!("fault {number}: {SAFE_STOP} of {}", hit.target);
         server.set_at_risk(true);
         let at = self.recorder.now();
-        let stopped = server.stop().await;
+        let stopped = server.stop_or_abandon().await;
         self.record(at, number, SAFE_STOP, &hit, (FaultStep::Install, hit.effect.clone()));
         let served = load.escrow_and_disclose(SERVICE_TIMEOUT, rng).await;
         let at = self.recorder.now();
