@@ -56,7 +56,12 @@ impl Node {
         })
         .await;
         match closed {
-            Ok(Ok(())) => tracing::info!("the data directory was closed cleanly"),
+            Ok(Ok(())) => {
+                // A thread that waits for a hung mount can keep the process and its locks after the
+                // exit, and the next server must still be able to start.
+                self.0.data_dir.unlock();
+                tracing::info!("the data directory was closed cleanly");
+            }
             Ok(Err(error)) => {
                 tracing::error!(%error, event = "raft.state_store_close_failed", "the state store could not be closed; it will be checked at the next start")
             }

@@ -87,7 +87,7 @@ pub struct DataDir {
     fs: Fs,
     path: PathBuf,
     identity: Identity,
-    _lock: File,
+    lock: parking_lot::Mutex<Option<File>>,
 }
 
 impl DataDir {
@@ -181,9 +181,14 @@ impl DataDir {
             fs.create_dir_all(&path.join(name))?;
         }
         fs.sync_dir(path)?;
-        let directory = Self { fs, path: path.to_owned(), identity, _lock: lock };
+        let directory = Self { fs, path: path.to_owned(), identity, lock: Some(lock).into() };
         directory.joined().prepare()?;
         Ok(directory)
+    }
+
+    /// Releases the lock. The WAL and the state store must be closed.
+    pub(crate) fn unlock(&self) {
+        *self.lock.lock() = None;
     }
 
     /// Returns the cluster, node and incarnation that own the directory.
