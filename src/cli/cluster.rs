@@ -39,7 +39,7 @@ pub enum ClusterCommand {
     ///
     /// Example: `holdfast cluster status`
     Status {
-        /// Exit with 0 if the cluster stays available when any one server is stopped, even if
+        /// Exit with 0 if the servers show that any one of them can stop and come back, even if
         /// something else needs attention
         #[arg(long)]
         safe_to_stop: bool,

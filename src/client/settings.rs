@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_proto::v1;
 use tokio::time::Instant;
 
@@ -68,10 +68,10 @@ impl Client {
     /// Returns one line for each server that cannot write to the backup location. A server reports
     /// a revision of the settings as applied only after its test write has ended.
     pub async fn backup_location_faults(&self) -> Result<Vec<String>, ClientError> {
-        let (component, mut lines) = (Component::BackupLocation.to_string(), Vec::new());
+        let (kind, mut lines) = (FaultKind::BackupLocation.to_string(), Vec::new());
         for member in self.status(true).await?.members {
             let id = member.node.map_or(0, |node| node.node_id);
-            let faults = member.faults.iter().filter(|fault| fault.component == component);
+            let faults = member.faults.iter().filter(|fault| fault.kind == kind);
             lines.extend(faults.map(|fault| format!("on node {id}, {}", fault.detail)));
         }
         Ok(lines)

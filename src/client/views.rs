@@ -11,7 +11,6 @@ mod key_status;
 mod links;
 mod mark;
 mod people;
-mod problem;
 mod report;
 mod search;
 mod states;
@@ -44,7 +43,7 @@ pub use states::{
     ApprovalState, Compliance, DeviceState, Encryption, KeyStatus, ProtectorKind, SyncOutcome,
     VolumeKind,
 };
-pub use status::{MIN_REDUNDANT_VOTERS, StatusView};
+pub use status::{FaultView, StatusView};
 pub use users::{
     PrimaryUserChangeView, SHORT_INSTALLATION_ID_DIGITS, describe_installation,
     installation_digits, short_installation_id,

@@ -35,12 +35,14 @@ mod peer_rejections;
 mod peers;
 #[cfg(feature = "inject-bugs")]
 mod premature_ack;
+mod probe;
 mod relocate;
 mod restore;
 mod rollback;
 pub mod root_key;
 #[cfg(any(test, feature = "testing", feature = "inject-bugs"))]
 mod scratch;
+mod self_check;
 #[cfg(any(test, feature = "testing"))]
 pub mod staged;
 mod start;
@@ -66,4 +68,4 @@ pub use restore::{
 };
 pub use root_key::GivenRootKey;
 pub use start::StartError;
-pub use status::encode_report;
+pub use status::{encode_member, encode_report};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_auth::Authorities;
 use holdfast_core::backoff::Backoff;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_state::query;
 use rustls_pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -37,7 +37,7 @@ const MAX_COMMAND_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Interval between checks whether the root key's source has failed.
 const ROOT_KEY_SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between reads of a root key file that worked at the last read.
-const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const KEY_FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum interval between polls of the deny-list. Open calls of a denied caller must end within a
 /// second.
 const DENY_LIST_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -255,7 +255,7 @@ pub(super) async fn run_self_tests(context: Arc<Context>, sealing: Arc<Sealing>)
 /// Reports a file or a command that does not provide the root key, even while this server is
 /// unsealed, because its next start depends on it. Runs until the state store fails.
 pub(super) async fn watch_root_key_source(context: Arc<Context>, sealing: Arc<Sealing>) {
-    let fault = context.consensus().faults().reporter(Component::RootKeySource);
+    let fault = context.consensus().faults().reporter(FaultKind::RootKeySource);
     let mut checked_at = Instant::now();
     loop {
         tokio::time::sleep(ROOT_KEY_SOURCE_POLL_INTERVAL).await;

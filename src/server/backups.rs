@@ -21,6 +21,6 @@ pub use name::{BackupName, is_in_future};
 pub(crate) use pieces::pieces;
 pub(super) use rollback::complete_rollbacks;
 pub(super) use schedule::BackupScheduler;
-pub(crate) use status::backup_status;
+pub(crate) use status::{OVERDUE_MS, backup_status};
 pub(crate) use storage::advice;
 pub use storage::{BackupLocationError, Checksum};

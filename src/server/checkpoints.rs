@@ -22,7 +22,7 @@ use holdfast_client::evidence::{Checkpoint, EvidenceError, format_time};
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::crypto::NodeSigner;
 use holdfast_core::domain::{ClusterId, limits};
-use holdfast_core::faults::{Component, FaultReporter};
+use holdfast_core::faults::{FaultKind, FaultReporter};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -72,7 +72,7 @@ pub enum CheckpointFileError {
 /// A destination that stores signed audit checkpoints: the checkpoint file or the syslog spool.
 pub(super) trait CheckpointSink: Send + Sync + 'static {
     /// The component under which the sink's faults are reported.
-    const COMPONENT: Component;
+    const FAULT_KIND: FaultKind;
 
     /// Returns the path of the sink's file or directory.
     fn path(&self) -> &Path;
@@ -136,7 +136,7 @@ impl<S: CheckpointSink> CheckpointWriter<S> {
         }
         Self {
             thread: Bulkhead::new("checkpoints", 1),
-            fault: context.consensus().faults().reporter(S::COMPONENT),
+            fault: context.consensus().faults().reporter(S::FAULT_KIND),
             context,
             signer,
             authorities,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use holdfast_client::{Address, with_causes};
 use holdfast_core::crypto::{Leaf, RootKeyId};
 use holdfast_core::domain::{Actor, Incarnation, NodeId, RequestId, Text, limits};
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::net::{self, Progress};
 use holdfast_core::tls::{handshake, probe_client_config};
 use holdfast_proto::peer::v1 as pb;
@@ -142,7 +142,7 @@ impl Watcher {
         });
         let running: Vec<_> = running.collect();
         let result = if running.is_empty() { Ok(()) } else { Err(running.join("; ")) };
-        self.context.consensus().faults().record(Component::FormerMemberServing, &result);
+        self.context.consensus().faults().record(FaultKind::FormerMemberServing, &result);
     }
 
     /// Returns the former server that still runs at `address` after any order was delivered.

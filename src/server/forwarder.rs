@@ -14,7 +14,7 @@ use holdfast_client::evidence::event;
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::{AuditPosition, AuditRecord, limits};
-use holdfast_core::faults::{Component, FaultReporter};
+use holdfast_core::faults::{FaultKind, FaultReporter};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use tokio::time::MissedTickBehavior;
@@ -100,10 +100,10 @@ pub(super) struct Forwarder {
 impl Forwarder {
     pub(super) fn new(context: Arc<Context>, transport: ForwardTransport) -> Self {
         let fault = context.consensus().faults().reporter(match transport {
-            ForwardTransport::File(..) => Component::RecordsFile,
-            ForwardTransport::Syslog(..) => Component::SyslogServer,
-            ForwardTransport::Webhook(_) => Component::Webhook,
-            ForwardTransport::Mail(_) => Component::MailServer,
+            ForwardTransport::File(..) => FaultKind::RecordsFile,
+            ForwardTransport::Syslog(..) => FaultKind::SyslogServer,
+            ForwardTransport::Webhook(_) => FaultKind::Webhook,
+            ForwardTransport::Mail(_) => FaultKind::MailServer,
         });
         Self { context, transport, fault }
     }

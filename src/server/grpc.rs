@@ -55,7 +55,6 @@ mod users;
 pub use api_version::ApiVersionCheck;
 pub use bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, check_access, on_behalf_of};
 pub use caller_limits::CallerLimits;
-pub use cluster::encode_member;
 pub use disclosure_controls::approvals_from;
 pub use enrolment_layer::{EnrolmentLayer, WithEnrolment};
 pub use fence::FenceApi;

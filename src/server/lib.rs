@@ -11,6 +11,7 @@ mod connection_test;
 mod credentials;
 mod error;
 mod expiry;
+mod faults;
 mod former_servers;
 mod forwarder;
 #[cfg(any(test, feature = "testing"))]

@@ -1,9 +1,10 @@
 //! Notifies a device's users by email of every disclosure of its keys, regardless of who requested
-//! the key, and notifies deciders of the requests that wait for them.
+//! the key, deciders of the requests that wait for them, and administrators of faults.
 
 mod addresses;
 mod decisions;
 mod delivery;
+mod faults;
 mod outbox;
 mod primary_user;
 mod test_mail;
@@ -26,6 +27,7 @@ use super::config::mail::MailConfig;
 
 pub(super) use addresses::AddressBook;
 pub(super) use delivery::Delivery;
+pub(super) use faults::{FaultMail, FaultOutbox};
 use transport::{Transport, TransportError};
 
 /// The timeout of one SMTP session.

@@ -24,7 +24,6 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
 
-use super::renewal::Renewer;
 use super::retention::Retention;
 use super::running::RunningServices;
 use super::tls_reload::TlsReloader;
@@ -42,7 +41,6 @@ pub(super) struct Sources {
     /// Counters of the portal's internal port and of its self-service port, in that order.
     pub(super) portal_ports: [Arc<PortCounters>; 2],
     pub(super) renewal: Arc<TlsReloader>,
-    pub(super) renewer: Arc<Renewer>,
     pub(super) retention: Arc<Retention>,
     pub(super) running: Arc<RunningServices>,
     pub(super) tokens: TokenMetrics,
@@ -185,16 +183,7 @@ impl Sources {
                 seconds,
             )?;
         }
-        out.gauge(
-            "state_divergence",
-            "Whether this node's state was found to differ from another node's at the same log index",
-            node.divergence.into(),
-        )?;
-        out.gauge(
-            "disk_low",
-            "Whether writes are rejected because disk space is low",
-            node.disk_low.into(),
-        )
+        Ok(())
     }
 
     fn service(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
@@ -220,11 +209,6 @@ impl Sources {
             "self_test_keys",
             "Stored keys checked by the decryption self-test",
             counters.self_tested_keys(),
-        )?;
-        out.gauge(
-            "self_test_failed",
-            "Whether the last self-test found a volume's newest key damaged, or the escrow key unusable",
-            counters.self_test_failed().into(),
         )?;
         out.gauge(
             "self_test_invalid_keys",
@@ -273,11 +257,6 @@ impl Sources {
     }
 
     fn audit(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        out.gauge(
-            "audit_chain_conflict",
-            "Whether this server's audit log conflicts with a signed checkpoint, in which case it discloses no keys",
-            self.context.chain_conflict().is_some().into(),
-        )?;
         self.forwarding(out)?;
         let Some(syslog) = self.running.syslog.lock().clone() else { return Ok(()) };
         out.gauge(

@@ -2,7 +2,8 @@
 //! across restarts.
 //!
 //! A user's certificate is known at first only to the server that the user called. The servers list
-//! what they know in their status reports, and each merges the others' lists into its own.
+//! what they know in their status reports, and each merges the others' lists into its own when it
+//! checks the cluster.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,15 +15,12 @@ use holdfast_core::domain::{Expiry, Fingerprint, OperatorName, Timestamp};
 use holdfast_service::{Context, Usage};
 
 use super::tls_reload::TlsReloader;
-use super::validity::{learn_operators, own_certificates};
+use super::validity::own_certificates;
 
 /// Name of the file in the data directory that lists the expiry of the users' certificates.
 const FILE: &str = "operators.json";
 /// Interval between updates of the list in this server's status reports.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval at which the other servers' lists are merged. A certificate that only one server has
-/// seen is forgotten if that server is lost within this time.
-const MERGE_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between attempts to store the list after a failure.
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -46,8 +44,7 @@ pub(super) async fn publish(context: Arc<Context>, tls: Arc<TlsReloader>) {
     }
 }
 
-/// Loads the stored list, and then merges the other servers' lists and stores every change. Runs
-/// until the state store fails.
+/// Loads the stored list, and then stores every change.
 pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
     let stored = load(&data_dir.join(FILE)).unwrap_or_else(|error| {
         log_fault(&error);
@@ -62,21 +59,7 @@ pub(super) async fn keep(context: Arc<Context>, data_dir: PathBuf) {
             context.operator_certificates().record((name, first, usage), expiry);
         }
     }
-    // A server that does not answer must not delay the storing.
-    tokio::select! {
-        () = merge(&context) => {}
-        () = store_changes(&context, stored) => {}
-    }
-}
-
-async fn merge(context: &Context) {
-    loop {
-        tokio::time::sleep(MERGE_INTERVAL).await;
-        learn_operators(context, &context.consensus().statuses(true).await.members);
-        if let Err(fault) = context.forget_former_operators() {
-            return context.report_fault(&fault);
-        }
-    }
+    store_changes(&context, stored).await;
 }
 
 /// Stores the list whenever it differs from `stored`. A user who is seen once may not return before

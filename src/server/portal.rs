@@ -23,6 +23,7 @@ mod disclose;
 mod evidence;
 mod exemptions;
 mod failover;
+mod faults;
 mod filter;
 mod find;
 mod form;

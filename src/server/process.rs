@@ -83,7 +83,7 @@ async fn load_and_serve(
         Ok(stop) => stop.shared(),
         Err(error) => return report_error(&error, EXIT_START_FAILED),
     };
-    let files = match unless_stopped(startup::load(args.sources), stop.clone()).await {
+    let files = match unless_stopped(startup::load(args.sources.clone()), stop.clone()).await {
         Some(Ok(files)) => files,
         Some(Err(LoadError::Invalid(error))) => return report_error(&*error, EXIT_USAGE),
         Some(Err(LoadError::Unavailable(error))) => return report_error(&error, EXIT_START_FAILED),
@@ -93,7 +93,15 @@ async fn load_and_serve(
         return report_error(&*error, EXIT_USAGE);
     }
     let clock = Arc::new(SystemClock);
-    let ended = serve_node(files, consensus, max_state_version, clock, stop.clone().boxed()).await;
+    let ended = serve_node(
+        files,
+        Some(args.sources),
+        consensus,
+        max_state_version,
+        clock,
+        stop.clone().boxed(),
+    )
+    .await;
     // A thread may still be using the corrupt state store, or be stuck in a loop on it. Only
     // replacing the process image stops that thread.
     if StateStore::needs_rebuild() {
@@ -186,20 +194,23 @@ fn reexec(ended: &Result<Outcome, Box<dyn Error + Send + Sync>>) {
 
 /// Opens a node's data directory and serves its ports until `stop` completes or the node fails.
 /// Raft runs on the runtime `consensus`. Unlike [`run`], this changes nothing about the process.
+/// With `sources`, the server reports a configuration with which it would not start again.
 ///
 /// The future is boxed so that the server is not compiled again in each crate that awaits it.
 pub fn serve_node(
     loaded: (Config, Credentials),
+    sources: Option<ConfigSources>,
     consensus: Handle,
     max_state_version: StateVersion,
     clock: SharedClock,
     stop: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<Outcome, Box<dyn Error + Send + Sync>>> {
-    Box::pin(start_and_serve(loaded, consensus, max_state_version, clock, stop))
+    Box::pin(start_and_serve(loaded, sources, consensus, max_state_version, clock, stop))
 }
 
 async fn start_and_serve(
     (config, credentials): (Config, Credentials),
+    sources: Option<ConfigSources>,
     consensus: Handle,
     max_state_version: StateVersion,
     clock: SharedClock,
@@ -221,6 +232,10 @@ async fn start_and_serve(
     // Close nothing after a fatal error. The storage engine syncs its file when it is closed, and
     // panics if the disk has failed.
     let open = ManuallyDrop::new(node.clone());
+    let mut watcher = tokio::task::JoinSet::new();
+    if let Some(sources) = sources {
+        watcher.spawn(crate::faults::watch_configuration(sources, node.faults().clone()));
+    }
     let ended = Server::new(config, node, credentials, clock).serve(listeners, stop).await;
     if !matches!(ended, Ok(Outcome::Failed(_))) {
         drop(ManuallyDrop::into_inner(open));

@@ -5,12 +5,12 @@
 //! After a crash at any point, the server asks for the same key again.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use holdfast_client::with_causes;
 use holdfast_core::crypto::{RenewalKey, RenewalPeriod, certificate_pem};
 use holdfast_core::domain::Timestamp;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::{Connector, Identity, renewal_client_config};
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::renewal_service_client::RenewalServiceClient;
@@ -34,29 +34,24 @@ pub(super) struct Renewer {
     context: Arc<Context>,
     tls: Arc<TlsReloader>,
     config: Config,
-    failing: AtomicBool,
 }
 
 impl Renewer {
     pub(super) const fn new(context: Arc<Context>, tls: Arc<TlsReloader>, config: Config) -> Self {
-        Self { context, tls, config, failing: AtomicBool::new(false) }
-    }
-
-    /// Returns whether the last attempt to obtain or to store a renewal failed.
-    pub(super) fn failing(&self) -> bool {
-        self.failing.load(Ordering::Relaxed)
+        Self { context, tls, config }
     }
 
     /// Renews the certificate whenever that is due. A reload of the files triggers a check.
-    pub(super) async fn run(self: Arc<Self>) {
+    pub(super) async fn run(self) {
         let (mut reloads, mut is_stored, mut last_fault) = (self.tls.watch_leaf(), true, None);
         loop {
             let renewed = self.renew_if_due().await;
             is_stored &= renewed != Ok(true);
             let stored = if is_stored { Ok(()) } else { self.store().await };
             is_stored = stored.is_ok();
-            let fault = renewed.and(stored).err();
-            self.failing.store(fault.is_some(), Ordering::Relaxed);
+            let result = renewed.and(stored);
+            self.context.consensus().faults().record(FaultKind::CertificateRenewal, &result);
+            let fault = result.err();
             if fault != last_fault {
                 self.log_change(fault.as_deref());
                 last_fault = fault;

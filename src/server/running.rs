@@ -11,7 +11,9 @@ use tokio::sync::watch;
 
 use crate::backups::BackupScheduler;
 use crate::config::backup::BackupConfig;
+use crate::faults::FaultHistory;
 use crate::forwarder::Forwarder;
+use crate::mailer::Mailer;
 use crate::syslog::SyslogSender;
 
 /// What the task that applies the settings shares with the API, the metrics and retention.
@@ -28,6 +30,10 @@ pub struct RunningServices {
     pub(crate) tokens: watch::Sender<Option<Arc<TokenVerifier>>>,
     /// The client of Active Directory.
     pub(crate) directory: watch::Sender<Option<Arc<Directory>>>,
+    /// The client of the mail server.
+    pub(crate) mailer: Mutex<Option<Arc<Mailer>>>,
+    /// How long this server has seen each fault.
+    pub(crate) fault_history: Mutex<FaultHistory>,
     /// The latest checks of the addresses of the servers from before a restore.
     pub(crate) former_servers: Arc<crate::former_servers::Checks>,
     /// The reason for each group that this server cannot apply.

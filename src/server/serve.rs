@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::limits;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::ConnectionCounters;
 use holdfast_proto::v1::escrow_service_server::SERVICE_NAME as ESCROW_SERVICE;
 use holdfast_replication::raft::Node;
@@ -30,6 +30,7 @@ use super::backups::{complete_rollbacks, keep_backup_key};
 use super::config::Config;
 use super::credentials::Credentials;
 use super::error::ServeError;
+use super::faults::{LocalFaults, Monitor};
 use super::former_servers::Watcher;
 use super::readiness::Readiness;
 use super::renewal::Renewer;
@@ -173,7 +174,7 @@ impl Server {
         let [client_port, peer_port] = <[Arc<ConnectionCounters>; 2]>::default();
         let [portal_port, self_service_port] = <[Arc<PortCounters>; 2]>::default();
         let mut background = JoinSet::new();
-        let (renewal, renewer) = self.spawn_certificate_watchers(&mut background)?;
+        let renewal = self.spawn_certificate_watchers(&mut background)?;
         let readiness = Readiness {
             context: Arc::clone(&self.context),
             sealing: Arc::clone(&self.sealing),
@@ -197,11 +198,11 @@ impl Server {
             peer_port: Arc::clone(&peer_port),
             portal_ports: [Arc::clone(&portal_port), Arc::clone(&self_service_port)],
             renewal: Arc::clone(&renewal),
-            renewer,
             retention: self.spawn_retention(&mut background, &running),
             running: Arc::clone(&running),
             tokens: token_metrics.clone(),
         };
+        background.spawn(self.monitor(&sources, &rpc).run());
         let registry = metrics::registry(sources, &rpc);
         let peer = self.peer_routes(&mut background, &renewal);
         let peer = self.peer_server((listeners.peer, peer), peer_port, &renewal);
@@ -257,17 +258,16 @@ impl Server {
     fn spawn_certificate_watchers(
         &self,
         background: &mut JoinSet<()>,
-    ) -> Result<(Arc<TlsReloader>, Arc<Renewer>), ServeError> {
+    ) -> Result<Arc<TlsReloader>, ServeError> {
         let renewal = Arc::new(TlsReloader::new(&self.config, &self.credentials)?);
         background.spawn(self.watch_tls_files(&renewal));
         background.spawn(self.watch_agent_cas(&renewal));
         let (context, tls) = (|| Arc::clone(&self.context), || Arc::clone(&renewal));
-        let renewer = Arc::new(Renewer::new(context(), tls(), self.config.clone()));
-        background.spawn(Arc::clone(&renewer).run());
+        background.spawn(Renewer::new(context(), tls(), self.config.clone()).run());
         background.spawn(expiry::watch(context(), tls()));
         background.spawn(operator_expiry::publish(context(), tls()));
         background.spawn(operator_expiry::keep(context(), self.config.data_dir.clone()));
-        Ok((renewal, renewer))
+        Ok(renewal)
     }
 
     /// Returns the middleware that authenticates access tokens with the current provider.
@@ -286,7 +286,7 @@ impl Server {
             Arc::clone(context),
             Arc::clone(sealing),
         ));
-        background.spawn(log_output::watch(self.node.faults().reporter(Component::LogOutput)));
+        background.spawn(log_output::watch(self.node.faults().reporter(FaultKind::LogOutput)));
         background.spawn(background_tasks::watch_seals(Arc::clone(context), Arc::clone(sealing)));
         background
             .spawn(background_tasks::run_self_tests(Arc::clone(context), Arc::clone(sealing)));
@@ -312,6 +312,19 @@ impl Server {
         let retention = Arc::new(Retention::new(Arc::clone(&self.context), location));
         background.spawn(Arc::clone(&retention).run());
         retention
+    }
+
+    /// Returns the task that checks the cluster and mails its faults.
+    fn monitor(&self, sources: &metrics::Sources, rpc: &RpcMetrics) -> Monitor {
+        let local = LocalFaults {
+            context: Arc::clone(&self.context),
+            sealing: Arc::clone(&self.sealing),
+            running: Arc::clone(&sources.running),
+            retention: Arc::clone(&sources.retention),
+            shed: rpc.shed.clone(),
+            events: Default::default(),
+        };
+        Monitor::new(local, Arc::clone(&self.credentials.authorities))
     }
 
     fn former_server_watcher(&self, tls: &Arc<TlsReloader>, running: &RunningServices) -> Watcher {

@@ -29,7 +29,7 @@ use holdfast_core::backoff::Backoff;
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::clock::SharedClock;
 use holdfast_core::domain::Timestamp;
-use holdfast_core::faults::{Component, FaultReporter, Faults};
+use holdfast_core::faults::{FaultKind, FaultReporter, Faults};
 use holdfast_core::tls::Identity;
 
 use super::checkpoints::{CheckpointFileError, CheckpointSink as _, access};
@@ -127,8 +127,8 @@ impl SyslogSender {
 
     /// Sends checkpoints to the syslog server whenever the spool has any, retrying with backoff.
     pub(super) async fn forward(self: Arc<Self>, renewal: Arc<TlsReloader>, faults: Faults) {
-        let server_fault = faults.reporter(Component::SyslogServer);
-        let spool_fault = faults.reporter(Component::SyslogSpool);
+        let server_fault = faults.reporter(FaultKind::SyslogServer);
+        let spool_fault = faults.reporter(FaultKind::SyslogSpool);
         let mut count = self.spool.count();
         let mut backoff = DELIVERY_BACKOFF;
         // The sender lives as long as the spool.

@@ -358,7 +358,7 @@ async fn the_metrics_show_calls_consensus_and_ports() {
         "holdfast_approvals_waiting 0.0",
         "holdfast_client_connections_total 1",
         "holdfast_client_tls_handshake_failures_total 0",
-        "holdfast_disk_low 0.0",
+        r#"holdfast_fault{kind="disk_low",severity="critical",node="1"} 0.0"#,
         "# EOF",
     ] {
         assert!(page.lines().any(|found| found == line), "{line}\nis not in\n{page}");

@@ -12,7 +12,7 @@ use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::{Leaf, NodeSigner, Renewals};
 use holdfast_core::domain::{Expiry, Fingerprint};
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::{Identity, client_port_config, peer_port_config};
 use holdfast_replication::raft::Node;
 use parking_lot::Mutex;
@@ -273,7 +273,7 @@ pub(super) async fn watch(
         .inspect_err(|error| tracing::error!(%error, event = "tls.sighup_unavailable", "SIGHUP can't be received"))
         .ok();
     let (thread, fault) =
-        (Bulkhead::new("certificates", 1), node.faults().reporter(Component::CertificateFiles));
+        (Bulkhead::new("certificates", 1), node.faults().reporter(FaultKind::CertificateFiles));
     let (config, subject) = (Arc::new(config), "a file of tls.* or portal.*");
     let own = Arc::clone(&config);
     // After a failure the stamps are `None`, because a repair need not change the files.

@@ -103,11 +103,15 @@ impl LongLivedCertificates {
         let mut listed = Vec::new();
         for (status, known) in reported(members) {
             let (id, name, kind) = (status.member.id, known.name.as_str(), known.kind());
-            if kind == CertificateKind::Server {
-                listed.push(encode(kind, format!("server {id}"), expiry_of(known), now));
+            let name = if kind == CertificateKind::Server {
+                format!("server {id}")
             } else if usage_of(kind).is_none() && !cas.contains(known) {
-                listed.push(encode(kind, format!("{name} of server {id}"), expiry_of(known), now));
-            }
+                format!("{name} of server {id}")
+            } else {
+                continue;
+            };
+            let expiry = encode(kind, name, expiry_of(known), now);
+            listed.push(v1::CertificateExpiry { node_id: id.get(), ..expiry });
         }
         // A signer that devices reject is listed as expired.
         let rejected = ValidityPeriod { begin: Timestamp::default(), end: Timestamp::default() };
@@ -196,7 +200,13 @@ pub(super) fn encode(
     now: Timestamp,
 ) -> v1::CertificateExpiry {
     let not_after_ms = expiry.not_after.as_millis();
-    v1::CertificateExpiry { name, not_after_ms, renewal_due: expiry.is_due(now), kind: kind.into() }
+    v1::CertificateExpiry {
+        name,
+        not_after_ms,
+        renewal_due: expiry.is_due(now),
+        kind: kind.into(),
+        node_id: 0,
+    }
 }
 
 fn reported(members: &[MemberStatus]) -> impl Iterator<Item = (&MemberStatus, &KnownCertificate)> {

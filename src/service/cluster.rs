@@ -316,13 +316,14 @@ impl ClusterService {
     }
 
     /// Returns the cluster status, including what this node knows about each member. If `all` is
-    /// set, the members are queried.
+    /// set, the members test themselves.
     ///
     /// # Errors
     /// Returns [`ServiceError::ShutOut`] if the members reject this node, since another node is
     /// then better informed.
     pub async fn status(&self, _: &Permit, all: bool) -> Result<Status, ServiceError> {
-        let view = self.context.consensus().statuses(all).await;
+        let consensus = self.context.consensus();
+        let view = if all { consensus.check_cluster().await } else { consensus.local_view() };
         if let (None, Some(why)) = (view.leader, &view.rejection_reason) {
             return Err(ServiceError::ShutOut(why.clone()));
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use holdfast_replication::raft::{RaftError, Refusal};
+use holdfast_replication::raft::RaftError;
 
 use super::{Context, Sealing, ServiceError};
 
@@ -27,19 +27,18 @@ impl Context {
 
     /// Checks that this node can commit the audit record of a disclosure and decrypt the key.
     pub async fn check_can_disclose(&self, sealing: &Sealing) -> Result<(), ServiceError> {
+        self.check_local_disclosure(sealing)?;
+        self.check_caught_up().await?;
+        self.refuse_sealed()
+    }
+
+    /// Checks the conditions of a disclosure that need neither a quorum nor the disk.
+    pub fn check_local_disclosure(&self, sealing: &Sealing) -> Result<(), ServiceError> {
         self.consensus().check_running()?;
         if let Some(why) = sealing.lacks_keys_because() {
             return Err(ServiceError::Sealed(why));
         }
         self.check_chain()?;
-        let node = self.consensus().metrics();
-        if node.disk_low {
-            return Err(RaftError::Refused(Refusal::DiskLow).into());
-        }
-        if node.clock_refuses_writes {
-            return Err(RaftError::Refused(Refusal::ClockAhead).into());
-        }
-        self.check_caught_up().await?;
-        self.refuse_sealed()
+        self.consensus().write_refusal().map_or(Ok(()), |why| Err(RaftError::Refused(why).into()))
     }
 }

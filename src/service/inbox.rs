@@ -81,6 +81,11 @@ impl Context {
         self.scan(move |view| query::request_of_record(view, &record, now)).await
     }
 
+    /// Returns one credential of each administrator.
+    pub async fn administrators(&self) -> Result<Vec<Actor>, ServiceError> {
+        self.scan(query::administrators).await
+    }
+
     /// Returns one credential of each person who can decide `request`, or any request.
     pub async fn deciders(&self, request: Option<Request>) -> Result<Vec<Actor>, ServiceError> {
         self.scan(move |view| query::deciders(view, request.as_ref())).await

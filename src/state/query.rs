@@ -71,7 +71,7 @@ pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pendin
 pub use credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
 pub(super) use decisions::has_confirmed_right;
 pub use decisions::{
-    Decider, Request, RequestKind, deciders, numbered_requests, request_of_record,
+    Decider, Request, RequestKind, administrators, deciders, numbered_requests, request_of_record,
 };
 use deletion::missing_record_error;
 pub use deletion::{cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted};

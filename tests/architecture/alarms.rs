@@ -7,7 +7,7 @@ const MANUAL: &str = include_str!("../../docs/troubleshoot/alerts.md");
 fn manual_documents_the_response_to_alerts() {
     let alarms: Vec<&str> =
         RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
-    assert!(alarms.len() > 20, "{alarms:?}");
+    assert_eq!(alarms.len(), RULES.matches("expr:").count(), "{alarms:?}");
     let headings: Vec<&str> = MANUAL.lines().filter_map(|line| line.strip_prefix("## ")).collect();
     let named = |alarm: &str| {
         let runbook = format!("runbook: \"troubleshoot/alerts.html#{}\"", alarm.to_lowercase());

@@ -385,8 +385,9 @@ fn every_page_is_in_the_summary() {
 
 #[test]
 fn manual_stays_within_the_page_limit() {
-    let generated = ["agent-configuration", "commands", "configuration", "metrics", "settings"]
-        .map(|name| format!("docs/reference/{name}.md"));
+    let generated =
+        ["agent-configuration", "commands", "configuration", "faults", "metrics", "settings"]
+            .map(|name| format!("docs/reference/{name}.md"));
     let mut pages = administrator_pages();
     pages.retain(|page| page.path != SUMMARY && !generated.contains(&page.path));
     assert!(pages.len() <= MAX_MANUAL_PAGES, "the manual has {} pages: merge some", pages.len());

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use holdfast_core::domain::{ProtectorId, SettingEdit};
+use holdfast_core::faults::{FaultKind, Severity};
 use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -206,7 +207,10 @@ impl Site {
         let mut faults = Vec::new();
         for member in status.map_err(|error| error.to_string())?.members {
             let node = member.node.unwrap().node_id;
-            faults.extend(member.faults.into_iter().map(|fault| (node, fault.component)));
+            let needs_attention =
+                |kind: &str| FaultKind::from_name(kind).definition().severity != Severity::Info;
+            let reported = member.faults.into_iter().filter(|fault| needs_attention(&fault.kind));
+            faults.extend(reported.map(|fault| (node, fault.kind)));
             faults.extend((!member.reachable).then(|| (node, "unreachable".to_owned())));
         }
         Ok(faults)
@@ -297,16 +301,12 @@ async fn fail_while_running(failure: Failure) {
     site.escrow_report_and_disclose().await;
     let status = wait_for("the status command lists the faults", WAIT_TIMEOUT, || async {
         let status = harness.run(&harness.administrator, &["cluster", "status"]).await;
-        let is_listed =
-            status.code() == 7 && status.stderr().contains("directory has been failing");
+        let is_listed = status.code() == 7 && status.stderr().contains("WARNING (directory");
         if is_listed { Ok(status.stderr()) } else { Err(status.stderr()) }
     });
     println!("{failure:?}:\n{}", status.await.unwrap());
     for node in 1..=3 {
-        assert_eq!(
-            harness.metric(node, "holdfast_component_failing{component=\"directory\"}").await,
-            1.0
-        );
+        assert_eq!(harness.metric(node, FaultKind::Directory).await, 1.0);
     }
     let threads = site.thread_files("comm");
     let waiting = threads.iter().filter(|name| BULKHEADS.contains(&name.trim_end())).count();

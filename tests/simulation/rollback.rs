@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::fs::Fs;
 use holdfast_core::fs::sim::{SimFs, Survivors};
 use holdfast_replication::raft::{Node, RaftError};
@@ -116,7 +116,7 @@ impl Rollback {
     }
 
     fn is_waiting(&self, id: u64) -> bool {
-        self.node(id).is_some_and(|node| node.faults().is_failing(Component::DiskCopiesWaiting))
+        self.node(id).is_some_and(|node| node.faults().is_failing(FaultKind::DiskCopiesWaiting))
     }
 
     fn set_round_trip(&self, millis: u64) {

@@ -55,7 +55,7 @@ where
 /// Returns the leader's id according to `node`.
 async fn leader(ops: &mut Caller, node: u64) -> u64 {
     let mut client = ClusterServiceClient::new(ops.channel(node));
-    let status = client.get_status(v1::GetStatusRequest { all_members: true }).await;
+    let status = client.get_status(v1::GetStatusRequest { all_members: false }).await;
     status.map_or(0, |status| status.into_inner().leader_id)
 }
 
@@ -86,7 +86,7 @@ fn leader_that_sends_heartbeats_but_no_entries_is_replaced() {
         let victim = first % 3 + 1;
         // The victim queries the other nodes' status. It will later use these connections for vote
         // requests and heartbeats.
-        assert_eq!(leader(&mut ops, victim).await, first);
+        assert_eq!(node(&ops, victim).statuses(true).await.leader, Some(NodeId::new(first)));
         ops.world.machines.lock()[&victim].closed.store(true, Ordering::Relaxed);
         ops.world.note(format!("n{victim} can't connect any more"));
         let request =
@@ -110,6 +110,24 @@ fn leader_that_sends_heartbeats_but_no_entries_is_replaced() {
         }
         wait_for_escrows(&ops, 1, 1_000).await;
     });
+}
+
+#[test]
+fn status_forbids_a_stop_only_beyond_the_supported_distance() {
+    for (one_way_ms, expected) in [((135, 165), &[][..]), ((210, 220), &["too_distant"])] {
+        run_scenario(1, one_way_ms, |mut ops| async move {
+            init_cluster(&mut ops).await;
+            wait_for_escrows(&ops, 20, 60_000).await;
+            for id in [1, 2, 3, 1, 2, 3] {
+                let mut client = ClusterServiceClient::new(ops.channel(id));
+                let status = client.get_status(v1::GetStatusRequest { all_members: true }).await;
+                let status = status.unwrap().into_inner();
+                let reasons = status.faults.iter().filter(|fault| fault.forbids_stop);
+                let reasons: Vec<_> = reasons.map(|fault| fault.kind.as_str()).collect();
+                assert_eq!((&*reasons, status.safe_to_stop), (expected, expected.is_empty()));
+            }
+        });
+    }
 }
 
 fn node(ops: &Caller, id: u64) -> Node {

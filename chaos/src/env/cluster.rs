@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use holdfast_client::{Client, ClientOptions};
+use holdfast_core::faults::{FaultKind, Severity};
 use holdfast_proto::v1;
 
 use super::command::call;
@@ -172,6 +173,13 @@ pub(crate) fn own_status(status: &v1::GetStatusResponse) -> Option<&v1::MemberSt
 /// Maximum number of entries that a healthy member may lag behind while writes continue.
 const MAX_LAG_ENTRIES: u64 = 2000;
 
+/// Returns false for a fault that only describes the past, such as frequent elections, and for the
+/// refusal of a sealed server, which callers wait for separately.
+fn needs_attention(fault: &v1::Fault) -> bool {
+    let kind = FaultKind::from_name(&fault.kind);
+    kind != FaultKind::CannotDisclose && kind.definition().severity != Severity::Info
+}
+
 fn health_problem(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String> {
     if status.leader_id == 0 {
         return Some("there is no leader".to_owned());
@@ -187,7 +195,9 @@ fn health_problem(status: &v1::GetStatusResponse, ids: &[u64]) -> Option<String>
                 return Some(format!("node {id} is at {} of {furthest}", m.applied_index));
             }
             Some(m) if m.lagging => return Some(format!("node {id} is catching up")),
-            Some(m) if !m.faults.is_empty() => return Some(format!("node {id}: {:?}", m.faults)),
+            Some(m) if m.faults.iter().any(needs_attention) => {
+                return Some(format!("node {id}: {:?}", m.faults));
+            }
             Some(_) => {}
         }
     }

@@ -4,6 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::http_get;
 use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
@@ -35,7 +36,7 @@ impl Fault for DiskFull {
             }
             let first = *hit.first().context("no target server")?;
             let low = poll_until(EFFECT_TIMEOUT, || async {
-                metric(first, "holdfast_disk_low").await.filter(|low| *low > 0.0)
+                metric(first, &FaultKind::DiskLow.series(first.id())).await.filter(|low| *low > 0.0)
             })
             .await;
             let seen = format!("{} MiB were taken, nothing is left", taken >> 20);

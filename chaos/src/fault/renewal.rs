@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DAY_MS, Timestamp};
+use holdfast_core::faults::FaultKind;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
@@ -49,7 +50,7 @@ async fn is_renewed(server: &Server) -> bool {
     let least = SystemClock.now().plus_days(RENEWED_DAYS).as_millis() / 1000;
     let until = metric(server, "holdfast_certificate_not_after_seconds").await;
     until.is_some_and(|until| until > least as f64)
-        && metric(server, "holdfast_certificate_renewal_failing").await == Some(0.0)
+        && metric(server, &FaultKind::CertificateRenewal.series(server.id())).await == Some(0.0)
 }
 
 /// Waits until a server has renewed its certificate and, if `logged_after` is given, has logged

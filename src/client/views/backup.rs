@@ -3,10 +3,7 @@
 use holdfast_proto::v1;
 use serde::Serialize;
 
-use super::problem::Problem;
 use crate::console::time;
-
-const HOUR_MS: u64 = 3_600_000;
 
 /// The output form of the status of the scheduled backups. Times are in milliseconds since the Unix
 /// epoch, and 0 if there was no such event.
@@ -63,19 +60,6 @@ impl BackupView {
         let at = time(*failure_ms);
         (!failure.is_empty()).then(|| format!("{at} on node {failure_node_id}: {failure}"))
     }
-
-    /// Describes an overdue backup; `None` if there is none. Each server reports a failing location
-    /// among its own faults.
-    pub(super) fn fault(&self) -> Option<Problem> {
-        let hours = self.late_ms / HOUR_MS;
-        let advice = if self.location.is_empty() {
-            "no backups are scheduled; set backup.to"
-        } else {
-            "see \"Back up the cluster\" in the manual"
-        };
-        let summary = format!("a backup has been overdue for {hours} hours");
-        self.overdue.then(|| Problem::with_remedy(summary, advice))
-    }
 }
 
 #[cfg(test)]
@@ -83,11 +67,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn missing_schedule_is_stated_and_is_a_fault_once_a_backup_is_overdue() {
+    fn missing_schedule_is_stated() {
         let new = BackupView::from(v1::BackupStatus::default());
         assert_eq!(new.summary(), "NOT SCHEDULED (set backup.to), none stored yet");
-        assert_eq!(new.fault(), None);
-        let old = BackupView { overdue: true, late_ms: 4 * HOUR_MS, ..new };
-        assert!(old.fault().unwrap().message.contains("4 hours: no backups are scheduled"));
     }
 }

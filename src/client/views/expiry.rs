@@ -3,7 +3,6 @@
 use holdfast_proto::v1::{self, CertificateKind};
 use serde::Serialize;
 
-use super::problem::Problem;
 use crate::console::time;
 
 /// The expiry of a certificate that the cluster depends on.
@@ -17,8 +16,6 @@ pub(super) struct ExpiryView {
     renewal_due: bool,
     /// Whether this is a user's certificate that is installed in a browser.
     in_browser: bool,
-    #[serde(skip)]
-    kind: CertificateKind,
 }
 
 impl From<v1::CertificateExpiry> for ExpiryView {
@@ -26,7 +23,7 @@ impl From<v1::CertificateExpiry> for ExpiryView {
         let kind = expiry.kind();
         let v1::CertificateExpiry { name, not_after_ms, renewal_due, .. } = expiry;
         let in_browser = kind == CertificateKind::UserInBrowser;
-        Self { name, not_after_ms, renewal_due, in_browser, kind }
+        Self { name, not_after_ms, renewal_due, in_browser }
     }
 }
 
@@ -41,35 +38,6 @@ impl ExpiryView {
                 time(until)
             ),
             until => format!("{} is valid until {}", self.name, time(until)),
-        })
-    }
-
-    /// Returns the summary and the remedy if an administrator has to renew the certificate. A user's
-    /// certificate is not a fault of the cluster: its holder renews it, or has left.
-    pub(super) fn fault(&self) -> Option<Problem> {
-        let remedy = match self.kind {
-            CertificateKind::EscrowSigner => {
-                "run `holdfast escrow-key renew-signer` with a valid node CA"
-            }
-            CertificateKind::EnrolmentCa => "run `holdfast cert agent-ca create --replace`",
-            CertificateKind::User | CertificateKind::UserInBrowser => return None,
-            CertificateKind::Server => {
-                "it is not renewed automatically (see \"Renew certificates and replace CAs\" in the manual)"
-            }
-            CertificateKind::Portal => {
-                "replace portal.cert and portal.key, or the certificate in the settings"
-            }
-            CertificateKind::ConfiguredCa => {
-                "replace the CA (see \"Renew certificates and replace CAs\" in the manual)"
-            }
-            CertificateKind::Unspecified => {
-                "see \"Renew certificates and replace CAs\" in the manual"
-            }
-        };
-        let message = format!("the certificate of {}: {remedy}", self.summary()?);
-        Some(Problem {
-            summary: format!("the certificate of {} must be renewed", self.name),
-            message,
         })
     }
 }

@@ -1,22 +1,20 @@
 //! Output types for the cluster status.
 
 mod custody;
+mod fault;
 mod member;
 
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use self::custody::NoticeView;
+pub use self::fault::FaultView;
 use self::member::MemberView;
 use super::backup::BackupView;
 use super::expiry::ExpiryView;
-use super::problem::Problem;
 use super::sync::SyncView;
 use crate::console::{Exit, Show, TextOutput, dash, time};
-
-/// Number of voters from which a cluster survives the failure of one.
-pub const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// The output form of the cluster status (leader, quorum and members), as the responding node
 /// reports it.
@@ -29,8 +27,10 @@ pub struct StatusView {
     pub(crate) leader_id: u64,
     /// Whether a majority of the voters responds.
     pub(crate) quorum: bool,
-    /// Whether a majority of the voters could still serve after any one server is stopped.
-    safe_to_stop: bool,
+    /// Whether any one server may be stopped.
+    pub safe_to_stop: bool,
+    /// Everything that is wrong, with the most urgent fault first.
+    pub faults: Vec<FaultView>,
     /// The cluster's state version. It increases by one once all members support the next version.
     state_version: u32,
     pub members: Vec<MemberView>,
@@ -69,23 +69,15 @@ struct RestoredView {
 impl From<v1::GetStatusResponse> for StatusView {
     fn from(status: v1::GetStatusResponse) -> Self {
         let notices = custody::notices(&status);
-        let mut members: Vec<_> = status.members.into_iter().map(MemberView::from).collect();
-        // A server that is down is listed once, and not again for each other server.
-        let reachable: Vec<_> =
-            members.iter().filter(|member| member.reachable).map(|member| member.node_id).collect();
-        for member in &mut members {
-            member.unreachable_voters.retain(|id| reachable.contains(id));
-        }
-        let voters = || members.iter().filter(|member| member.voter);
-        let majority = voters().count() / 2 + 1;
-        let serving = voters().filter(|member| member.is_serving()).count();
-        let has_diverged = members.iter().any(|member| !member.divergence.is_empty());
+        let members = status.members.into_iter().map(MemberView::from).collect();
+        let faults: Vec<_> = status.faults.into_iter().map(FaultView::from).collect();
         Self {
             cluster_id: status.cluster_id,
             answered_by: status.node_id,
             leader_id: status.leader_id,
-            quorum: voters().filter(|member| member.reachable).count() >= majority,
-            safe_to_stop: status.leader_id != 0 && serving > majority && !has_diverged,
+            quorum: !has(&faults, FaultKind::NoQuorum),
+            safe_to_stop: status.safe_to_stop,
+            faults,
             state_version: status.state_version,
             members,
             notices,
@@ -109,74 +101,20 @@ impl StatusView {
     /// Returns the exit code for this cluster status: failed on divergence, unavailable without a
     /// leader or quorum, partial if anything needs attention, otherwise success.
     pub fn exit(&self) -> Exit {
-        if self.members.iter().any(|member| !member.divergence.is_empty()) {
+        if has(&self.faults, FaultKind::StateDiverged) {
             Exit::Failed
         } else if self.leader_id == 0 || !self.quorum {
             Exit::Unavailable
-        } else if !self.problems().is_empty() {
+        } else if self.faults.iter().any(FaultView::needs_attention) {
             Exit::Partial
         } else {
             Exit::Ok
         }
     }
 
-    /// Describes the members whose state has diverged.
-    pub fn diverged(&self) -> String {
-        let diverged = self.members.iter().filter(|member| !member.divergence.is_empty());
-        let names: Vec<_> = diverged
-            .map(|member| format!("STATE DIVERGED: node {} {}", member.node_id, member.divergence))
-            .collect();
-        names.join("; ")
-    }
-
-    /// Explains why there is no leader, as far as the members' responses show.
-    pub fn leaderless(&self) -> String {
-        if self.quorum {
-            return "there is no leader at the moment, although a majority of the voters answers: an election is under way; \
-                    ask again in a few seconds"
-                .to_owned();
-        }
-        let missing = self.members.iter().filter(|member| !member.reachable);
-        let names: Vec<_> = missing.map(MemberView::unreachable).collect();
-        let mut faults = self.members.iter().flat_map(|member| &member.faults);
-        let advice = if faults.any(|fault| fault.component == Component::NameResolution.as_str()) {
-            "name resolution is failing: see \"Troubleshoot names and connections\" in the manual"
-        } else {
-            "start these servers or repair the network (see \"Troubleshoot names and connections\" in the manual); only if their disks are permanently lost, see \"Restore a cluster\" in the manual"
-        };
-        format!(
-            "there is no leader: no majority of the voters answers: {}; {advice}",
-            names.join("; ")
-        )
-    }
-
-    /// Describes the devices that wait for a group after a restore; `None` if there are none.
-    fn unplaced_devices(&self) -> Option<Problem> {
-        let count = self.restored.as_ref().map(|last| last.unplaced).filter(|count| *count > 0)?;
-        Some(Problem::with_remedy(
-            format!(
-                "the restore has lost the groups of {count} devices, whose new keys need an approval"
-            ),
-            "add each of `holdfast device list --state unplaced` to a group",
-        ))
-    }
-
-    /// Describes why no server may be stopped; `None` if any one server may be.
-    pub fn stop_blockers(&self) -> Option<String> {
-        let voters = self.members.iter().filter(|member| member.voter);
-        let blockers = voters.flat_map(MemberView::impairments).chain(self.missing_redundancy());
-        (!self.safe_to_stop).then(|| Problem::join(blockers))
-    }
-
-    /// Describes a cluster with fewer than three voters; `None` for a larger cluster.
-    fn missing_redundancy(&self) -> Option<Problem> {
-        let voters = self.members.iter().filter(|member| member.voter).count();
-        (voters < MIN_REDUNDANT_VOTERS).then(|| {
-            Problem::with_remedy(
-                format!("the cluster has {voters} of the {MIN_REDUNDANT_VOTERS} voters that it needs to survive a failure"),
-                "add a server with `holdfast cluster invite`"
-            )
-        })
+    /// Returns the faults of one server that need attention, with the most urgent first.
+    pub fn faults_of(&self, node: u64) -> impl Iterator<Item = &FaultView> {
+        self.faults.iter().filter(move |one| one.needs_attention() && one.node_ids.contains(&node))
     }
 
     /// Returns the lines about the sources of the root key, and the notices.
@@ -186,35 +124,10 @@ impl StatusView {
         let notices = self.notices.iter().map(|notice| ("NOTICE", notice.message.clone()));
         std::iter::once(("root key", dash(&sources.join(", ")))).chain(notices)
     }
+}
 
-    /// Describes everything that needs an administrator's attention; empty if nothing does.
-    pub fn problems(&self) -> String {
-        Problem::join(self.all_problems())
-    }
-
-    /// Describes everything that is wrong for the console, without commands. The list is empty only
-    /// if [`Self::exit`] is [`Exit::Ok`].
-    pub fn problem_summaries(&self) -> Vec<String> {
-        let worst = match self.exit() {
-            Exit::Failed => Some(self.diverged()),
-            Exit::Unavailable if self.quorum => {
-                Some("the servers are electing a leader".to_owned())
-            }
-            Exit::Unavailable => Some("no majority of the servers answers".to_owned()),
-            _ => None,
-        };
-        worst.into_iter().chain(self.all_problems().into_iter().map(|one| one.summary)).collect()
-    }
-
-    fn all_problems(&self) -> Vec<Problem> {
-        let mut problems: Vec<_> = self.members.iter().flat_map(MemberView::problems).collect();
-        problems.extend(self.missing_redundancy());
-        problems.extend(self.unplaced_devices());
-        problems.extend(self.backups.iter().filter_map(BackupView::fault));
-        problems.extend(self.syncs.iter().filter_map(SyncView::fault));
-        problems.extend(self.certificates.iter().filter_map(ExpiryView::fault));
-        problems
-    }
+fn has(faults: &[FaultView], kind: FaultKind) -> bool {
+    faults.iter().any(|fault| FaultKind::from_name(&fault.kind) == kind)
 }
 
 impl Show for StatusView {
@@ -234,7 +147,7 @@ impl Show for StatusView {
                 known(member.state_digest.get(..12).unwrap_or_default()),
                 known(&member.version),
                 number(member.newest_state_version.map(u64::from)),
-                dash(member.fault()),
+                dash(self.faults_of(member.node_id).next().map_or("", |worst| &worst.kind)),
             ]
         });
         let leader = if self.leader_id == 0 || !self.quorum {
@@ -254,7 +167,7 @@ impl Show for StatusView {
             "digest",
             "version",
             "state up to",
-            "error",
+            "fault",
         ];
         let lifted = match self.mass_recovery_until_ms {
             0 => "in force".to_owned(),
@@ -279,10 +192,7 @@ impl Show for StatusView {
         });
         let syncs = self.syncs.iter().map(|sync| ("sync", sync.summary()));
         let due = self.certificates.iter().filter_map(|one| Some(("RENEW", one.summary()?)));
-        let redundancy = self.missing_redundancy().map(|_| {
-            ("redundancy", "NONE: with fewer than three voters, no server may fail".to_owned())
-        });
-        let facts = facts.into_iter().chain(redundancy).chain(restored).chain(syncs).chain(due);
+        let facts = facts.into_iter().chain(restored).chain(syncs).chain(due);
         let facts = facts.chain(self.backups.iter().map(|backups| ("backups", backups.summary())));
         TextOutput::new().key_values(facts.chain(self.custody_facts())).line("").table(header, rows)
     }

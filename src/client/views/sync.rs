@@ -4,7 +4,6 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::SyncOutcome;
-use super::problem::Problem;
 use crate::console::time;
 
 /// The output form of one sync service's status for one source.
@@ -59,22 +58,5 @@ impl SyncView {
         let keys = if *keys == 0 { String::new() } else { format!(", {keys} keys") };
         let colon = if problem.is_empty() { "" } else { ": " };
         format!("{source} by {service}: {success}{keys}{state}{colon}{problem}")
-    }
-
-    /// Describes a fault that needs an administrator; `None` if there is none. A short outage, such
-    /// as the restart of a domain controller, is not one.
-    pub(super) fn fault(&self) -> Option<Problem> {
-        let Self { source, service, .. } = self;
-        if self.outcome == SyncOutcome::Denied {
-            return Some(
-                format!("sync service {service} may not read all keys of {source}").into(),
-            );
-        }
-        self.overdue.then(|| {
-            Problem::with_remedy(
-                format!("sync service {service} has had no successful pass over {source} for 15 minutes"),
-                &format!("check its log, or remove a retired source with `holdfast key sync --forget {source}`"),
-            )
-        })
     }
 }

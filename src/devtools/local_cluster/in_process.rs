@@ -66,8 +66,15 @@ async fn serve(
     let credentials = Credentials::load(&config)?;
     let stop = async move { while stop.changed().await.is_ok() {} };
     let (consensus, clock) = (Handle::current(), Arc::clone(clock));
-    match serve_node((config, credentials), consensus, StateVersion::NEWEST, clock, Box::pin(stop))
-        .await?
+    match serve_node(
+        (config, credentials),
+        None,
+        consensus,
+        StateVersion::NEWEST,
+        clock,
+        Box::pin(stop),
+    )
+    .await?
     {
         Outcome::Stopped => Ok(()),
         Outcome::Fenced => Err("the server is fenced".into()),

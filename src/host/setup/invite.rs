@@ -24,7 +24,6 @@ use holdfast_cli::{Context, NamedNode};
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, TextOutput};
 use holdfast_client::views::ChangedView;
-use holdfast_client::views::MIN_REDUNDANT_VOTERS;
 use holdfast_client::{Client, ErrorReason, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::compatibility::PROTOCOL_VERSION;
@@ -32,6 +31,7 @@ use holdfast_core::crypto::{
     Authority, RootKey, RootKeyId, RootKeyTransfer, certificate_pem, system_rng,
 };
 use holdfast_core::domain::{Actor, ClusterId, DenialSubject, Fingerprint, NodeId};
+use holdfast_core::faults::MIN_REDUNDANT_VOTERS;
 use holdfast_core::net::{host_and_port, parse_host};
 use holdfast_proto::setup::v1 as pb;
 use holdfast_proto::v1;

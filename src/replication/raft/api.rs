@@ -170,9 +170,7 @@ pub struct MemberReport {
     pub frozen: bool,
     /// Whether the member has no contact with a leader, or is still applying the log.
     pub lagging: bool,
-    /// The ids of the voters that the member cannot reach.
-    pub unreachable_voters: Vec<u64>,
-    /// The member's components and external dependencies that are failing.
+    /// The faults that the member observes.
     pub faults: Vec<holdfast_core::faults::Fault>,
     /// The certificates that the member uses or trusts, and those of the users that it knows.
     pub certificates: Vec<KnownCertificate>,
@@ -323,8 +321,6 @@ pub struct NodeMetrics {
     /// Time since the newest command in the newest snapshot, in milliseconds; `None` if there is no
     /// snapshot.
     pub snapshot_age_ms: Option<u64>,
-    /// Whether the state was found to differ from another member's at the same log index.
-    pub divergence: bool,
     /// Whether this node's clock is far ahead of a majority's, or of the cluster's counted time.
     pub clock_ahead: bool,
     /// Whether this node's clock is far behind a majority's, or the cluster's counted time.

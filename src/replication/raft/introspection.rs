@@ -6,7 +6,9 @@ use holdfast_core::domain::{NodeId, Timestamp};
 use holdfast_proto::v1::{IncomingSnapshot, SnapshotPhase, SnapshotProgress};
 use holdfast_state::{ClockStatus, StateMeta};
 
-use super::api::{ClusterView, Hello, Member, MemberReport, MemberStatus, NodeMetrics, RaftError};
+use super::api::{
+    ClusterView, Hello, Member, MemberReport, MemberStatus, NodeMetrics, RaftError, Refusal,
+};
 use super::node::Node;
 use crate::storage::snapshot::{IncomingPhase, IncomingProgress};
 
@@ -14,6 +16,18 @@ impl Node {
     /// Returns the cluster status as known to this node. If `all` is true, every other member is
     /// queried as well.
     pub async fn statuses(&self, all: bool) -> ClusterView {
+        let mut view = self.local_view();
+        let others =
+            view.members.iter_mut().filter(|one| all && one.member.id != self.0.identity.id);
+        let queries = others.map(|status| async move {
+            status.report = super::status::query(&self.0.link.peers, &status.member).await;
+        });
+        futures::future::join_all(queries).await;
+        view
+    }
+
+    /// Returns the cluster status with only this node's own report.
+    pub fn local_view(&self) -> ClusterView {
         let (leader, members) = {
             let metrics = self.0.link.raft.current_metrics();
             let membership = metrics.membership_config.membership();
@@ -24,17 +38,12 @@ impl Node {
                 .collect();
             (self.known_leader(&metrics), members)
         };
-        let asked = members.into_iter().map(|(member, voter)| async move {
-            let answer = if member.id == self.0.identity.id {
-                Ok(self.report())
-            } else if all {
-                super::status::query(&self.0.link.peers, &member).await
-            } else {
-                Err("not asked".to_owned())
-            };
-            MemberStatus { member, voter, report: answer }
+        let members = members.into_iter().map(|(member, voter)| {
+            let is_own = member.id == self.0.identity.id;
+            let report = if is_own { Ok(self.report()) } else { Err("not asked".to_owned()) };
+            MemberStatus { member, voter, report }
         });
-        let members = futures::future::join_all(asked).await;
+        let members = members.collect();
         let state_version = self.0.applied.version();
         ClusterView { state_version, leader, members, rejection_reason: self.rejection_reason() }
     }
@@ -54,7 +63,6 @@ impl Node {
         let (settings_revision, settings_error) = self.0.settings.lock().clone();
         MemberReport {
             lagging,
-            unreachable_voters: self.0.unreachable_voters.lock().clone(),
             settings_revision,
             settings_error,
             root_key_trouble: self.0.root_key_trouble.lock().clone(),
@@ -148,6 +156,17 @@ impl Node {
         meta
     }
 
+    /// Returns the number of elections in which this node was a candidate since it started.
+    pub fn elections(&self) -> u64 {
+        self.0.elections.load(Ordering::Relaxed)
+    }
+
+    /// Returns the reason for which this node would refuse any write. Does not read the disk.
+    pub fn write_refusal(&self) -> Option<Refusal> {
+        let clock = self.0.link.time.clock_is_ahead().then_some(Refusal::ClockAhead);
+        self.0.link.disk_low().then_some(Refusal::DiskLow).or(clock)
+    }
+
     /// Returns the node's current Raft, WAL and state store values for export as metrics.
     pub fn metrics(&self) -> NodeMetrics {
         let metrics = self.0.link.raft.current_metrics();
@@ -175,7 +194,7 @@ impl Node {
             committed_index: metrics.local_committed.as_ref().map_or(0, |id| id.index),
             applied_index: applied,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            elections: self.0.elections.load(Ordering::Relaxed),
+            elections: self.elections(),
             wal_fsyncs: wal.fsyncs(),
             wal_written_bytes: wal.written_bytes(),
             wal_disk_bytes: wal.disk_bytes(),
@@ -186,7 +205,6 @@ impl Node {
                 .snapshots
                 .current()
                 .map(|file| self.millis_since(file.meta().time)),
-            divergence: self.0.divergence.lock().is_some(),
             clock_ahead,
             clock_behind,
             clock_refuses_writes: time.clock_is_ahead(),

@@ -23,6 +23,7 @@ use super::barrier::ReadBarrier;
 use super::contact::ApplyProgress;
 use super::freezer::Freezer;
 use super::link::{LeaderLink, READ_TIMEOUT};
+use super::probe::SelfCheck;
 use crate::storage::layout::DataDir;
 use crate::storage::snapshot::Snapshots;
 use crate::storage::state_store::StateStore;
@@ -56,8 +57,7 @@ pub struct Inner {
     pub(crate) root_key_trouble: Mutex<String>,
     pub(crate) root_key_source: Mutex<RootKeySource>,
     pub(crate) certificates: Mutex<Vec<KnownCertificate>>,
-    /// The ids of the voters that have not responded to this node twice in a row.
-    pub(crate) unreachable_voters: Mutex<Vec<u64>>,
+    pub(crate) self_check: SelfCheck,
     /// Held while a snapshot is built, so that two builds do not count on the same free disk space.
     pub(crate) snapshot_lock: tokio::sync::Mutex<()>,
     pub(crate) faults: Faults,
@@ -243,6 +243,13 @@ impl Node {
         let written =
             holdfast_core::runtime::blocking(move || fs.write_atomically(&path, &content));
         written.await.map_err(|_| std::io::Error::other("the write was aborted"))?
+    }
+
+    /// Reads a file that [`Self::write_file`] has written.
+    pub async fn read_file(&self, name: &'static str) -> std::io::Result<Vec<u8>> {
+        let (fs, path) = (self.0.data_dir.fs().clone(), self.0.data_dir.path().join(name));
+        let read = holdfast_core::runtime::blocking(move || fs.read_file(&path));
+        read.await.map_err(|_| std::io::Error::other("the read was aborted"))?
     }
 
     /// Sets what this node's status reports state about the replicated settings.

@@ -263,10 +263,8 @@ impl PeerHandle {
     }
 
     /// Returns this node's status report.
-    pub fn status(&self) -> pb::StatusResponse {
-        let report = self.0.report();
-        let status = super::status::encode(&report);
-        pb::StatusResponse { status, certificates: report.certificates }
+    pub async fn status(&self, request: pb::StatusRequest) -> pb::StatusResponse {
+        self.0.answer_status(request).await
     }
 
     /// Returns this node's condition, and joins a rollback that was announced to this process.

@@ -110,6 +110,13 @@ fn is_no_response(status: &Status) -> bool {
     matches!(status.code(), Cancelled | DeadlineExceeded | Unavailable)
 }
 
+/// Returns the endpoint of a peer address. The dialler establishes TLS, and the URI only supplies
+/// the authority, so its scheme does not matter.
+fn endpoint(address: &str) -> Result<Endpoint, RaftError> {
+    Endpoint::from_shared(format!("http://{address}"))
+        .map_err(|error| RaftError::Membership(format!("peer address {address}: {error}")))
+}
+
 /// Connections to the other nodes.
 pub(crate) struct Peers {
     identity: Identity,
@@ -277,14 +284,20 @@ impl Peers {
         &self,
         member: &Member,
     ) -> Result<UnsealServiceClient<IdentifiedChannel>, RaftError> {
-        let (id, incarnation) = (member.id, Some(member.incarnation));
-        let identified_channel = self.identified_channel(
-            id,
-            &self.address(member)?,
-            incarnation,
-            ConnectionClass::Control,
-        )?;
-        Ok(UnsealServiceClient::new(identified_channel))
+        let interceptor = self.interceptor(member.id, Some(member.incarnation))?;
+        let channel = self.channel(member.id, &self.address(member)?, ConnectionClass::Control)?;
+        Ok(UnsealServiceClient::with_interceptor(channel, interceptor))
+    }
+
+    /// Returns a client with a connection of its own, for which a call waits at most `within`.
+    pub(crate) fn new_client(
+        &self,
+        member: &Member,
+        within: Duration,
+    ) -> Result<PeerClient, RaftError> {
+        let interceptor = self.interceptor(member.id, Some(member.incarnation))?;
+        let channel = self.dial.channel(&endpoint(&self.address(member)?)?, member.id, within)?;
+        Ok(PeerServiceClient::with_interceptor(channel, interceptor))
     }
 
     fn client_at(
@@ -294,20 +307,19 @@ impl Peers {
         incarnation: Option<Incarnation>,
         class: ConnectionClass,
     ) -> Result<PeerClient, RaftError> {
+        let interceptor = self.interceptor(to, incarnation)?;
         let client =
-            PeerServiceClient::new(self.identified_channel(to, address, incarnation, class)?);
+            PeerServiceClient::with_interceptor(self.channel(to, address, class)?, interceptor);
         Ok(client
             .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES))
     }
 
-    fn identified_channel(
+    fn interceptor(
         &self,
         to: NodeId,
-        address: &str,
         incarnation: Option<Incarnation>,
-        class: ConnectionClass,
-    ) -> Result<IdentifiedChannel, RaftError> {
+    ) -> Result<IdentityInterceptor, RaftError> {
         if self.is_denied(to) {
             let what = format!("the certificate of node/{to} was denied by an administrator");
             return Err(RaftError::Membership(what));
@@ -326,8 +338,7 @@ impl Peers {
             .collect();
         let values = values
             .map_err(|_| RaftError::Membership("an id is not a valid metadata value".into()))?;
-        let interceptor = IdentityInterceptor { values: values.into() };
-        Ok(InterceptedService::new(self.channel(to, address, class)?, interceptor))
+        Ok(IdentityInterceptor { values: values.into() })
     }
 
     fn channel(
@@ -348,10 +359,7 @@ impl Peers {
                 (PING_INTERVAL, RESPONSE_TIMEOUT)
             }
         };
-        // The dialler establishes TLS. The URI only supplies the authority, so its scheme does not
-        // matter.
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| RaftError::Membership(format!("peer address {address}: {error}")))?
+        let endpoint = endpoint(address)?
             .http2_keep_alive_interval(ping)
             .keep_alive_timeout(keepalive)
             .keep_alive_while_idle(true)

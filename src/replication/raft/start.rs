@@ -235,7 +235,7 @@ impl Node {
             root_key_trouble: Default::default(),
             root_key_source: Default::default(),
             certificates: Mutex::default(),
-            unreachable_voters: Mutex::default(),
+            self_check: Default::default(),
             snapshot_lock: tokio::sync::Mutex::default(),
             faults: Faults::default(),
             freezer,

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use holdfast_core::faults::Fault;
+use holdfast_core::faults::{Fault, FaultKind};
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::v1 as api;
 use holdfast_state::{AuditPosition, StateVersion};
 use prost::Message as _;
 
-use super::api::{Member, MemberReport, MemberRole, RaftError};
+use super::api::{Member, MemberReport, MemberRole, MemberStatus, RaftError};
 use super::peers::{ConnectionClass, Peers};
 
 /// Timeout for a member's status response.
@@ -17,17 +17,27 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Requests a member's status report. The error is human-readable.
 pub(crate) async fn query(peers: &Peers, member: &Member) -> Result<MemberReport, String> {
+    let timeout = peers.round_trips.extend(STATUS_TIMEOUT);
+    Ok(call(peers, member, pb::StatusRequest::default(), timeout).await?.0)
+}
+
+/// Sends a status request, and returns the member's report and announcements.
+pub(super) async fn call(
+    peers: &Peers,
+    member: &Member,
+    request: pb::StatusRequest,
+    timeout: Duration,
+) -> Result<(MemberReport, Vec<pb::Announcement>), String> {
     let mut client =
         peers.client(member, ConnectionClass::Control).map_err(RaftError::into_reason)?;
-    let mut request = tonic::Request::new(pb::StatusRequest {});
-    let timeout = peers.round_trips.extend(STATUS_TIMEOUT);
+    let mut request = tonic::Request::new(request);
     request.set_timeout(timeout);
     let answer = tokio::time::timeout(timeout, client.status(request)).await;
     let answer = answer.map_err(|_| format!("no answer within {timeout:.1?}"))?;
     let response = answer.map_err(|status| status.message().to_owned())?;
-    let pb::StatusResponse { status, certificates } = response.into_inner();
+    let pb::StatusResponse { status, certificates, announcements } = response.into_inner();
     let report = decode(&status).map_err(|error| error.to_string())?;
-    Ok(MemberReport { certificates, ..report })
+    Ok((MemberReport { certificates, ..report }, announcements))
 }
 
 /// Serialises a report for the peer port.
@@ -45,7 +55,8 @@ pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
         MemberRole::IsolatedLeader => api::MemberRole::IsolatedLeader,
     };
     let fault = |fault: &Fault| api::Fault {
-        component: fault.component.clone(),
+        kind: fault.kind.to_string(),
+        peer_id: fault.peer.unwrap_or(0),
         detail: fault.detail.clone(),
         duration_ms: u64::try_from(fault.duration.as_millis()).unwrap_or(u64::MAX),
     };
@@ -78,8 +89,29 @@ pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
         copied: report.from_disk_copy,
         frozen: report.frozen,
         lagging: report.lagging,
-        unreachable_voters: report.unreachable_voters.clone(),
         ..api::MemberStatus::default()
+    }
+}
+
+fn encode_node(member: &Member) -> api::NodeSpec {
+    api::NodeSpec {
+        node_id: member.id.get(),
+        peer_address: member.peer_address.clone(),
+        client_address: member.client_address.clone(),
+    }
+}
+
+/// Encodes a member's status for the API.
+pub fn encode_member(status: &MemberStatus) -> api::MemberStatus {
+    let reported = match &status.report {
+        Ok(report) => encode_report(report),
+        Err(why) => api::MemberStatus { error: why.clone(), ..Default::default() },
+    };
+    api::MemberStatus {
+        node: Some(encode_node(&status.member)),
+        incarnation: status.member.incarnation.to_string(),
+        voter: status.voter,
+        ..reported
     }
 }
 
@@ -92,7 +124,8 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
     };
     let audit = status.audit_head.as_ref().ok_or(WireError("audit_head is missing"))?;
     let fault = |fault: &api::Fault| Fault {
-        component: fault.component.clone(),
+        kind: FaultKind::from_name(&fault.kind),
+        peer: Some(fault.peer_id).filter(|id| *id != 0),
         detail: fault.detail.clone(),
         duration: Duration::from_millis(fault.duration_ms),
     };
@@ -127,7 +160,6 @@ pub(super) fn decode(bytes: &[u8]) -> Result<MemberReport, super::adapter::wire:
         from_disk_copy: status.copied,
         frozen: status.frozen,
         lagging: status.lagging,
-        unreachable_voters: status.unreachable_voters,
         certificates: Vec::new(),
     })
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::RootKeyId;
 use holdfast_core::domain::Text;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_service::{BackupService, Context, ServiceError};
 use holdfast_state::{StateMeta, StoredFile, query};
 
@@ -112,7 +112,7 @@ impl<'a> Inventory<'a> {
         if let Some(error) = unreadable {
             return Err(error.into());
         }
-        let is_clock_in_doubt = self.context.consensus().faults().is_failing(Component::Clock);
+        let is_clock_in_doubt = self.context.consensus().faults().is_failing(FaultKind::Clock);
         if newest.is_some() && newest != self.retained_after && !is_clock_in_doubt {
             self.apply_retention(&location, &files).await?;
             self.retained_after = newest;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use holdfast_client::console::time;
 use holdfast_core::crypto::RootKeyId;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_service::{BackupService, Context, Sealing, ServiceError, rotate_after_rollback};
 use holdfast_state::StateMeta;
 
@@ -29,7 +29,7 @@ pub(crate) async fn complete_rollbacks(context: Arc<Context>, sealing: Arc<Seali
         let unconfirmed = node.current_meta().unconfirmed_rollback().map(|rollback| {
             format!("the changes after {} may be lost", time(rollback.state_time.as_millis()))
         });
-        node.faults().record(Component::RollbackUnconfirmed, &unconfirmed.map_or(Ok(()), Err));
+        node.faults().record(FaultKind::RollbackUnconfirmed, &unconfirmed.map_or(Ok(()), Err));
         match rotate_after_rollback(&context, &sealing).await {
             // A sealed server is a fault of its own.
             Ok(()) | Err(ServiceError::Sealed(_)) => {}

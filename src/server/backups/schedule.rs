@@ -9,7 +9,7 @@ use futures::TryStreamExt as _;
 use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::BackupKey;
 use holdfast_core::domain::{NodeId, Text, Timestamp, limits};
-use holdfast_core::faults::{Component, Faults};
+use holdfast_core::faults::{FaultKind, Faults};
 use holdfast_service::{BackupService, Context, ServiceError};
 use holdfast_state::{BackupRecord, ClockStatus, StateMeta, StoreError, StoredFile, query};
 use parking_lot::Mutex;
@@ -148,8 +148,8 @@ impl BackupScheduler {
 
     /// Clears the faults of an earlier scheduler, when there is no longer one.
     pub(crate) fn clear_faults(faults: &Faults) {
-        faults.clear(Component::BackupLocation);
-        faults.clear(Component::BackupFiles);
+        faults.clear(FaultKind::BackupLocation);
+        faults.clear(FaultKind::BackupFiles);
     }
 
     /// Tests the location, creates backups when they are due, and checks the stored files. Runs
@@ -176,8 +176,8 @@ impl BackupScheduler {
         let (mut problems, faults) = (self.problems.lock(), self.context.consensus().faults());
         update(&mut problems);
         match problems.test.as_ref().or(problems.attempt.as_ref()) {
-            Some(problem) => faults.report(Component::BackupLocation, problem),
-            None => faults.clear(Component::BackupLocation),
+            Some(problem) => faults.report(FaultKind::BackupLocation, problem),
+            None => faults.clear(FaultKind::BackupLocation),
         }
     }
 
@@ -216,12 +216,12 @@ impl BackupScheduler {
             next_at = Instant::now() + if delay.is_zero() { CHECK_INTERVAL } else { delay };
             checked_for = newest;
             match checked {
-                Ok(()) => faults.clear(Component::BackupFiles),
+                Ok(()) => faults.clear(FaultKind::BackupFiles),
                 Err(InventoryError::Service(ServiceError::Store(fault))) => return fault,
                 // The outage is reported already, and must not replace the report of a loss.
                 Err(InventoryError::Unreadable(_))
-                    if faults.is_failing(Component::BackupLocation) => {}
-                Err(error) => faults.report(Component::BackupFiles, with_causes(&error)),
+                    if faults.is_failing(FaultKind::BackupLocation) => {}
+                Err(error) => faults.report(FaultKind::BackupFiles, with_causes(&error)),
             }
         }
     }
@@ -230,11 +230,11 @@ impl BackupScheduler {
     async fn check_for_newer_backups(&self) -> StoreError {
         let faults = self.context.consensus().faults();
         let [newer, unlisted] =
-            [Component::NewerBackup, Component::BackupFiles].map(|kind| faults.reporter(kind));
+            [FaultKind::NewerBackup, FaultKind::BackupFiles].map(|kind| faults.reporter(kind));
         let mut delay = Duration::ZERO;
         loop {
             // A location that hangs has few threads, which the test write and the backups need.
-            while faults.is_failing(Component::BackupLocation)
+            while faults.is_failing(FaultKind::BackupLocation)
                 || !self.context.consensus().knows_leader()
             {
                 unlisted.clear();

@@ -7,14 +7,13 @@ use holdfast_state::{Store, StoreError, query};
 use super::name::is_in_future;
 use crate::config::backup::Schedule;
 
-/// Time after which a backup that is due counts as overdue, in milliseconds. The alert
-/// `HoldfastBackupOverdue` has the same threshold.
-const OVERDUE_MS: u64 = 3 * 3_600_000;
+/// Time after which a backup that is due counts as overdue, in milliseconds.
+pub(crate) const OVERDUE_MS: u64 = 3 * 3_600_000;
 
 /// Returns the status of the scheduled backups, or `None` before the cluster is initialised.
 ///
 /// The next backup is due at the first scheduled time after the newest one, or after the oldest
-/// audit record. Without a schedule it is due a day later, so that the alert reports a cluster
+/// audit record. Without a schedule it is due a day later, so that a fault reports a cluster
 /// without backups. One that never had any, such as a test cluster, is not marked as overdue.
 pub(crate) fn backup_status(
     state: &impl Store,
@@ -44,14 +43,4 @@ pub(crate) fn backup_status(
         failure_node_id: failure.as_ref().map_or(0, |failure| failure.node.get()),
         failure: failure.map(|failure| failure.error.to_string()).unwrap_or_default(),
     }))
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn status_and_alert_have_the_same_threshold() {
-        let rules = include_str!("../../../deploy/prometheus/holdfast.rules.yml");
-        let hours = super::OVERDUE_MS / 3_600_000;
-        assert!(rules.contains(&format!("(holdfast_backup_overdue_seconds) > {hours} * 3600\n")));
-    }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::evidence::{Checkpoint, EvidenceError};
 use holdfast_core::domain::ClusterId;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::fs::parent;
 
 use super::{CheckpointFileError, CheckpointSink};
@@ -87,7 +87,7 @@ impl CheckpointFile {
 }
 
 impl CheckpointSink for CheckpointFile {
-    const COMPONENT: Component = Component::CheckpointFile;
+    const FAULT_KIND: FaultKind = FaultKind::CheckpointFile;
 
     fn path(&self) -> &Path {
         &self.path

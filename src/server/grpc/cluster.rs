@@ -8,7 +8,7 @@ use holdfast_core::domain::{
     Actor, FieldError, Fingerprint, NodeId, RequestId, Right, Text, limits,
 };
 use holdfast_proto::v1;
-use holdfast_replication::raft::{Member, MemberStatus, encode_report};
+use holdfast_replication::raft::{encode_member, encode_report};
 use holdfast_state::CommandBody;
 
 use super::api::{Api, handlers};
@@ -67,11 +67,16 @@ impl Api {
                 now,
             ));
         }
-        let response = v1::GetStatusResponse {
+        let mut response = v1::GetStatusResponse {
             backups: backup_status(self.context.consensus().state_store(), now)?,
             certificates,
             ..encode_status(&status)
         };
+        if all {
+            let mut list = crate::faults::assess(&self.context, &self.authorities, &status.view)?;
+            self.running.fault_history.lock().add_durations(&mut list);
+            (response.faults, response.safe_to_stop) = (list.encode(), list.is_safe_to_stop());
+        }
         let roles = self.context.roles(permit.caller())?;
         let sees_details = !permit.actor().is_operator()
             || Right::ReadConfiguration.roles().iter().any(|role| roles.contains(role));
@@ -276,6 +281,7 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
 /// Removes the configuration from a status, including every error text, which can quote it. What
 /// remains shows whether the cluster is healthy, and where a holder of a key share unseals it.
 fn health_only(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
+    status.faults.iter_mut().for_each(|fault| fault.details.clear());
     let mut texts = Vec::new();
     for member in status.members.iter_mut().chain(&mut status.joining) {
         member.set_root_key_source(v1::RootKeySource::Unspecified);
@@ -294,26 +300,4 @@ fn health_only(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
         "(hidden)".clone_into(text);
     }
     v1::GetStatusResponse { dual_control: false, root_key_split: false, ..status }
-}
-
-fn encode_node(member: &Member) -> v1::NodeSpec {
-    v1::NodeSpec {
-        node_id: member.id.get(),
-        peer_address: member.peer_address.clone(),
-        client_address: member.client_address.clone(),
-    }
-}
-
-/// Encodes a member's status for the API.
-pub fn encode_member(status: &MemberStatus) -> v1::MemberStatus {
-    let reported = match &status.report {
-        Ok(report) => encode_report(report),
-        Err(why) => v1::MemberStatus { error: why.clone(), ..Default::default() },
-    };
-    v1::MemberStatus {
-        node: Some(encode_node(&status.member)),
-        incarnation: status.member.incarnation.to_string(),
-        voter: status.voter,
-        ..reported
-    }
 }

@@ -52,7 +52,7 @@ pub struct RpcMetrics {
     calls: Family<CallLabels, Counter>,
     durations: Family<MethodLabels, Histogram>,
     in_flight: Gauge,
-    shed: Counter,
+    pub(crate) shed: Counter,
 }
 
 fn histogram() -> Histogram {

@@ -252,7 +252,7 @@ impl PeerService for PeerApi {
         request: Request<pb::StatusRequest>,
     ) -> Result<Response<pb::StatusResponse>, Status> {
         self.check(&request, Call::Status)?;
-        Ok(Response::new(self.node.status()))
+        Ok(Response::new(self.node.status(request.into_inner()).await))
     }
 
     async fn compare(

@@ -1,24 +1,36 @@
-//! The metrics of the server's failing components and external dependencies.
+//! The metric that renders the cluster's list of faults.
 
 use std::fmt;
 
-use holdfast_core::faults::Component;
+use holdfast_core::faults::{FaultKind, Scope};
+use prometheus_client::encoding::EncodeMetric as _;
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::gauge::ConstGauge;
 
 use super::{MetricWriter, Sources};
+use crate::faults::assess;
 
 impl Sources {
     pub(super) fn faults(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
-        let faults = self.context.consensus().faults();
         out.counter(
             "log_lines_dropped",
             "Log lines that were dropped because standard error did not accept them",
             holdfast_core::telemetry::stderr_queue().status().dropped,
         )?;
-        out.gauges(
-            "component_failing",
-            "Whether a component or an external dependency of this server is failing",
-            "component",
-            Component::ALL.iter().map(|one| (one.as_str(), faults.is_failing(*one).into())),
-        )
+        let view = self.context.consensus().last_check();
+        // The scrape fails rather than show a list that is empty without evidence.
+        let list =
+            assess(&self.context, self.renewal.authorities(), &view).map_err(|_| fmt::Error)?;
+        let help = "Whether the cluster has a fault of this kind, as this server sees it; the node is the affected server, or empty for the whole cluster";
+        let mut family = out.0.encode_descriptor("fault", help, None, MetricType::Gauge)?;
+        let members: Vec<_> = view.members.iter().map(|status| status.member.id.get()).collect();
+        for kind in FaultKind::ALL {
+            let nodes = if kind.definition().scope == Scope::Server { &*members } else { &[0] };
+            for node in nodes {
+                let value = ConstGauge::new(f64::from(list.has(*kind, *node)));
+                value.encode(family.encode_family(&kind.labels(*node))?)?;
+            }
+        }
+        Ok(())
     }
 }

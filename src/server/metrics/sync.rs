@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use holdfast_state::{SyncOutcome, SyncStatus, query};
+use holdfast_state::{SyncStatus, query};
 use prometheus_client::encoding::EncodeMetric as _;
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -16,7 +16,6 @@ impl Sources {
         let Ok(statuses) = query::syncs(self.context.consensus().state_store()) else {
             return Ok(());
         };
-        let now = self.context.cluster_time();
         let mut gauge = |name, help, value: &dyn Fn(&SyncStatus) -> u64| {
             let mut family = out.0.encode_descriptor(name, help, None, MetricType::Gauge)?;
             statuses.iter().try_for_each(|status| {
@@ -29,16 +28,6 @@ impl Sources {
             "sync_last_success_seconds",
             "Time of a sync service's last successful pass over a source, in seconds since the Unix epoch; 0 if there was none",
             &|status| status.succeeded_at.unwrap_or_default().as_millis() / 1000,
-        )?;
-        gauge(
-            "sync_overdue",
-            "Whether a sync service has had no successful pass over a source for 15 minutes",
-            &|status| status.is_overdue(now).into(),
-        )?;
-        gauge(
-            "sync_denied",
-            "Whether a source refused a sync service's login or withheld keys in the last pass",
-            &|status| (status.report.outcome == SyncOutcome::Denied).into(),
         )?;
         gauge(
             "sync_source_keys",

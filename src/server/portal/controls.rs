@@ -6,12 +6,14 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::IntoResponse as _;
 use holdfast_auth::Operation;
+use holdfast_client::console::Exit;
 use holdfast_client::views::StatusView;
 use holdfast_proto::v1;
 
 use super::Portal;
 use super::catalogue::Action;
 use super::cell::{Cell, Tone, person_name, sentence};
+use super::faults::{FaultCard, tone};
 use super::frame::Frame;
 use super::layout::Page;
 use super::person::PortalUser;
@@ -114,11 +116,6 @@ pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser
     Ok(page.into_response())
 }
 
-/// Describes the cluster's problems; the text is empty if there are none.
-pub(super) fn cluster_problems(status: &StatusView) -> String {
-    status.problem_summaries().join("; ")
-}
-
 /// Adds the source of each server's root key, and the notices about the holders of keys, to a page.
 fn show_custody(page: &mut Page, status: &StatusView) {
     page.heading("Root key and CA keys", None);
@@ -145,27 +142,20 @@ pub(super) async fn cluster(
     }
     let intro = "The root key and the cluster's members are managed on the command line.";
     let mut page = Page::new(portal.frame(&person)?, "Servers", intro);
-    match cluster_problems(&status).as_str() {
-        "" => page.notice(Tone::Good, "All servers are healthy."),
-        problems => page.notice(Tone::Bad, format!("The cluster needs attention: {problems}.")),
+    if status.exit() == Exit::Ok {
+        page.notice(Tone::Good, "All servers are healthy.");
     }
+    page.faults(FaultCard { faults: status.faults.clone(), shows_details: true });
     let rows = status.members.iter().map(|member| {
-        let health = match (member.reachable, member.unsealed, member.fault()) {
-            (false, ..) => Cell::badge("Unreachable", Tone::Bad),
-            (_, Some(false), _) => Cell::badge("Sealed", Tone::Bad),
-            (_, _, "") => Cell::badge("Healthy", Tone::Good),
-            _ => Cell::badge("Needs attention", Tone::Warning),
+        let health = match status.faults_of(member.node_id).next() {
+            None => Cell::badge("Healthy", Tone::Good),
+            Some(_) if !member.reachable => Cell::badge("Unreachable", Tone::Bad),
+            Some(worst) => Cell::badge("Needs attention", tone(worst.severity)),
         };
-        let [role, fault] = [member.role, member.fault()].map(|text| Cell::text(sentence(text)));
-        Row::new([
-            Cell::text(format!("Server {}", member.node_id)),
-            health,
-            role,
-            Cell::text(&member.version),
-            fault,
-        ])
+        let server = Cell::text(format!("Server {}", member.node_id));
+        Row::new([server, health, Cell::text(sentence(member.role)), Cell::text(&member.version)])
     });
-    page.table(Table::new("Members", ["Server", "Health", "Role", "Version", "Problem"], rows));
+    page.table(Table::new("Members", ["Server", "Health", "Role", "Version"], rows));
     show_custody(&mut page, &status);
     show_certificates(&mut page, &raw);
     Ok(page.into_response())

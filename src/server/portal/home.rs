@@ -18,7 +18,7 @@ use super::cell::{Cell, Link, Status, Tone, grouped};
 use super::chart::Chart;
 use super::checklist::Checklist;
 use super::client_address::ViaProxy;
-use super::controls::cluster_problems;
+use super::faults::{FaultCard, tone};
 use super::frame::Frame;
 use super::person::PortalUser;
 use super::response::{Failure, HandlerResult, page};
@@ -66,8 +66,9 @@ struct ComplianceCard {
 #[template(path = "home.html")]
 struct HomePage {
     frame: Frame,
-    /// The cluster's problems; empty if there are none.
-    problems: String,
+    /// The cluster's faults; `None` for a user who may not see the servers.
+    faults: Option<FaultCard>,
+    is_unavailable: bool,
     checklist: Option<Checklist>,
     /// The devices that need attention.
     attention: Vec<Count>,
@@ -195,14 +196,10 @@ fn health(
     status: &StatusView,
     now_ms: u64,
 ) -> Vec<(&'static str, Cell)> {
-    let (all, serving) =
-        (&status.members, status.members.iter().filter(|one| one.is_serving()).count());
-    let servers = if serving < all.len() {
-        Cell::badge(format!("{serving} of {} healthy", all.len()), Tone::Bad)
-    } else if all.iter().any(|one| !one.fault().is_empty()) {
-        Cell::badge("Need attention", Tone::Warning)
-    } else {
-        Cell::badge(format!("{serving} of {serving} healthy"), Tone::Good)
+    let healthy = status.members.len();
+    let servers = match status.faults.iter().find(|fault| fault.needs_attention()) {
+        None => Cell::badge(format!("{healthy} of {healthy} healthy"), Tone::Good),
+        Some(worst) => Cell::badge("Need attention", tone(worst.severity)),
     };
     let backups = raw.backups.clone().unwrap_or_default();
     let backup = match backups.newest_ms {
@@ -233,7 +230,8 @@ pub(super) async fn show(
     let (mut attention, mut compliance) = (Vec::new(), None);
     let mut checklist = None;
     // Without a majority, the state of the servers is all that can be shown.
-    if status.exit() != Exit::Unavailable {
+    let is_unavailable = status.exit() == Exit::Unavailable;
+    if !is_unavailable {
         if frame.reads_devices {
             attention = portal.attention(&person).await?;
             compliance = Some(portal.compliance(&person, frame.now_ms).await?);
@@ -241,12 +239,8 @@ pub(super) async fn show(
         let has_device = compliance.as_ref().is_some_and(|card| card.managed > 0);
         checklist = portal.checklist(&person, &frame, &raw, via_proxy, has_device).await?;
     }
-    let (problems, health) = if frame.may(Operation::ListSettings) {
-        (cluster_problems(&status), health(&raw, &status, frame.now_ms))
-    } else if status.exit() == Exit::Unavailable {
-        ("too few servers are available, so tell an administrator".to_owned(), Vec::new())
-    } else {
-        (String::new(), Vec::new())
-    };
-    Ok(page(&HomePage { frame, problems, checklist, attention, compliance, health }))
+    let sees_servers = frame.may(Operation::ListSettings);
+    let health = if sees_servers { health(&raw, &status, frame.now_ms) } else { Vec::new() };
+    let faults = sees_servers.then_some(FaultCard { faults: status.faults, shows_details: false });
+    Ok(page(&HomePage { frame, faults, is_unavailable, checklist, attention, compliance, health }))
 }

@@ -7,6 +7,7 @@ use http::HeaderValue;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 
 use super::cell::{Cell, Link, Tone};
+use super::faults::FaultCard;
 use super::form::{Field, Form};
 use super::frame::Frame;
 use super::params::Params;
@@ -21,6 +22,7 @@ enum Block {
     Text(String),
     Notice(Tone, String),
     Facts(Vec<(String, Cell)>),
+    Faults(FaultCard),
     Table(Table),
     Form(Form),
 }
@@ -64,6 +66,10 @@ impl Page {
     pub(super) fn facts<'a>(&mut self, facts: impl IntoIterator<Item = (&'a str, Cell)>) {
         let facts = facts.into_iter().map(|(label, cell)| (label.to_owned(), cell));
         self.blocks.push(Block::Facts(facts.collect()));
+    }
+
+    pub(super) fn faults(&mut self, card: FaultCard) {
+        self.blocks.push(Block::Faults(card));
     }
 
     pub(super) fn table(&mut self, table: Table) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::bulkhead::Bulkhead;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use tokio::task::JoinSet;
 
 use super::Server;
@@ -42,7 +42,7 @@ impl Server {
                 background.spawn(writer(Arc::new(file), newest).run());
             }
             Err(_) | Ok(Err(CheckpointFileError::Io { .. })) => {
-                let fault = self.node.faults().reporter(Component::CheckpointFile);
+                let fault = self.node.faults().reporter(FaultKind::CheckpointFile);
                 let opened = async move {
                     loop {
                         let opened = access(&thread, &fault, &path, load.clone()).await;

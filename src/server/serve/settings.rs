@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::domain::{SettingEdit, SettingGroup, Settings};
-use holdfast_core::faults::{Component, FaultReporter};
+use holdfast_core::faults::{FaultKind, FaultReporter};
 use holdfast_core::settings::ConfigError;
 use holdfast_service::{BackupService, SettingSecrets};
 use holdfast_state::{StoreError, query};
@@ -248,7 +248,7 @@ impl<'a> SettingsApplier<'a> {
                 self.spool_opening = None;
                 let config = SyslogConfig::read(reader)?;
                 let client = config.map(|own| Arc::new(SyslogClient::new(own.target, own.ca)));
-                let fault = Arc::new(self.server.node.faults().reporter(Component::SyslogSpool));
+                let fault = Arc::new(self.server.node.faults().reporter(FaultKind::SyslogSpool));
                 let transport = |client| ForwardTransport::Syslog(client, self.syslog_origin());
                 (
                     client.clone().map(transport),
@@ -261,8 +261,11 @@ impl<'a> SettingsApplier<'a> {
                 (webhook.map(|webhook| ForwardTransport::Webhook(Box::new(webhook))), None)
             }
             SettingGroup::Mail => {
+                *self.running.mailer.lock() = None;
                 let mailer = MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose()?;
-                (mailer.map(|mailer| ForwardTransport::Mail(Arc::new(mailer))), None)
+                let mailer = mailer.map(Arc::new);
+                self.running.mailer.lock().clone_from(&mailer);
+                (mailer.map(ForwardTransport::Mail), None)
             }
             SettingGroup::Backup => return self.start_backups(reader, tasks).map(|()| None),
             SettingGroup::Login => return self.start_logins(reader, tasks).map(|()| None),
@@ -317,10 +320,10 @@ impl<'a> SettingsApplier<'a> {
         let directory = directory.map(|directory| Arc::new(PasswordLogin::new(directory)));
         let faults = self.server.node.faults();
         if let Some(tokens) = &tokens {
-            tasks.spawn(Arc::clone(tokens).refresh_loop(faults.reporter(Component::LoginProvider)));
+            tasks.spawn(Arc::clone(tokens).refresh_loop(faults.reporter(FaultKind::LoginProvider)));
         }
         if let Some(login) = &directory {
-            tasks.spawn(Arc::clone(login).monitor(faults.reporter(Component::Directory)));
+            tasks.spawn(Arc::clone(login).monitor(faults.reporter(FaultKind::Directory)));
         }
         self.running.tokens.send_replace(tokens.clone());
         self.logins = PortalLogins {

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::domain::{ClusterId, Timestamp};
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::fs::{FileSystem as _, StdFs, parent};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -257,7 +257,7 @@ impl Spool {
 }
 
 impl CheckpointSink for Spool {
-    const COMPONENT: Component = Component::SyslogSpool;
+    const FAULT_KIND: FaultKind = FaultKind::SyslogSpool;
 
     fn path(&self) -> &Path {
         &self.dir

@@ -3,6 +3,7 @@
 use holdfast_client::evidence::{Checkpoint, EvidenceError};
 use holdfast_core::crypto::testing::now;
 use holdfast_core::domain::{AuditPosition, Role, Timestamp};
+use holdfast_core::faults::FaultKind;
 use holdfast_state::{Command, CommandBody, StateMeta};
 
 use super::*;
@@ -41,7 +42,7 @@ async fn started() -> TestServer {
 }
 
 async fn failing(running: &TestServer, value: u8) {
-    metric(running, r#"component_failing{component="checkpoint_file"}"#, value).await;
+    fault(running, FaultKind::CheckpointFile, value).await;
 }
 
 /// Waits until the metric has this value.
@@ -118,7 +119,7 @@ async fn audit_log_conflict_blocks_disclosures_and_checkpoints() {
         [(rewritten, "the chain was rewritten"), (cut_off, "the records after it are gone")];
     for (of, why) in cases {
         let (running, line) = with_checkpoint_of(of).await;
-        metric(&running, "audit_chain_conflict", 1).await;
+        fault(&running, FaultKind::AuditChainConflict, 1).await;
         let refused = disclose(&running).await.unwrap_err();
         let found = (refused.code(), reason(&refused));
         assert_eq!(found, (Code::Unavailable, "AUDIT_CHAIN_CONFLICT".to_owned()));
@@ -136,12 +137,12 @@ async fn audit_log_conflict_blocks_disclosures_and_checkpoints() {
         let running =
             TestServer::start_with(running.stop().await.0.started_again().await, config.clone())
                 .await;
-        metric(&running, "audit_chain_conflict", 1).await;
+        fault(&running, FaultKind::AuditChainConflict, 1).await;
         let bench = running.stop().await.0.started_again().await;
         std::fs::rename(&path, bench.dir.path().join("evidence")).unwrap();
         let running = TestServer::start_with(bench, config).await;
         wait_until_current(&running).await;
-        metric(&running, "audit_chain_conflict", 0).await;
+        fault(&running, FaultKind::AuditChainConflict, 0).await;
         unsealed(&running).await;
         disclose(&running).await.unwrap();
     }
@@ -159,7 +160,7 @@ async fn server_with_a_matching_checkpoint_appends_to_its_file() {
     wait_until_current(&running).await;
     let path = running.bench.dir.path().join("checkpoints");
     assert!(std::fs::read_to_string(path).unwrap().starts_with(&line));
-    metric(&running, "audit_chain_conflict", 0).await;
+    fault(&running, FaultKind::AuditChainConflict, 0).await;
     unsealed(&running).await;
     disclose(&running).await.unwrap();
 }
@@ -208,4 +209,10 @@ async fn a_checkpoint_that_does_not_verify_is_not_added() {
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     failing(&running, 1).await;
     assert_eq!(read(&running).unwrap(), before);
+}
+
+/// Waits until the server's metric of a fault equals `value`.
+pub(super) async fn fault(running: &TestServer, kind: FaultKind, value: u8) {
+    let series = kind.series(running.bench.context.node().get());
+    metric(running, series.trim_start_matches("holdfast_"), value).await;
 }

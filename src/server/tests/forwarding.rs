@@ -7,6 +7,7 @@ use holdfast_auth::oidc::testing::acceptor;
 use holdfast_core::crypto::WebhookKey;
 use holdfast_core::crypto::testing::TestCa;
 use holdfast_core::domain::{Role, Timestamp};
+use holdfast_core::faults::FaultKind;
 use holdfast_core::fs::private::replace_private;
 use holdfast_state::StateMeta;
 use http::{Request as HttpRequest, Response as HttpResponse, StatusCode};
@@ -19,7 +20,7 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-use super::checkpoints::metric;
+use super::checkpoints::{fault, metric};
 use super::*;
 
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
@@ -131,17 +132,17 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     };
     AdminServiceClient::new(running.alice().await).grant_role(request).await.unwrap();
     drop(refused);
-    let failing = r#"component_failing{component="webhook"}"#;
-    metric(&running, failing, 1).await;
-    metric(&running, r#"component_failing{component="records_file"}"#, 0).await;
+    let failing = FaultKind::Webhook;
+    fault(&running, failing, 1).await;
+    fault(&running, FaultKind::RecordsFile, 0).await;
     let running =
         TestServer::start_with(running.stop().await.0.started_again().await, config).await;
-    metric(&running, failing, 1).await;
+    fault(&running, failing, 1).await;
     receiver.received.lock().answers = StatusCode::NO_CONTENT;
     running.bench.grant(61, "carol", Role::HelpDesk).await;
     let all = receiver.wait_until_current(&running).await;
     assert_eq!(all, (1..=all.len() as u64).collect::<Vec<_>>(), "each once, in order");
-    metric(&running, failing, 0).await;
+    fault(&running, failing, 0).await;
     metric(&running, r#"audit_forward_lag_seconds{to="webhook"}"#, 0).await;
 
     let received = receiver.received.lock();

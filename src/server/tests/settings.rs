@@ -2,13 +2,14 @@
 
 use holdfast_auth::Operation;
 use holdfast_core::domain::{RequestId, SettingDefinition, SettingEdit, SettingKind};
+use holdfast_core::faults::FaultKind;
 use holdfast_core::settings::assignments;
 use holdfast_proto::v1::settings_service_client::SettingsServiceClient;
 use holdfast_service::SettingsChange;
 use holdfast_service::testing::alice;
 use holdfast_state::CommandBody;
 
-use super::checkpoints::metric;
+use super::checkpoints::{fault, metric};
 use super::*;
 
 /// Commits the settings in a TOML text without validating them. They must need no approval.
@@ -108,9 +109,9 @@ async fn paths_among_the_settings_reach_no_file_of_the_server_and_no_archive() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         // The forwarder runs regardless, and must refuse the file itself.
-        metric(&running, r#"component_failing{component="records_file"}"#, 1).await;
+        fault(&running, FaultKind::RecordsFile, 1).await;
     }
-    metric(&running, "component_failing{component=\"backup_location\"}", 1).await;
+    fault(&running, FaultKind::BackupLocation, 1).await;
     assert_eq!(std::fs::read(&archive).unwrap(), header);
     assert_eq!(std::fs::read_dir(&spool).unwrap().count(), 0);
 }

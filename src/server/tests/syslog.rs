@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::crypto::testing::now;
 use holdfast_core::domain::Role;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::{anonymous_port_config, peer_port_config};
 use holdfast_state::StateMeta;
 use parking_lot::Mutex;
@@ -13,10 +14,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use super::checkpoints::metric;
+use super::checkpoints::{fault, metric};
 use super::*;
 
-const FAILING: &str = r#"component_failing{component="syslog_server"}"#;
+const FAILING: FaultKind = FaultKind::SyslogServer;
 
 /// How the test syslog server handles a connection.
 #[derive(Clone)]
@@ -207,11 +208,11 @@ async fn no_checkpoint_is_lost_across_a_syslog_outage_and_a_restart() {
     let config = sending(&bench, collector.address.port(), None).await;
     let running = TestServer::start_with(bench, config.clone()).await;
     collector.wait_until_current(&running).await;
-    metric(&running, FAILING, 0).await;
+    fault(&running, FAILING, 0).await;
     metric(&running, "audit_syslog_waiting", 0).await;
     let port = collector.kill().await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
-    metric(&running, FAILING, 1).await;
+    fault(&running, FAILING, 1).await;
     wait_for_spooled(&running.bench, 1).await;
     // Clients of the server are not affected.
     EscrowServiceClient::new(running.agent().await)
@@ -227,7 +228,7 @@ async fn no_checkpoint_is_lost_across_a_syslog_outage_and_a_restart() {
         missed.iter().all(|sequence| received.contains(sequence)),
         "{missed:?} in {received:?}"
     );
-    metric(&running, FAILING, 0).await;
+    fault(&running, FAILING, 0).await;
     metric(&running, "audit_syslog_waiting", 0).await;
     metric(&running, "audit_syslog_lag_seconds", 0).await;
     metric(&running, r#"audit_forward_lag_seconds{to="syslog"}"#, 0).await;
@@ -244,7 +245,7 @@ async fn checkpoints_unread_by_a_crashed_syslog_server_are_resent() {
         let bench = Bench::ready().await;
         let config = sending(&bench, collector.address.port(), None).await;
         let running = TestServer::start_with(bench, config).await;
-        metric(&running, FAILING, 1).await;
+        fault(&running, FAILING, 1).await;
         let missed = wait_for_spooled(&running.bench, 1).await;
         assert!(*collector.connections.lock() > 0);
         let collector = TestSyslogServer::start(Behaviour::Plain, collector.kill().await).await;
@@ -287,7 +288,7 @@ async fn syslog_over_tls_authenticates_both_sides() {
     let config = sending(&bench, collector.address.port(), Some(&collectors)).await;
     let running = TestServer::start_with(bench, config).await;
     collector.wait_until_current(&running).await;
-    metric(&running, FAILING, 0).await;
+    fault(&running, FAILING, 0).await;
 
     // An impostor on the same port receives nothing.
     let port = collector.kill().await;
@@ -296,7 +297,7 @@ async fn syslog_over_tls_authenticates_both_sides() {
     let impostor = TlsAcceptor::from(anonymous_port_config(&other).unwrap());
     let impostor = TestSyslogServer::start(Behaviour::Tls(impostor), port).await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
-    metric(&running, FAILING, 1).await;
+    fault(&running, FAILING, 1).await;
     let missed = wait_for_spooled(&running.bench, 1).await;
     assert!(impostor.received.lock().is_empty());
     let collector = TestSyslogServer::start(behaviour, impostor.kill().await).await;
@@ -328,7 +329,7 @@ async fn missing_close_notify_causes_a_resend_once_one_has_been_seen() {
         assert!(Instant::now() < deadline);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    metric(&running, FAILING, 0).await;
+    fault(&running, FAILING, 0).await;
 
     let behaviour = Behaviour::Tls(acceptor.clone());
     let collector = TestSyslogServer::start(behaviour.clone(), collector.kill().await).await;
@@ -339,9 +340,9 @@ async fn missing_close_notify_causes_a_resend_once_one_has_been_seen() {
     let cut =
         TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor), collector.kill().await).await;
     running.bench.grant(61, "carol", Role::HelpDesk).await;
-    metric(&running, FAILING, 1).await;
+    fault(&running, FAILING, 1).await;
     let collector = TestSyslogServer::start(behaviour, cut.kill().await).await;
     collector.wait_until_current(&running).await;
-    metric(&running, FAILING, 0).await;
+    fault(&running, FAILING, 0).await;
     assert_eq!(unconfirmed().await, before);
 }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, AuditRecord, Detail, ExemptionSubject, GroupName,
-    LoginClaims, Right, Timestamp, limits,
+    LoginClaims, Right, Role, Timestamp, limits,
 };
 
 use super::controls::{all_approvals, mass_recovery_from, pending_changes_from};
@@ -184,14 +184,25 @@ fn exemption_of_record(
 /// Returns one credential of each person who can decide `request`, or any request if it is `None`.
 /// A login has the groups with which it was last used.
 pub fn deciders(store: &impl Store, request: Option<&Request>) -> Result<Vec<Actor>, StoreError> {
+    staff(store, |decider| match request {
+        Some(request) => decider.can_decide(store, request),
+        None => Ok(decider.has_role_for(RequestKind::Key)),
+    })
+}
+
+/// Returns one credential of each administrator who is not denied.
+pub fn administrators(store: &impl Store) -> Result<Vec<Actor>, StoreError> {
+    staff(store, |one| Ok(one.grants.iter().any(|grant| grant.role == Role::Administrator)))
+}
+
+fn staff(
+    store: &impl Store,
+    is_wanted: impl Fn(&Decider) -> Result<bool, StoreError>,
+) -> Result<Vec<Actor>, StoreError> {
     let mut people = BTreeMap::new();
     for one in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
         let decider = Decider { actor: one.identity, grants: one.grants };
-        let decides = match request {
-            Some(request) => decider.can_decide(store, request)?,
-            None => decider.has_role_for(RequestKind::Key),
-        };
-        if decides && denied_by(store, &decider.actor, None)?.is_none() {
+        if is_wanted(&decider)? && denied_by(store, &decider.actor, None)?.is_none() {
             people.insert(one.person, decider.actor);
         }
     }

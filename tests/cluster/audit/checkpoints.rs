@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use holdfast_client::Client;
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::{LocalNode, http_get, wait_for};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -148,8 +149,7 @@ async fn every_checkpoint_is_delivered_despite_syslog_and_leader_failures() {
     let (port, mut received) = syslog_server.kill().await;
     escrow().await;
     for node in harness.cluster.nodes() {
-        wait_for_metric_line(node, "holdfast_component_failing{component=\"syslog_server\"} 1.0")
-            .await;
+        wait_for_metric_line(node, &(FaultKind::SyslogServer.series(node.id()) + " 1.0")).await;
     }
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
@@ -163,8 +163,7 @@ async fn every_checkpoint_is_delivered_despite_syslog_and_leader_failures() {
     syslog_server.wait_for_checkpoints(&[1, 2, 3], missed).await;
     for node in harness.cluster.nodes() {
         wait_for_metric_line(node, "holdfast_audit_syslog_waiting 0.0").await;
-        wait_for_metric_line(node, "holdfast_component_failing{component=\"syslog_server\"} 0.0")
-            .await;
+        wait_for_metric_line(node, &(FaultKind::SyslogServer.series(node.id()) + " 0.0")).await;
     }
 
     // The checkpoints on the syslog server are all that an auditor needs.
@@ -221,7 +220,8 @@ async fn checkpoints_reveal_a_cluster_rollback() {
     harness.cluster.start_nodes().await.unwrap();
     harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
     for node in harness.cluster.nodes() {
-        wait_for_metric_line(node, "holdfast_audit_chain_conflict 1.0").await;
+        wait_for_metric_line(node, &(FaultKind::AuditChainConflict.series(node.id()) + " 1.0"))
+            .await;
     }
     let (addresses, ca) = (harness.cluster.endpoints(), harness.cluster.client_ca());
     let helen = harness.short_deadline_client(&addresses, &ca, &harness.help_desk);

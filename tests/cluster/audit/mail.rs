@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use holdfast_core::domain::{DeviceId, Text, User};
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use tokio::process::Command;
 use uuid::Uuid;
@@ -48,7 +49,7 @@ async fn deferred_recipients_block_no_others_and_get_mail_from_the_next_leader()
         disclose(&harness, &["early".to_owned()]).await;
         let leader = harness.cluster.leader().await.unwrap();
         let failing = wait_for("a failure", Duration::from_secs(2), || async {
-            let failing = "holdfast_component_failing{component=\"mail_server\"}";
+            let failing = FaultKind::MailServer;
             if harness.metric(leader, failing).await > 0.0 { Ok(()) } else { Err(String::new()) }
         });
         failing.await.map_err(|error| error.to_string())
@@ -81,4 +82,45 @@ async fn deferred_recipients_block_no_others_and_get_mail_from_the_next_leader()
         mailbox(dir.path(), name).await;
     }
     assert_eq!(mailbox(dir.path(), "bob").await, mail, "finished mail is not sent again");
+}
+
+/// Waits until the administrator has `count` mails, and returns their subjects' first lines.
+async fn subjects(dir: &Path, count: usize) -> Vec<String> {
+    let subjects = wait_for("mail about a fault", Duration::from_secs(240), || async {
+        let mail = std::fs::read_to_string(dir.join("ruth@corp.example")).unwrap_or_default();
+        let all = mail.lines().filter_map(|line| line.strip_prefix("Subject: Holdfast "));
+        let all: Vec<_> = all.map(str::to_owned).collect();
+        if all.len() >= count { Ok(all) } else { Err(mail) }
+    });
+    subjects.await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
+    let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/audit/mail_server.py");
+    let mut server = Command::new(python_with("aiosmtpd"));
+    server.arg(script).arg(port.to_string()).arg(dir.path()).kill_on_drop(true);
+    let _server = server.spawn().unwrap();
+    let config = format!(
+        "[mail]\nserver = 'smtp://127.0.0.1:{port}'\nfrom = 'holdfast@example.org'\naddresses.CORP = '{{name}}@corp.example'"
+    );
+    let mut harness = Harness::start_with(config.parse().unwrap()).await;
+    harness.wait_for_metric(1, FaultKind::NoMailRecipient, 1.0).await;
+    let grant = ["user", "grant", "ruth@corp.example", "administrator"];
+    harness.run(&harness.administrator, &grant).await.assert_code(0);
+    let leader = harness.cluster.leader().await.unwrap();
+    let (dead, survivor) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    harness.cluster.kill_node(dead).await.unwrap();
+    assert_eq!(subjects(dir.path(), 1).await, [format!("warning: Server {dead} does not answer.")]);
+
+    let transfer = ["cluster", "transfer", &survivor.to_string()];
+    harness.run(&harness.administrator, &transfer).await.assert_code(0);
+    harness.cluster.kill_node(leader).await.unwrap();
+    assert!(subjects(dir.path(), 2).await[1].starts_with("critical: Keys can be neither"));
+
+    for node in [leader, dead] {
+        harness.cluster.start_node(node).await.unwrap();
+    }
+    assert!(subjects(dir.path(), 3).await[2].starts_with("resolved: Keys can be neither"));
 }

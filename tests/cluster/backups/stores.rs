@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -15,7 +16,7 @@ use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, temporary_di
 use crate::support::stores::{CREDENTIALS, S3Server, Share};
 
 const MANUAL: &str = include_str!("../../../docs/operate/backup-bucket.md");
-const LOCATION_FAILING: &str = "holdfast_component_failing{component=\"backup_location\"}";
+const LOCATION_FAILING: FaultKind = FaultKind::BackupLocation;
 pub(super) const KEEP_ONE: &str = "keep_days = 0\nkeep_weeks = 0\nkeep_months = 0\n";
 
 /// Returns the first code block of a language after a heading of the manual.
@@ -89,7 +90,7 @@ async fn assert_only_backups_fail(harness: &Harness) {
         assert!(harness.log(node).contains("component.failed"));
         assert!(threads_on_the_share(harness, node) <= 3);
     }
-    assert!(!wait_for_status(harness, 7, "backup_location").await.contains("can't apply"));
+    assert!(!wait_for_status(harness, 7, "backup_location").await.contains("cannot apply"));
 }
 
 /// Asserts that SIGTERM ends every server, and starts them again.
@@ -238,8 +239,8 @@ async fn full_share_is_reported_until_it_has_space_and_a_wrong_clock_suppresses_
     let now = holdfast_client::console::time(SystemClock.now().as_millis() + 1000);
     harness.set_settings(&format!("backup.accept_loss_before = {now:?}")).await;
     for node in 1..=3 {
-        let failing = LOCATION_FAILING.replace("location", "files");
-        harness.wait_for_metric(node, &failing, 0.0).await;
+        let failing = FaultKind::BackupFiles;
+        harness.wait_for_metric(node, failing, 0.0).await;
     }
 }
 

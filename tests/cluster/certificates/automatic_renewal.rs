@@ -5,6 +5,7 @@ use holdfast_cli::pki::{IssuedPaths, Pki, Subject, Term};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{Leaf, read_pem_chain};
 use holdfast_core::domain::{DAY_MS, Fingerprint, NodeId, Role, Timestamp};
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::{Connector, provider_config};
 use holdfast_devtools::local_cluster::{choose_one, wait_for};
 use rustix::process::Signal;
@@ -17,7 +18,7 @@ use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, operat
 use crate::support::require;
 
 const NOT_AFTER: &str = "holdfast_certificate_not_after_seconds";
-const FAILING: &str = "holdfast_certificate_renewal_failing";
+const FAILING: FaultKind = FaultKind::CertificateRenewal;
 const USERS_DUE: &str = "holdfast_operator_certificates_due";
 
 pub(crate) fn days_ago(days: u64) -> Timestamp {
@@ -296,7 +297,7 @@ async fn a_portal_follows_the_servers_renewal_or_is_reported_and_users_are_remem
     .await
     .unwrap();
     for (node, due) in [(1, 0.0), (2, 1.0)] {
-        assert_eq!(harness.metric(node, "holdfast_portal_certificate_due").await, due);
+        assert_eq!(harness.metric(node, FaultKind::PortalCertificateDue).await, due);
     }
     assert_eq!(harness.metric(3, USERS_DUE).await, 0.0);
     let deny = ["cert", "deny", &lost, "--reason=lost"];

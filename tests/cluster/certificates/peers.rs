@@ -11,6 +11,7 @@ use holdfast_cli::pki::{CaKind, IssuedPaths};
 use holdfast_core::compatibility::PROTOCOL_VERSION;
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::NodeId;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::{Connector, Identity, peer_client_config};
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::peer::v1 as pb;
@@ -123,7 +124,7 @@ async fn call_all(channel: &Channel, claim: &Claim) -> Vec<(&'static str, Code)>
         ),
         ("forward", code(client.forward(futures::stream::empty()).await)),
         ("read_index", code(client.read_index(pb::ReadIndexRequest {}).await)),
-        ("status", code(client.status(pb::StatusRequest {}).await)),
+        ("status", code(client.status(pb::StatusRequest::default()).await)),
         ("compare", code(client.compare(pb::CompareRequest {}).await)),
         ("membership", code(client.membership(pb::MembershipRequest::default()).await)),
     ]
@@ -375,7 +376,8 @@ async fn a_state_that_differs_at_the_same_index_raises_an_alarm() {
     for node in [1, 2] {
         wait_for("the alarm is raised", WAIT_TIMEOUT, || async {
             let (_, page) = harness.page(node, "/metrics").await;
-            let raised = page.lines().any(|line| line == "holdfast_state_divergence 1.0");
+            let raised =
+                page.lines().any(|line| line == FaultKind::StateDiverged.series(node) + " 1.0");
             if raised { Ok(()) } else { Err(page) }
         })
         .await

@@ -4,13 +4,14 @@ use holdfast_cli::pki::{IssuedPaths, Subject};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{Authority, Leaf};
 use holdfast_core::domain::NodeId;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::{Connector, Identity, client_config};
 use rustix::process::Signal;
 
 use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key};
 
 const NOT_AFTER_METRIC: &str = "holdfast_certificate_not_after_seconds";
-const RELOAD_FAILED_METRIC: &str = "holdfast_component_failing{component=\"certificate_files\"}";
+const RELOAD_FAILED_METRIC: FaultKind = FaultKind::CertificateFiles;
 
 /// Returns the serial number of the certificate that a server presents to a new connection.
 pub(crate) async fn presented_serial(harness: &Harness, node: u64) -> String {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{ProtectorId, Role};
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::enrolment::{Fleet, new_device};
@@ -163,7 +164,7 @@ impl Site {
 
     async fn wait_for_alarms(&self, [ahead, behind]: [f64; 2]) {
         let harness = &self.fleet.harness;
-        let failing = r#"holdfast_component_failing{component="clock"}"#;
+        let failing = FaultKind::Clock;
         for node in 1..=3 {
             harness.wait_for_metric(node, "holdfast_clock_ahead", ahead).await;
             harness.wait_for_metric(node, "holdfast_clock_behind", behind).await;

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use holdfast_cli::pki::IssuedPaths;
 use holdfast_core::crypto::Authority;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::tls::{Connector, Identity, client_config};
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
@@ -152,7 +153,7 @@ async fn snapshot_and_divergence_metrics_are_accurate() {
     let harness = Harness::start_with(small).await;
     let agent = harness.client(&harness.agent);
     for node in 1..=3 {
-        assert_eq!(metric(&harness, node, "holdfast_state_divergence").await, "0.0");
+        assert_eq!(metric(&harness, node, &FaultKind::StateDiverged.series(node)).await, "0.0");
         assert_eq!(metric(&harness, node, "holdfast_clock_ahead").await, "0.0");
         assert_eq!(metric(&harness, node, "holdfast_clock_behind").await, "0.0");
     }

@@ -162,8 +162,8 @@ def wait_until_ready():
 
 
 def wait_for_fault(is_failing):
-    sample = f'holdfast_component_failing{{component="name_resolution"}} {int(is_failing)}'
-    wait_for(f"all servers have {sample}", lambda: all(sample in page(host, "metrics")[1] for host in SERVERS))
+    sample = 'holdfast_fault{kind="name_resolution",severity="warning",node="%d"} %d'
+    wait_for(f"name resolution fails: {is_failing}", lambda: all(sample % (host, is_failing) in page(host, "metrics")[1] for host in SERVERS))
 
 
 def fault(host, rule=None):
@@ -220,10 +220,39 @@ def all_name_servers_fail():
     restart(SERVERS, forget=True)
     wait_for_fault(True)
     run(1, "echo 10.9.0.1 keys1.test >> /etc/hosts")
-    fails(1, "holdfast cluster status", 3, "name resolution is failing")
+    fails(1, "holdfast cluster status", 3, "Name resolution is failing")
     fault(SWITCH)
     wait_for_fault(False)
     wait_until_ready()
+
+
+def faults_behind_open_connections():
+    boot(["10.9.0.{}"], GOOD_DNS)
+    install()
+
+    def wait_for_status(code, words=""):
+        def has_status():
+            results = [attempt(1, f"holdfast cluster status {flag}") for flag in ("", "--safe-to-stop")]
+            return all(found == code and words in output for found, output, _ in results)
+        wait_for(f"both checks exit with {code}: {words}", has_status)
+
+    wait_for_status(0)
+    fault(3, "tcp dport 7402 tcp flags == syn drop")
+    wait_for_status(7, "New connections to server 3 fail")
+    assert 'holdfast_fault{kind="peer_connection",severity="warning",node="3"} 1' in page(1, "metrics")[1]
+    fault(3)
+    wait_for_status(0)
+
+    for host in SERVERS:
+        others = " ".join(NAMES[other] for other in SERVERS if other != host)
+        run(host, f"echo {GOOD_DNS} {others} >> /etc/hosts")
+    wait_for_status(7, "New connections to servers 1, 2 and 3 fail")
+    on_all(SERVERS, "sed -i '$d' /etc/hosts")
+    wait_for_status(0)
+
+    run(2, "echo mistake >> /etc/holdfast/server.toml; mkdir /var/lib/holdfast/data/write-test.tmp")
+    wait_for_status(7, "The configuration file cannot be loaded on server 2")
+    wait_for_status(7, "fails or hangs on server 2")
 
 
 def serve(port, session):

@@ -47,3 +47,8 @@ fn a_filtered_ipv6_address_and_a_silent_first_address_do_not_prevent_connections
 fn setup_works_on_ipv6_only_hosts_and_rejects_a_wrong_host_at_once() {
     run("ipv6_only");
 }
+
+#[test]
+fn a_blocked_peer_port_and_wrong_addresses_forbid_a_stop_while_old_connections_work() {
+    run("faults_behind_open_connections");
+}

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::Role;
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::Signal;
 
@@ -95,12 +96,14 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
     let stored = harness.run(admin, &["settings", "set", "backup.to", text(&share)]).await;
     assert!(stored.assert_code(7).stderr().contains("on node 2, the test write to backup.to"));
     let status = harness.run(admin, &["cluster", "status"]).await.assert_code(7);
-    assert!(status.stderr().contains("node 3: backup_location"), "{}", status.stderr());
+    assert!(
+        status.stderr().contains("cannot be written from servers 1, 2 and 3"),
+        "{}",
+        status.stderr()
+    );
     std::fs::create_dir(&share).unwrap();
     for node in 1..=3 {
-        harness
-            .wait_for_metric(node, "holdfast_component_failing{component=\"backup_location\"}", 0.0)
-            .await;
+        harness.wait_for_metric(node, FaultKind::BackupLocation, 0.0).await;
     }
     harness.run(admin, &["cluster", "status"]).await.assert_code(0);
 }

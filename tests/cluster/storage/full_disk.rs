@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use holdfast_client::{ClientError, ErrorKind, KeyQuery};
 use holdfast_core::domain::NodeId;
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 
@@ -16,7 +17,7 @@ use crate::support::harness::{
 use crate::support::load::Load;
 use crate::support::require;
 
-const DISK_LOW_METRIC: &str = "holdfast_disk_low";
+const DISK_LOW_METRIC: FaultKind = FaultKind::DiskLow;
 
 /// Starts three servers, each on its own small disk.
 async fn on_small_disks() -> Harness {
@@ -240,7 +241,7 @@ async fn i9_all_disks_full_rejects_writes_serves_reads_and_recovers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_snapshot_on_a_full_disk_is_reported_until_it_is_replaced() {
-    const SNAPSHOT_FAILING: &str = "holdfast_component_failing{component=\"snapshot\"}";
+    const SNAPSHOT_FAILING: FaultKind = FaultKind::Snapshot;
     require::root();
     let storage = toml::toml! {
         [storage]
@@ -281,7 +282,7 @@ async fn damaged_snapshot_on_a_full_disk_is_reported_until_it_is_replaced() {
     harness.cluster.start_node(node).await.unwrap();
     harness.wait_for_metric(node, SNAPSHOT_FAILING, 1.0).await;
     let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(7);
-    assert!(status.stderr().contains("snapshot has been failing"), "{}", status.stderr());
+    assert!(status.stderr().contains("WARNING (snapshot"), "{}", status.stderr());
     free(&harness, node).await;
     harness.wait_for_metric(node, SNAPSHOT_FAILING, 0.0).await;
 

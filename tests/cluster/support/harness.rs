@@ -14,6 +14,7 @@ use holdfast_core::domain::{
     DeviceId, KeyVersion, OperatorName, ProtectorId, ProtectorKind, Reason, RecoveryKey, Role,
     Text, User, VolumeId, VolumeKind,
 };
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions, http_get, wait_for};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -302,7 +303,8 @@ impl Harness {
     }
 
     /// Returns the value of a node's metric.
-    pub(crate) async fn metric(&self, node: u64, name: &str) -> f64 {
+    pub(crate) async fn metric(&self, node: u64, name: impl Series) -> f64 {
+        let name = &name.on(node);
         let address = self.cluster.node(node).unwrap().ports().http_address();
         let (_, page) = http_get(&address, "/metrics").await.unwrap();
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -310,7 +312,8 @@ impl Harness {
     }
 
     /// Waits until a node's metric equals `value`.
-    pub(crate) async fn wait_for_metric(&self, node: u64, name: &str, value: f64) {
+    pub(crate) async fn wait_for_metric(&self, node: u64, name: impl Series, value: f64) {
+        let name = &name.on(node);
         wait_for(&format!("{name} of node {node} is {value}"), WAIT_TIMEOUT, || async {
             let now = self.metric(node, name).await;
             if now == value { Ok(()) } else { Err(now.to_string()) }
@@ -482,4 +485,21 @@ pub(crate) fn set_clock(file: &Path, offset: &str) {
 pub(crate) fn write_file(path: &Path, bytes: &[u8]) {
     let mut file = File::create(path).unwrap();
     file.write_all(bytes).unwrap();
+}
+
+/// A series of a server's metrics, given by its full name or as a fault of that server.
+pub(crate) trait Series {
+    fn on(self, node: u64) -> String;
+}
+
+impl<T: AsRef<str> + ?Sized> Series for &T {
+    fn on(self, _: u64) -> String {
+        self.as_ref().to_owned()
+    }
+}
+
+impl Series for FaultKind {
+    fn on(self, node: u64) -> String {
+        self.series(node)
+    }
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use holdfast_core::faults::{Component, FaultReporter, Faults};
+use holdfast_core::faults::{FaultKind, FaultReporter, Faults};
 
 use super::*;
 use crate::fetch::Fetcher;
@@ -10,7 +10,7 @@ use crate::fetch::Fetcher;
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn reporter() -> FaultReporter {
-    Faults::default().reporter(Component::LoginProvider)
+    Faults::default().reporter(FaultKind::LoginProvider)
 }
 
 fn millis(n: u64) -> Duration {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use holdfast_core::domain::{Actor, RequestId};
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_state::{ClockStatus, Command, CommandBody, codec};
 
 use super::ticker::Ticker;
@@ -24,8 +24,8 @@ pub(super) async fn watch(node: Node) {
         let mut current = applied.clone();
         let has_changed = current.advance_clock(link.time.reading(applied.elapsed_ms()));
         match fault(&node, current.clock_status()) {
-            Some(detail) => node.faults().report(Component::Clock, detail),
-            None => node.faults().clear(Component::Clock),
+            Some(detail) => node.faults().report(FaultKind::Clock, detail),
+            None => node.faults().clear(FaultKind::Clock),
         }
         let is_outdated = has_changed
             || !current.clock_status().is_same_kind(applied.clock_status())

@@ -4,8 +4,7 @@
 //!
 //! Each node retains the digest at every 1024th index for a while (`applied.rs`), so that two nodes
 //! have an index in common even while writes continue. Every few seconds each node requests the
-//! other nodes' digests. The same exchange compares their clocks (`time.rs`), and shows whether the
-//! followers can reach each other, which they otherwise need only once the leader has failed.
+//! other nodes' digests. The same exchange compares their clocks (`time.rs`).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,8 +21,8 @@ use crate::raft::node::Node;
 use crate::raft::peers::{ConnectionClass, Peers};
 
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between comparisons while this node's clock is skewed or a voter is unreachable, so that
-/// the end of the fault is noticed soon.
+/// Interval between comparisons while this node's clock is skewed, so that the end of the fault is
+/// noticed soon.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for another node's response to a request for its state digests and clock.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -92,7 +91,6 @@ pub(crate) async fn query_other_members(node: &Node) -> Vec<(NodeId, pb::Compare
 pub(crate) async fn watch(node: Node) {
     let mut tick = Ticker::new(node.0.started, COMPARE_INTERVAL);
     let time = &node.0.link.time;
-    let mut silent_before = BTreeSet::new();
     while !node.is_stopping() {
         tokio::select! {
             biased;
@@ -115,15 +113,7 @@ pub(crate) async fn watch(node: Node) {
         let clocks: Vec<_> =
             answers.iter().map(|(_, answer)| Timestamp::from_millis(answer.now_ms)).collect();
         time.compare(&clocks, members.len(), node.0.applied.meta().accepted_time());
-        let mut silent = members;
-        silent.retain(|id| {
-            *id != node.0.identity.id.get() && answers.iter().all(|(other, _)| other.get() != *id)
-        });
-        // One lost response is no evidence of a fault.
-        let unreachable: Vec<_> = silent.intersection(&silent_before).copied().collect();
-        let is_connected = unreachable.is_empty();
-        (*node.0.unreachable_voters.lock(), silent_before) = (unreachable, silent);
-        if time.clock_is_ahead() || time.clock_is_behind() || !is_connected {
+        if time.clock_is_ahead() || time.clock_is_behind() {
             tick.reset_after(RECHECK_INTERVAL);
         }
     }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use tokio::time::sleep;
 
 use crate::raft::distance::RESPONSE_TIMEOUT;
@@ -51,7 +51,7 @@ async fn catch_up(node: &Node) {
 /// Reports a fault while copies prevent an election, and starts a rollback that needs no
 /// confirmation. Runs until the node stops.
 async fn watch_voters(node: &Node) {
-    let fault = node.faults().reporter(Component::DiskCopiesWaiting);
+    let fault = node.faults().reporter(FaultKind::DiskCopiesWaiting);
     while !node.is_stopping() {
         let survey = node.survey().await;
         let has_newest = survey.newest().is_some_and(|(newest, _)| newest.id == node.0.identity.id);

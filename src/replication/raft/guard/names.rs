@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_core::net::{self, SavedAddresses};
 use tokio::task::JoinSet;
 
@@ -27,7 +27,7 @@ pub(crate) async fn watch(node: Node, saved: SavedAddresses) {
         // Commands on this host call the server by its name, and use the saved addresses too.
         let own = [&node.0.options.client_address, &node.0.options.peer_address];
         let checked = net::check_names(&others, &own.map(|address| net::host_of(address)));
-        node.faults().record(Component::NameResolution, &checked);
+        node.faults().record(FaultKind::NameResolution, &checked);
         // A frozen or hung disk must not stop the checks.
         if saving.try_join_next().is_some() || saving.is_empty() {
             let saved = Arc::clone(&saved);

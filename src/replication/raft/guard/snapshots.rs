@@ -11,7 +11,7 @@ use std::io;
 use std::time::Duration;
 
 use holdfast_core::causes::with_causes;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 use holdfast_proto::peer::v1::SnapshotTurn;
 use holdfast_state::{Position, StoreError};
 use tokio::sync::MutexGuard;
@@ -65,7 +65,7 @@ pub(crate) async fn watch(node: Node) {
             }
             continue;
         }
-        node.faults().clear(Component::Snapshot);
+        node.faults().clear(FaultKind::Snapshot);
         let snapshot = node.0.snapshots.current().map(|file| (file.meta().last, file.bytes()));
         let last_bytes = snapshot.map_or(0, |(_, bytes)| bytes);
         let grown = growth.since(snapshot.and_then(|(at, _)| at), node.0.link.wal.disk_bytes());
@@ -192,7 +192,7 @@ async fn replace(node: &Node, damaged: Option<SnapshotFile>, lock: &MutexGuard<'
     let report = |remedy: &str| {
         let what =
             "the newest snapshot is damaged or missing, so the state store could not be rebuilt";
-        node.faults().report(Component::Snapshot, format!("{what}: {remedy}"));
+        node.faults().report(FaultKind::Snapshot, format!("{what}: {remedy}"));
     };
     let needed = damaged.as_ref().map_or(0, SnapshotFile::bytes);
     if node.0.link.disk_low() || node.0.snapshots.free_bytes().is_ok_and(|free| free <= needed) {

@@ -70,7 +70,7 @@ impl SettingsState {
         let mut faults = Vec::new();
         for member in &self.status.members {
             for fault in &member.faults {
-                if switch.components.iter().any(|own| own.as_str() == fault.component) {
+                if switch.faults.iter().any(|own| own.as_str() == fault.kind) {
                     let what = Cell::prose(sentence(&with_labels(&fault.detail)));
                     faults.push((format!("Fault on server {}", node_id(member)), what));
                 }

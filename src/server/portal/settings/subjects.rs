@@ -1,7 +1,7 @@
 //! The forms of the settings. A field has the name of its setting, whose kind selects the control.
 
 use holdfast_core::domain::SettingDefinition;
-use holdfast_core::faults::Component;
+use holdfast_core::faults::FaultKind;
 
 use crate::portal::form::{Control, Field};
 
@@ -33,7 +33,7 @@ pub(super) struct Switch {
     /// The label of the button that tests the connection, if there is one.
     pub(super) test: Option<&'static str>,
     /// The components whose faults concern the section.
-    pub(super) components: &'static [Component],
+    pub(super) faults: &'static [FaultKind],
 }
 
 impl Subject {
@@ -118,7 +118,7 @@ const BACKUPS: Section = Section {
         key: "backup.to",
         off: "Turn backups off",
         test: Some("Test the location"),
-        components: &[Component::BackupLocation, Component::BackupFiles],
+        faults: &[FaultKind::BackupLocation, FaultKind::BackupFiles],
     }),
     common: &[
         Field::text("backup.to", "Location").hint(
@@ -156,7 +156,7 @@ const MAIL: Section = Section {
         key: "mail.server",
         off: "Turn mail off",
         test: Some("Test the mail server"),
-        components: &[Component::MailServer],
+        faults: &[FaultKind::MailServer],
     }),
     common: &[
         Field::text("mail.server", "Mail server").hint(
@@ -189,7 +189,7 @@ const PROVIDER: Section = Section {
         key: "oidc.issuer",
         off: "Turn OpenID Connect and self-service off",
         test: Some("Test the login"),
-        components: &[Component::LoginProvider],
+        faults: &[FaultKind::LoginProvider],
     }),
     common: &[
         Field::text("oidc.issuer", "Issuer URL").hint("Exactly as the provider states it."),
@@ -249,7 +249,7 @@ const DIRECTORY: Section = Section {
         key: "directory.controllers",
         off: "Turn Active Directory and self-service off",
         test: Some("Test the login"),
-        components: &[Component::Directory],
+        faults: &[FaultKind::Directory],
     }),
     common: &[
         Field::text("directory.controllers", "Domain controllers")
@@ -269,7 +269,7 @@ const WEBHOOK: Section = Section {
         key: "audit.webhook",
         off: "Turn the webhook off",
         test: Some("Test the webhook"),
-        components: &[Component::Webhook],
+        faults: &[FaultKind::Webhook],
     }),
     common: &[
         Field::text("audit.webhook", "Webhook URL").hint("It must begin with https://."),
@@ -289,7 +289,7 @@ const SYSLOG: Section = Section {
         key: "audit.syslog",
         off: "Turn syslog off",
         test: Some("Test syslog"),
-        components: &[Component::SyslogServer, Component::SyslogSpool],
+        faults: &[FaultKind::SyslogServer, FaultKind::SyslogSpool],
     }),
     common: &[
         Field::text("audit.syslog", "Syslog server").hint("tls://HOST:PORT or tcp://HOST:PORT."),
@@ -304,7 +304,7 @@ const FILE: Section = Section {
         key: "audit.records_file",
         off: "Turn the file off",
         test: None,
-        components: &[Component::RecordsFile],
+        faults: &[FaultKind::RecordsFile],
     }),
     common: &[Field::text("audit.records_file", "File on each server")
         .hint("An absolute path that ends in .jsonl, outside the data directory.")],
@@ -317,7 +317,7 @@ const ACCOUNTS: Section = Section {
         key: "self_service.claims",
         off: "Turn self-service off",
         test: None,
-        components: &[],
+        faults: &[],
     }),
     common: &[
         Field::text("self_service.claims", "Account domains").hint(

@@ -2,6 +2,7 @@
 
 use holdfast_client::KeyQuery;
 use holdfast_core::domain::{DeviceId, Role};
+use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1::SyncOutcome::{self, Denied, Succeeded};
 
@@ -84,8 +85,8 @@ pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &
     wait_for_outcome(&harness, Denied, "may not read 2 of 2 recovery keys").await;
     let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(7);
     assert!(status.stdout().contains("by one: last success 20"), "{}", status.stdout());
-    let denied = format!("holdfast_sync_denied{{source=\"{}\",sync=\"two\"}}", samba.address);
-    harness.wait_for_metric(2, &denied, 1.0).await;
+    assert!(status.stderr().contains(&format!("{} by two", samba.address)), "{}", status.stderr());
+    harness.wait_for_metric(2, FaultKind::SyncDenied, 1.0).await;
 
     for mut service in services {
         service.kill().await.unwrap();

@@ -1,0 +1,314 @@
+//! The table of all kinds of faults, which is the only definition of a healthy cluster.
+
+crate::named_enum! {
+    /// How urgent a fault is, with the most urgent first.
+    #[derive(PartialOrd, Ord)]
+    pub enum Severity {
+        /// Users are waiting, or keys are at risk.
+        Critical = "critical",
+        /// The cluster serves, but has lost redundancy or a function.
+        Warning = "warning",
+        /// A person should act, although the cluster is healthy.
+        Info = "info",
+    }
+}
+
+/// What a fault is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// The cluster as a whole, whichever servers report the fault.
+    Cluster,
+    /// Individual servers.
+    Server,
+}
+
+/// The effect of a fault on the answer to whether a server may be stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StopEffect {
+    /// The fault has no effect on the answer.
+    Allows,
+    /// The affected server does not count towards the majority that must remain.
+    Impairs,
+    /// No server may be stopped, because it might not come back or the others might not continue.
+    Forbids,
+}
+
+/// The fixed properties of a kind of fault.
+#[derive(Debug, Clone, Copy)]
+pub struct Definition {
+    pub severity: Severity,
+    pub scope: Scope,
+    pub stop: StopEffect,
+    /// The template of [`FaultKind::summary`].
+    summary: &'static str,
+    /// What an administrator should do. The console shows the text too, so it quotes no command.
+    pub remedy: &'static str,
+    /// The command that the remedy needs; empty if there is none.
+    pub command: &'static str,
+}
+
+/// Defines [`FaultKind`] and its definitions from one table.
+macro_rules! kinds {
+    ($($variant:ident = $name:literal, $severity:ident, $scope:ident, $stop:ident,
+        $summary:literal, $remedy:literal $(, $command:literal)?;)+) => {
+        crate::named_enum! {
+            /// A kind of fault. Lists of faults have the order of the variants.
+            #[derive(PartialOrd, Ord)]
+            pub enum FaultKind { $($variant = $name),+ }
+        }
+
+        impl FaultKind {
+            /// All kinds, with the most urgent first.
+            pub const ALL: &[Self] = &[$(Self::$variant),+];
+
+            /// Returns the kind's row of the table.
+            pub const fn definition(self) -> Definition {
+                match self {
+                    $(Self::$variant => Definition {
+                        severity: Severity::$severity,
+                        scope: Scope::$scope,
+                        stop: StopEffect::$stop,
+                        summary: $summary,
+                        remedy: $remedy,
+                        command: concat!($($command)?),
+                    }),+
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    StateDiverged = "state_diverged", Critical, Server, Forbids,
+        "The state of {servers} differs from that of another server.",
+        "Follow \"The state has diverged\" in the manual.";
+    DiskCopiesWaiting = "disk_copies_waiting", Critical, Cluster, Forbids,
+        "Servers that were started from disk copies cannot elect a leader.",
+        "Start the missing servers, or confirm that the cluster continues from the newest log.",
+        "holdfast backup resume --config /etc/holdfast/server.toml";
+    NoQuorum = "no_quorum", Critical, Cluster, Forbids,
+        "Keys can be neither escrowed nor disclosed, because no majority of the voters answers.",
+        "Start the servers or repair the network; see \"There is no leader\" in the manual.";
+    NoLeader = "no_leader", Critical, Cluster, Forbids,
+        "There is no leader, although a majority of the voters answers.",
+        "An election takes a few seconds; otherwise see \"There is no leader\" in the manual.";
+    AllSealed = "all_sealed", Critical, Cluster, Forbids,
+        "No key can be disclosed, because every server that answers is sealed.",
+        "Provide the root key or its shares.", "holdfast root-key status";
+    FormerMemberServing = "former_member_serving", Critical, Cluster, Allows,
+        "A server from before the restore is running, and may disclose and accept keys.",
+        "Stop that server on its host, or fence it.", "holdfast cluster fence";
+    RollbackUnconfirmed = "rollback_unconfirmed", Critical, Cluster, Allows,
+        "The cluster has gone back in time, and no administrator has confirmed that.",
+        "Repeat the changes that were lost, confirm the restore, and unseal the cluster.",
+        "holdfast cluster confirm-restore";
+    AuditChainConflict = "audit_chain_conflict", Critical, Server, Impairs,
+        "The audit log of {servers} conflicts with a signed checkpoint, which stops disclosures.",
+        "Follow \"The audit log does not match a checkpoint\" in the manual.";
+    SelfTestFailed = "self_test_failed", Critical, Server, Impairs,
+        "Stored keys or the escrow key fail the decryption self-test on {servers}.",
+        "Follow \"Stored keys cannot be decrypted\" in the manual.";
+    EscrowSignerRefused = "escrow_signer_refused", Critical, Cluster, Allows,
+        "Devices reject the escrow signer's certificate, and escrow no keys.",
+        "Renew that certificate with a valid node CA.", "holdfast escrow-key renew-signer";
+    DiskLow = "disk_low", Critical, Server, Impairs,
+        "{Servers} {is} too low on disk space to accept writes.",
+        "Free some space, but delete nothing in the data directory.";
+
+    ServerUnreachable = "server_unreachable", Warning, Server, Impairs,
+        "{Servers} {does} not answer.",
+        "Start the service, or check the peer port and the name, before another server fails.";
+    NoRedundancy = "no_redundancy", Warning, Cluster, Forbids,
+        "The cluster has fewer than three voters, so no server may fail.",
+        "Add a server.", "holdfast cluster invite";
+    PeerConnection = "peer_connection", Warning, Server, Forbids,
+        "New connections to {servers} fail, so a restart or an election would fail too.",
+        "Check the firewalls for the peer port, and that the names resolve to the right addresses.";
+    TooDistant = "too_distant", Warning, Cluster, Forbids,
+        "Two voters are beyond the supported distance of 300 ms for a round trip.",
+        "Repair the link, or move a server closer to the others.";
+    Sealed = "sealed", Warning, Server, Impairs,
+        "{Servers} {is} sealed, and cannot decrypt keys.",
+        "Provide the root key or its shares.", "holdfast root-key status";
+    DiskCopy = "disk_copy", Warning, Server, Impairs,
+        "{Servers} started from a disk copy, and cannot vote before catching up with a leader.",
+        "Keep the other servers running.";
+    Frozen = "frozen", Warning, Server, Impairs,
+        "{Servers} {is} frozen for a disk copy.",
+        "Wait for the copy, or end the freeze on that host.", "holdfast backup thaw";
+    DiskStalled = "disk_stalled", Warning, Server, Impairs,
+        "A test write to the data directory fails or hangs on {servers}.",
+        "Check the disk; see \"The disk stalls\" in the manual.";
+    CatchingUp = "catching_up", Warning, Server, Impairs,
+        "{Servers} {is} catching up, or out of contact with the leader.",
+        "If this lasts, check the disk, the network and the log.";
+    CannotDisclose = "cannot_disclose", Warning, Server, Impairs,
+        "{Servers} would refuse a disclosure.",
+        "Remove the cause that the details name.";
+    RootKeySource = "root_key_source", Warning, Server, Forbids,
+        "The source of the root key is failing on {servers}.",
+        "Repair the key file or the command first, because a restarted server would be sealed.";
+    CertificateFiles = "certificate_files", Warning, Server, Forbids,
+        "The certificate files cannot be loaded on {servers}.",
+        "Repair the files first, because a stopped server would not start.";
+    ConfigurationFile = "configuration_file", Warning, Server, Forbids,
+        "The configuration file cannot be loaded on {servers}.",
+        "Correct the file first, because a stopped server would not start.";
+    Snapshot = "snapshot", Warning, Server, Forbids,
+        "A needed snapshot cannot be written on {servers}.",
+        "Check the disk and its free space.";
+    Unknown = "unknown", Warning, Server, Forbids,
+        "A fault that this version does not know is reported by {servers}.",
+        "Ask a server with the newer version for the status.";
+    Clock = "clock", Warning, Server, Allows,
+        "The clock is in doubt on {servers}.",
+        "Correct the time source; see \"Recover from a wrong clock\" in the manual.";
+    NameResolution = "name_resolution", Warning, Server, Allows,
+        "Name resolution is failing on {servers}.",
+        "Check the name servers; see \"Troubleshoot names and connections\" in the manual.";
+    NewerBackup = "newer_backup", Warning, Cluster, Allows,
+        "The backup location has a backup that is newer than the cluster's state.",
+        "Restore that backup, or repeat its changes and move it out of the backup location.";
+    BackupLocation = "backup_location", Warning, Server, Allows,
+        "Backups cannot be written from {servers}.",
+        "Repair the share or the bucket, or correct the backup settings.";
+    BackupOverdue = "backup_overdue", Warning, Cluster, Allows,
+        "The scheduled backup is more than three hours overdue.",
+        "Check the backup settings; see \"Back up the cluster\" in the manual.";
+    BackupFiles = "backup_files", Warning, Server, Allows,
+        "The check of the stored backups and audit archives fails on {servers}.",
+        "Find out who has changed or locked the files; see \"Back up the cluster\" in the manual.";
+    UnplacedDevices = "unplaced_devices", Warning, Cluster, Allows,
+        "A restore has lost the groups of some devices, so their new keys need an approval.",
+        "Add each of these devices to a group.", "holdfast device list --state unplaced";
+    CertificateDue = "certificate_due", Warning, Server, Allows,
+        "The certificate of {servers} expires soon, and was not renewed automatically.",
+        "Follow \"Renew a server certificate\" in the manual.";
+    PortalCertificateDue = "portal_certificate_due", Warning, Server, Allows,
+        "The portal's certificate must be renewed on {servers}.",
+        "Replace the certificate in the portal's settings, or its files on the server.";
+    EscrowSignerDue = "escrow_signer_due", Warning, Cluster, Allows,
+        "The escrow signer's certificate must be renewed.",
+        "Renew that certificate with a valid node CA.", "holdfast escrow-key renew-signer";
+    EnrolmentCaDue = "enrolment_ca_due", Warning, Cluster, Allows,
+        "The CA with which the cluster enrols devices must be replaced.",
+        "Create a new CA.", "holdfast cert agent-ca create --replace";
+    CaDue = "ca_due", Warning, Cluster, Allows,
+        "A CA that the servers trust must be replaced.",
+        "Follow \"Replace the CAs\" in the manual.";
+    SettingsNotApplied = "settings_not_applied", Warning, Server, Allows,
+        "{Servers} cannot apply some of the cluster's settings.",
+        "Correct the setting, or provide what it needs on the host.";
+    Directory = "directory", Warning, Server, Allows,
+        "The directory that checks passwords is failing for {servers}.",
+        "Repair the domain controllers, or correct the login settings.";
+    LoginProvider = "login_provider", Warning, Server, Allows,
+        "The OpenID Connect provider is failing for {servers}.",
+        "Repair the provider, or correct the login settings.";
+    MailServer = "mail_server", Warning, Server, Allows,
+        "The mail server accepts no mail from {servers}.",
+        "Repair the mail server, or correct the mail settings.";
+    SyslogServer = "syslog_server", Warning, Server, Allows,
+        "The syslog server accepts nothing from {servers}.",
+        "Repair the syslog server, or correct its settings.";
+    SyslogSpool = "syslog_spool", Warning, Server, Allows,
+        "The spool for the syslog server is failing on {servers}.",
+        "Repair the spool's directory.";
+    Webhook = "webhook", Warning, Server, Allows,
+        "The webhook accepts no audit records from {servers}.",
+        "Repair the receiver, or correct the webhook's settings.";
+    RecordsFile = "records_file", Warning, Server, Allows,
+        "The file of audit records cannot be written on {servers}.",
+        "Repair the file or its file system.";
+    CheckpointFile = "checkpoint_file", Warning, Server, Allows,
+        "The checkpoint file is failing on {servers}.",
+        "Repair the file or its file system.";
+    LogOutput = "log_output", Warning, Server, Allows,
+        "Log lines cannot be written on {servers}.",
+        "Repair the journal, or the program that reads the log.";
+    SyncDenied = "sync_denied", Warning, Cluster, Allows,
+        "A sync service may not read all keys of its source.",
+        "Restore the account's rights; see \"Prepare the source\" in the manual.";
+    SyncOverdue = "sync_overdue", Warning, Cluster, Allows,
+        "A sync service has had no successful pass for 15 minutes.",
+        "Read the service's log, or see \"Stop following a source\" in the manual.";
+
+    NoMailRecipient = "no_mail_recipient", Info, Cluster, Allows,
+        "Faults are mailed to nobody, because no administrator has a known address.",
+        "Follow \"Get mail about faults\" in the manual.";
+    BackupNotScheduled = "backup_not_scheduled", Info, Cluster, Allows,
+        "The cluster is more than a day old, and has no scheduled backups.",
+        "Choose a backup location in the settings.";
+    RehearsalOverdue = "rehearsal_overdue", Info, Cluster, Allows,
+        "No restore has been rehearsed for 100 days, or in the cluster's first week.",
+        "Follow \"Rehearse a restore\" in the manual.";
+    CertificateRenewal = "certificate_renewal", Info, Server, Allows,
+        "The automatic renewal of the certificate is failing on {servers}.",
+        "Check the other servers and the disk; see \"How servers renew\" in the manual.";
+    UserCertificateDue = "user_certificate_due", Info, Cluster, Allows,
+        "A user's certificate expires within 30 days, or has expired.",
+        "Ask the user to renew the certificate, or remove the roles of a user who has left.";
+    InvalidKeys = "invalid_keys", Info, Cluster, Allows,
+        "Devices have escrowed keys that cannot be decrypted.",
+        "Follow \"Stored keys cannot be decrypted\" in the manual.";
+    AuditNotForwarded = "audit_not_forwarded", Info, Cluster, Allows,
+        "Audit records or notifications have been waiting for ten minutes.",
+        "Check their destination; see \"Monitor forwarding\" in the manual.";
+    AuditRetentionBlocked = "audit_retention_blocked", Info, Cluster, Allows,
+        "Audit records are kept beyond their retention period.",
+        "Follow \"When records are kept\" in the manual.";
+    CheckpointsLost = "checkpoints_lost", Info, Server, Allows,
+        "Checkpoints in the spool of {servers} were damaged or removed in the last day.",
+        "Verify the audit log against the other servers' checkpoints.";
+    CheckpointsUnconfirmed = "checkpoints_unconfirmed", Info, Server, Allows,
+        "The syslog server did not confirm checkpoints from {servers} in the last hour.",
+        "Make the syslog server close TLS; see \"Delivery of checkpoints\" in the manual.";
+    FrequentElections = "frequent_elections", Info, Server, Allows,
+        "{Servers} started more than ten elections in the last hour.",
+        "Follow \"Elections are frequent\" in the manual.";
+    Overload = "overload", Info, Server, Allows,
+        "{Servers} rejected calls because of overload in the last minute.",
+        "Identify the caller, or raise limits.max_requests.";
+    SyncKeysRefused = "sync_keys_refused", Info, Cluster, Allows,
+        "The source of a sync service has keys that cannot be imported.",
+        "Give each computer in the service's log a new key, and delete the damaged one there.";
+    SyncCertificateDue = "sync_certificate_due", Info, Cluster, Allows,
+        "The certificate of a sync service expires within 30 days.",
+        "Issue a new certificate with the same name, and restart the service.";
+}
+
+impl FaultKind {
+    /// Returns the kind with this name. A name from a newer version is [`Self::Unknown`].
+    pub fn from_name(name: &str) -> Self {
+        Self::ALL.iter().copied().find(|kind| kind.as_str() == name).unwrap_or(Self::Unknown)
+    }
+
+    /// Returns the sentence that describes this fault of the servers with the ids in `nodes`.
+    pub fn summary(self, nodes: &[u64]) -> String {
+        let ids: Vec<_> = nodes.iter().map(u64::to_string).collect();
+        let (servers, is, does) = match ids.as_slice() {
+            [] => ("a server".to_owned(), "is", "does"),
+            [only] => (format!("server {only}"), "is", "does"),
+            [first @ .., last] => (format!("servers {} and {last}", first.join(", ")), "are", "do"),
+        };
+        let (initial, rest) = servers.split_at(1);
+        let template = self.definition().summary.replace("{is}", is).replace("{does}", does);
+        template
+            .replace("{servers}", &servers)
+            .replace("{Servers}", &(initial.to_uppercase() + rest))
+    }
+
+    /// Returns the labels of this kind in the metric `holdfast_fault`. The label `node` of a fault
+    /// of the whole cluster is empty.
+    pub fn labels(self, node: u64) -> [(&'static str, String); 3] {
+        let Definition { severity, scope, .. } = self.definition();
+        let node = if scope == Scope::Server { node.to_string() } else { String::new() };
+        [("kind", self.to_string()), ("severity", severity.to_string()), ("node", node)]
+    }
+
+    /// Returns the series of this kind as `/metrics` prints it.
+    pub fn series(self, node: u64) -> String {
+        let labels = self.labels(node).map(|(name, value)| format!("{name}=\"{value}\""));
+        format!("holdfast_fault{{{}}}", labels.join(","))
+    }
+}

@@ -1,0 +1,111 @@
+//! The list of faults, with one entry for each kind, and the rule for stopping a server.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use holdfast_core::faults::{FaultKind, Scope, Severity, StopEffect};
+use holdfast_proto::v1;
+
+/// All occurrences of one kind of fault.
+#[derive(Debug, Default)]
+pub(super) struct Entry {
+    /// The affected servers; empty for a fault of the whole cluster.
+    pub(super) nodes: BTreeSet<u64>,
+    /// Each distinct detail, with the servers that it comes from.
+    details: BTreeMap<String, BTreeSet<u64>>,
+    pub(super) duration: Duration,
+}
+
+impl Entry {
+    /// Adds a detail, unless it is empty.
+    pub(super) fn detail(&mut self, from: Option<u64>, text: &str) {
+        if !text.is_empty() {
+            self.details.entry(text.to_owned()).or_default().extend(from);
+        }
+    }
+
+    fn detail_lines(&self) -> Vec<String> {
+        let lines = self.details.iter().map(|(text, from)| {
+            let from: Vec<_> = from.iter().map(|id| format!("node {id}")).collect();
+            if from.is_empty() { text.clone() } else { format!("{}: {text}", from.join(", ")) }
+        });
+        lines.collect()
+    }
+}
+
+/// The faults of the cluster, as one server sees them.
+#[derive(Debug, Default)]
+pub(crate) struct FaultList {
+    pub(super) entries: BTreeMap<FaultKind, Entry>,
+    pub(super) voters: BTreeSet<u64>,
+    /// Whether this server knows a leader, or reaches a member that leads.
+    pub(super) has_leader: bool,
+}
+
+impl FaultList {
+    /// Adds a fault that concerns `node`, unless its kind concerns the whole cluster.
+    pub(super) fn add(&mut self, kind: FaultKind, node: u64) -> &mut Entry {
+        let entry = self.entries.entry(kind).or_default();
+        entry.nodes.extend((kind.definition().scope == Scope::Server).then_some(node));
+        entry
+    }
+
+    /// Adds a fault of the whole cluster.
+    pub(super) fn add_for_cluster(&mut self, kind: FaultKind, detail: &str) {
+        self.entries.entry(kind).or_default().detail(None, detail);
+    }
+
+    /// Returns whether `node`, or the whole cluster, has this fault.
+    pub(crate) fn has(&self, kind: FaultKind, node: u64) -> bool {
+        self.entries.get(&kind).is_some_and(|one| one.nodes.is_empty() || one.nodes.contains(&node))
+    }
+
+    /// Returns whether a fault keeps `node` from taking over from another server.
+    pub(super) fn is_impaired(&self, node: u64) -> bool {
+        let mut kinds = self.entries.keys();
+        kinds.any(|kind| kind.definition().stop == StopEffect::Impairs && self.has(*kind, node))
+    }
+
+    fn forbids_stop(&self, kind: FaultKind) -> bool {
+        let concerns_voter =
+            self.voters.is_empty() || self.voters.iter().any(|node| self.has(kind, *node));
+        let serving = self.voters.iter().filter(|node| !self.is_impaired(**node)).count();
+        match kind.definition().stop {
+            StopEffect::Allows => false,
+            StopEffect::Impairs => concerns_voter && serving <= self.voters.len() / 2 + 1,
+            StopEffect::Forbids => concerns_voter,
+        }
+    }
+
+    /// Returns whether any one server may be stopped.
+    pub(crate) fn is_safe_to_stop(&self) -> bool {
+        !self.entries.keys().any(|kind| self.forbids_stop(*kind))
+    }
+
+    /// Encodes the list for the API, with the most urgent fault first.
+    pub(crate) fn encode(&self) -> Vec<v1::ClusterFault> {
+        let encode = |(kind, entry): (&FaultKind, &Entry)| {
+            let (definition, node_ids) = (kind.definition(), Vec::from_iter(entry.nodes.clone()));
+            v1::ClusterFault {
+                kind: kind.to_string(),
+                severity: encode_severity(definition.severity).into(),
+                summary: kind.summary(&node_ids),
+                remedy: definition.remedy.to_owned(),
+                command: definition.command.to_owned(),
+                node_ids,
+                details: entry.detail_lines(),
+                duration_ms: u64::try_from(entry.duration.as_millis()).unwrap_or(u64::MAX),
+                forbids_stop: self.forbids_stop(*kind),
+            }
+        };
+        self.entries.iter().map(encode).collect()
+    }
+}
+
+const fn encode_severity(severity: Severity) -> v1::FaultSeverity {
+    match severity {
+        Severity::Critical => v1::FaultSeverity::Critical,
+        Severity::Warning => v1::FaultSeverity::Warning,
+        Severity::Info => v1::FaultSeverity::Info,
+    }
+}

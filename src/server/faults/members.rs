@@ -1,0 +1,83 @@
+//! The faults that follow from the members' reports. A consequence of another fault is omitted.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use holdfast_core::faults::{FaultKind, MIN_REDUNDANT_VOTERS};
+use holdfast_proto::v1;
+
+use super::list::FaultList;
+
+fn id_of(member: &v1::MemberStatus) -> u64 {
+    member.node.as_ref().map_or(0, |node| node.node_id)
+}
+
+impl FaultList {
+    /// Creates the list from the reports that a server has collected.
+    pub(super) fn of_members(members: &[v1::MemberStatus], knows_leader: bool) -> Self {
+        let ids = |has: fn(&v1::MemberStatus) -> bool| -> BTreeSet<u64> {
+            members.iter().filter(|member| has(member)).map(id_of).collect()
+        };
+        let (voters, reachable) = (ids(|one| one.voter), ids(|one| one.reachable));
+        let (count, answering) = (voters.len(), voters.intersection(&reachable).count());
+        let has_leader =
+            knows_leader || members.iter().any(|one| one.role() == v1::MemberRole::Leader);
+        let mut list = Self { voters, has_leader, ..Self::default() };
+        for member in members {
+            list.add_member(member, &reachable);
+        }
+        if answering <= count / 2 {
+            list.add_for_cluster(FaultKind::NoQuorum, "");
+        } else if !has_leader && !list.entries.contains_key(&FaultKind::DiskCopiesWaiting) {
+            list.add_for_cluster(FaultKind::NoLeader, "");
+        }
+        if count < MIN_REDUNDANT_VOTERS {
+            let detail = format!("the cluster has {count} of the {MIN_REDUNDANT_VOTERS} voters");
+            list.add_for_cluster(FaultKind::NoRedundancy, &detail);
+        }
+        // A server does not unseal without a leader.
+        if has_leader && !members.iter().any(|member| member.unsealed) {
+            list.add_for_cluster(FaultKind::AllSealed, "");
+        }
+        list
+    }
+
+    fn add_member(&mut self, member: &v1::MemberStatus, reachable: &BTreeSet<u64>) {
+        let id = id_of(member);
+        if !member.reachable {
+            return self.add(FaultKind::ServerUnreachable, id).detail(Some(id), &member.error);
+        }
+        for (kind, is_present, detail) in [
+            (FaultKind::StateDiverged, !member.divergence.is_empty(), &*member.divergence),
+            (FaultKind::DiskLow, member.disk_low, ""),
+            (FaultKind::Sealed, !member.unsealed, &member.root_key_trouble),
+            (FaultKind::DiskCopy, member.copied, ""),
+            (FaultKind::Frozen, member.frozen, ""),
+            (FaultKind::CatchingUp, member.lagging && self.has_leader, ""),
+            (
+                FaultKind::SettingsNotApplied,
+                !member.settings_error.is_empty(),
+                &member.settings_error,
+            ),
+        ] {
+            if is_present {
+                self.add(kind, id).detail(Some(id), detail);
+            }
+        }
+        for fault in &member.faults {
+            let kind = FaultKind::from_name(&fault.kind);
+            let subject = if fault.peer_id == 0 { id } else { fault.peer_id };
+            let is_omitted = match kind {
+                FaultKind::CannotDisclose => self.is_impaired(id),
+                FaultKind::CatchingUp => !self.has_leader,
+                FaultKind::TooDistant => !member.voter,
+                _ => !reachable.contains(&subject),
+            };
+            if !is_omitted {
+                let entry = self.add(kind, subject);
+                entry.detail(Some(id), &fault.detail);
+                entry.duration = entry.duration.max(Duration::from_millis(fault.duration_ms));
+            }
+        }
+    }
+}

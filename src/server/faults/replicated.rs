@@ -1,0 +1,97 @@
+//! The faults that follow from the replicated state and the certificates, as time passes.
+
+use holdfast_auth::Authorities;
+use holdfast_client::console::time;
+use holdfast_core::domain::DAY_MS;
+use holdfast_core::faults::FaultKind;
+use holdfast_proto::v1::CertificateKind;
+use holdfast_replication::raft::MemberStatus;
+use holdfast_service::{Context, ServiceError};
+use holdfast_state::{SyncOutcome, query};
+
+use super::list::FaultList;
+use crate::backups::{OVERDUE_MS, backup_status};
+use crate::validity::LongLivedCertificates;
+
+/// Maximum time between two rehearsals of a restore, in milliseconds.
+const REHEARSAL_INTERVAL_MS: u64 = 100 * DAY_MS;
+/// Maximum age of a cluster without a rehearsal, in milliseconds.
+const FIRST_REHEARSAL_DELAY_MS: u64 = 7 * DAY_MS;
+/// Remaining lifetime at which a sync service's certificate is due, in milliseconds.
+const SYNC_CERTIFICATE_WINDOW_MS: u64 = 30 * DAY_MS;
+
+impl FaultList {
+    pub(super) fn add_backups(&mut self, context: &Context) -> Result<(), ServiceError> {
+        let (store, now) = (context.consensus().state_store(), context.now());
+        let backups = backup_status(store, now)?.unwrap_or_default();
+        if backups.overdue {
+            let hours = backups.late_ms / 3_600_000;
+            let detail = format!("a backup has been overdue for {hours} hours");
+            self.add_for_cluster(FaultKind::BackupOverdue, &detail);
+        }
+        if backups.location.is_empty() && backups.late_ms > OVERDUE_MS {
+            self.add_for_cluster(FaultKind::BackupNotScheduled, "");
+        }
+        let meta = context.state_meta()?;
+        let oldest = query::audit_records(store, 1, u64::MAX, 1)?.pop().map_or(now, |one| one.time);
+        let rehearsal_due_ms = match meta.rehearsed_at.as_millis() {
+            0 => oldest.as_millis().saturating_add(FIRST_REHEARSAL_DELAY_MS),
+            last => last.saturating_add(REHEARSAL_INTERVAL_MS),
+        };
+        if rehearsal_due_ms < now.as_millis() {
+            self.add_for_cluster(FaultKind::RehearsalOverdue, "");
+        }
+        if let Some(count @ 1..) = meta.restored.map(|restored| restored.unplaced) {
+            self.add_for_cluster(FaultKind::UnplacedDevices, &format!("devices: {count}"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_syncs(&mut self, context: &Context) -> Result<(), ServiceError> {
+        let now = context.cluster_time();
+        for sync in query::syncs(context.consensus().state_store())? {
+            let report = &sync.report;
+            let left_ms = report.certificate_not_after.as_millis().saturating_sub(now.as_millis());
+            for (kind, is_present) in [
+                (FaultKind::SyncDenied, report.outcome == SyncOutcome::Denied),
+                (FaultKind::SyncOverdue, sync.is_overdue(now)),
+                (FaultKind::SyncKeysRefused, report.refused > 0),
+                (FaultKind::SyncCertificateDue, left_ms < SYNC_CERTIFICATE_WINDOW_MS),
+            ] {
+                if is_present {
+                    self.add_for_cluster(kind, &format!("{} by {}", report.source, sync.service));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_certificates(
+        &mut self,
+        context: &Context,
+        trusted: &Authorities,
+        members: &[MemberStatus],
+    ) -> Result<(), ServiceError> {
+        let all = LongLivedCertificates::load(context, trusted)?.status(members, context.now());
+        for due in all.iter().filter(|certificate| certificate.renewal_due) {
+            let kind = match due.kind() {
+                CertificateKind::EscrowSigner if due.not_after_ms == 0 => {
+                    self.add_for_cluster(FaultKind::EscrowSignerRefused, "");
+                    continue;
+                }
+                CertificateKind::EscrowSigner => FaultKind::EscrowSignerDue,
+                CertificateKind::Server => FaultKind::CertificateDue,
+                CertificateKind::Portal => FaultKind::PortalCertificateDue,
+                CertificateKind::EnrolmentCa => FaultKind::EnrolmentCaDue,
+                _ => FaultKind::CaDue,
+            };
+            let detail = format!("{} is valid until {}", due.name, time(due.not_after_ms));
+            self.add(kind, due.node_id).detail(None, &detail);
+        }
+        // The users are not named, because not every reader of the list may list them.
+        if !context.due_operators()?.is_empty() {
+            self.add_for_cluster(FaultKind::UserCertificateDue, "");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,198 @@
+//! Tests of the list of faults, of the rule for stopping a server, and of the timing of the mail.
+
+use std::time::Duration;
+
+use holdfast_core::faults::FaultKind::{self, *};
+use holdfast_core::faults::{Announcements, FaultKey, Severity, StopEffect};
+use holdfast_core::testing::reference::assert_current;
+use holdfast_proto::v1::{self, MemberStatus};
+
+use super::history::FaultHistory;
+use super::list::FaultList;
+use super::local::RecentEvents;
+
+fn dead(node_id: u64) -> MemberStatus {
+    let node = Some(v1::NodeSpec { node_id, ..Default::default() });
+    MemberStatus { node, voter: true, ..Default::default() }
+}
+
+fn healthy(id: u64) -> MemberStatus {
+    MemberStatus { reachable: true, unsealed: true, ..dead(id) }
+}
+
+fn reporting(id: u64, kind: impl ToString, peer_id: u64) -> MemberStatus {
+    let fault = v1::Fault { kind: kind.to_string(), detail: "EIO".into(), peer_id, duration_ms: 0 };
+    MemberStatus { faults: vec![fault], ..healthy(id) }
+}
+
+fn list(members: &[MemberStatus]) -> FaultList {
+    FaultList::of_members(members, true)
+}
+
+fn kinds(list: &FaultList) -> Vec<FaultKind> {
+    list.entries.keys().copied().collect()
+}
+
+#[test]
+fn a_stop_needs_servers_that_can_take_over_and_can_come_back() {
+    let own = |kind, is_safe| (reporting(2, kind, 0), kind, is_safe);
+    for (second, kind, is_safe) in [
+        own(MailServer, true),
+        own(NameResolution, true),
+        own(DiskStalled, false),
+        own(CannotDisclose, false),
+        own(AuditChainConflict, false),
+        own(RootKeySource, false),
+        own(CertificateFiles, false),
+        own(ConfigurationFile, false),
+        (reporting(2, PeerConnection, 3), PeerConnection, false),
+        (reporting(2, TooDistant, 3), TooDistant, false),
+        (reporting(2, "of_a_newer_version", 0), Unknown, false),
+        (MemberStatus { settings_error: "mail".into(), ..healthy(2) }, SettingsNotApplied, true),
+        (MemberStatus { divergence: "differs".into(), ..healthy(2) }, StateDiverged, false),
+        (MemberStatus { unsealed: false, ..reporting(2, CannotDisclose, 0) }, Sealed, false),
+        (MemberStatus { disk_low: true, ..healthy(2) }, DiskLow, false),
+        (MemberStatus { copied: true, ..healthy(2) }, DiskCopy, false),
+        (MemberStatus { frozen: true, ..healthy(2) }, Frozen, false),
+        (MemberStatus { lagging: true, ..healthy(2) }, CatchingUp, false),
+        (MemberStatus { voter: false, ..healthy(2) }, NoRedundancy, false),
+        (dead(2), ServerUnreachable, false),
+    ] {
+        let list = list(&[healthy(1), second, healthy(3)]);
+        assert_eq!((kinds(&list), list.is_safe_to_stop()), (vec![kind], is_safe));
+    }
+}
+
+#[test]
+fn a_dead_learner_or_one_dead_voter_of_five_permits_a_stop() {
+    let with = |more: &[_]| list(&[&[1, 2, 3].map(healthy), more].concat()).is_safe_to_stop();
+    assert!(with(&[]) && with(&[healthy(4), dead(5)]));
+    assert!(with(&[MemberStatus { voter: false, ..dead(4) }]));
+    assert!(!with(&[dead(4)]) && !with(&[dead(4), dead(5)]) && !list(&[]).is_safe_to_stop());
+}
+
+#[test]
+fn a_dead_server_comes_first_and_no_fault_is_listed_twice() {
+    let mut first = reporting(1, BackupLocation, 0);
+    first.faults.extend(reporting(1, PeerConnection, 3).faults);
+    let faults = list(&[first, reporting(2, BackupLocation, 0), dead(3)]).encode();
+    let summaries: Vec<_> = faults.iter().map(|fault| &fault.summary).collect();
+    assert_eq!(
+        summaries,
+        ["Server 3 does not answer.", "Backups cannot be written from servers 1 and 2."]
+    );
+    assert_eq!(faults[1].details, ["node 1, node 2: EIO"]);
+}
+
+#[test]
+fn the_reason_for_a_missing_leader_is_named() {
+    let leader = MemberStatus { role: v1::MemberRole::Leader.into(), ..healthy(2) };
+    for (second, expected) in [
+        (healthy(2), [NoLeader, ServerUnreachable]),
+        (dead(2), [NoQuorum, ServerUnreachable]),
+        (reporting(2, DiskCopiesWaiting, 0), [DiskCopiesWaiting, ServerUnreachable]),
+        (leader, [ServerUnreachable, CatchingUp]),
+    ] {
+        let own = MemberStatus { lagging: true, ..healthy(1) };
+        assert_eq!(kinds(&FaultList::of_members(&[own, second, dead(3)], false)), expected);
+    }
+}
+
+/// The part of a server that decides about mail.
+#[derive(Default)]
+struct Sender {
+    history: FaultHistory,
+    mailed: Announcements,
+}
+
+impl Sender {
+    /// Observes `list` every ten seconds. Returns the second, the fault and the type of each mail.
+    async fn run(&mut self, list: &FaultList, seconds: u64) -> Vec<(u64, FaultKey, bool)> {
+        let mut mails = Vec::new();
+        for second in (0..seconds).step_by(10) {
+            let due = self.history.observe(list, &self.mailed.open());
+            for (faults, is_start) in due.iter().zip([true, false]) {
+                faults.keys().for_each(|key| self.mailed.record(*key, is_start));
+                mails.extend(faults.keys().map(|key| (second, *key, is_start)));
+            }
+            tokio::time::advance(Duration::from_secs(10)).await;
+        }
+        mails
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_fault_is_mailed_after_three_minutes_and_its_end_after_one() {
+    let (well, sick) = (list(&[1, 2, 3].map(healthy)), list(&[healthy(1), healthy(2), dead(3)]));
+    let (mut sender, key) = (Sender::default(), (ServerUnreachable, 3));
+    assert_eq!([sender.run(&sick, 180).await, sender.run(&well, 600).await], [[], []]);
+    for _ in 0..2 {
+        assert_eq!(sender.run(&sick, 3600).await, [(180, key, true)]);
+        assert_eq!([sender.run(&well, 60).await, sender.run(&sick, 600).await], [[], []]);
+        assert_eq!(sender.run(&well, 600).await, [(60, key, false)]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_leader_mails_only_the_end_even_if_the_fault_has_moved_to_it() {
+    let (mut old, mut new, key) = (Sender::default(), Sender::default(), (Webhook, 0));
+    let on = |id| list(&[reporting(id, Webhook, 0), healthy(3 - id), healthy(3)]);
+    assert_eq!(old.run(&on(1), 600).await, [(180, key, true)]);
+    new.mailed.merge(old.mailed.export());
+    assert_eq!(new.run(&on(2), 600).await, []);
+    assert_eq!(new.run(&list(&[1, 2, 3].map(healthy)), 600).await, [(60, key, false)]);
+    new.mailed.merge(old.mailed.export());
+    assert!(new.mailed.open().is_empty(), "an outdated record does not reopen a fault");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_death_of_a_server_does_not_end_its_faults_and_a_second_death_is_mailed() {
+    let mut sender = Sender::default();
+    sender.run(&list(&[healthy(1), healthy(2), reporting(3, LogOutput, 0)]), 600).await;
+    let mails = sender.run(&list(&[healthy(1), healthy(2), dead(3)]), 600).await;
+    assert_eq!(mails, [(180, (ServerUnreachable, 3), true)]);
+    let mails =
+        sender.run(&FaultList::of_members(&[healthy(1), dead(2), dead(3)], false), 600).await;
+    assert_eq!(mails, [(180, (NoQuorum, 0), true), (180, (ServerUnreachable, 2), true)]);
+}
+
+#[test]
+fn another_servers_announcements_are_limited() {
+    let mailed = Announcements::default();
+    mailed.merge([("new".to_owned(), 1, 1), (Sealed.to_string(), 1, u64::MAX)]);
+    assert_eq!(mailed.export(), []);
+    mailed.merge((0..5000).map(|node| (Sealed.to_string(), node, 1)));
+    assert_eq!(mailed.open().len(), 4096);
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_are_a_fault_only_above_the_limit_and_within_the_window() {
+    let (mut events, hour) = (RecentEvents::default(), Duration::from_secs(3600));
+    assert_eq!([10, 11].map(|total| events.exceed(total, 10, hour)), [false, true]);
+    tokio::time::advance(hour).await;
+    assert_eq!(
+        [11, 21, u64::MAX].map(|total| events.exceed(total, 10, hour)),
+        [false, false, true]
+    );
+}
+
+#[test]
+fn faults_reference_is_current() {
+    let mut page = "# Faults\n\nThese are all kinds in the cluster's [list of faults](../operate/\
+                    monitoring.md#check-the-cluster),\nwith the most urgent first. `holdfast cluster \
+                    status` names the servers, and shows their errors.\n"
+        .to_owned();
+    assert!(FaultKind::ALL.is_sorted_by_key(|kind| kind.definition().severity));
+    for kind in FaultKind::ALL {
+        let row = kind.definition();
+        // Exit code 0 must imply that a server may be stopped.
+        assert!(row.severity != Severity::Info || row.stop == StopEffect::Allows, "{kind}");
+        let stop = if row.stop == StopEffect::Allows { "" } else { " Do not stop a server." };
+        let (severity, summary, remedy) = (row.severity, kind.summary(&[]), row.remedy);
+        page += &format!("\n## {kind}\n\n**Severity: {severity}.{stop}**\n{summary}\n\n{remedy}\n");
+        page.extend(
+            (!row.command.is_empty()).then(|| format!("The command is `{}`.\n", row.command)),
+        );
+    }
+    assert_current("faults.md", &page);
+}

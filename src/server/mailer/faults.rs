@@ -1,0 +1,167 @@
+//! The mail to the administrators about the start and the end of faults. It omits the details,
+//! which can quote the configuration or a remote system.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use holdfast_client::with_causes;
+use holdfast_core::domain::SettingGroup;
+use holdfast_core::faults::{FaultKind, FaultReporter, Faults};
+use holdfast_service::{Context, ServiceError};
+use holdfast_state::query;
+use lettre::message::Mailbox;
+
+use super::{Mail, Mailer, SendError};
+
+/// Maximum number of mails that wait for a recipient whom the mail server has deferred.
+const MAX_DEFERRED_MAILS: usize = 256;
+/// Maximum number of concurrent SMTP sessions.
+const MAX_SESSIONS: usize = 4;
+
+/// The text of one mail about faults.
+pub(crate) struct FaultMail {
+    subject: Arc<str>,
+    body: Arc<str>,
+}
+
+impl FaultMail {
+    /// Returns the mail about the start or the end of `faults`, or `None` if there are none.
+    pub(crate) fn compose(
+        context: &Context,
+        faults: &BTreeMap<FaultKind, Vec<u64>>,
+        is_start: bool,
+    ) -> Result<Option<Self>, ServiceError> {
+        let Some((first, nodes)) = faults.first_key_value() else { return Ok(None) };
+        let label = |kind: FaultKind| {
+            if is_start { kind.definition().severity.as_str() } else { "resolved" }
+        };
+        let more = match faults.len() - 1 {
+            0 => String::new(),
+            count => format!(" (and {count} more)"),
+        };
+        let subject = format!("Holdfast {}: {}{more}", label(*first), first.summary(nodes));
+        let mut lines = Vec::new();
+        for (kind, nodes) in faults {
+            let (label, definition) = (label(*kind).to_uppercase(), kind.definition());
+            lines.push(format!("{label} ({kind}): {}", kind.summary(nodes)));
+            let remedy = [definition.remedy, definition.command].map(str::to_owned);
+            lines.extend(remedy.into_iter().filter(|line| is_start && !line.is_empty()));
+            lines.push(String::new());
+        }
+        lines.push("For all present faults and their details, run: holdfast cluster status".into());
+        let settings = query::settings(context.consensus().state_store(), &[SettingGroup::Portal])?;
+        let url = settings.get("portal.url");
+        lines.extend(url.map(|url| format!("{}/cluster", url.trim_end_matches('/'))));
+        lines.push(format!(
+            "\nSent by server {} of cluster {}.",
+            context.node(),
+            context.cluster()
+        ));
+        for status in context.consensus().local_view().members {
+            lines.push(format!("Server {}: {}", status.member.id, status.member.client_address));
+        }
+        Ok(Some(Self { subject: subject.into(), body: (lines.join("\n") + "\n").into() }))
+    }
+}
+
+/// The delivery of the mail about faults, in one round after each check.
+pub(crate) struct FaultOutbox {
+    /// The administrators' addresses, by their text in lower case.
+    recipients: BTreeMap<String, Mailbox>,
+    /// The mails that other recipients already have, oldest first.
+    deferred: VecDeque<Mail>,
+    /// The error of a mail that reached nobody in this round.
+    failure: Option<String>,
+    mail_server: FaultReporter,
+    no_recipient: FaultReporter,
+}
+
+impl FaultOutbox {
+    pub(crate) fn new(faults: &Faults) -> Self {
+        Self {
+            recipients: BTreeMap::new(),
+            deferred: VecDeque::new(),
+            failure: None,
+            mail_server: faults.reporter(FaultKind::MailServer),
+            no_recipient: faults.reporter(FaultKind::NoMailRecipient),
+        }
+    }
+
+    /// Starts a round. The sender looks up the administrators in its own state, without a quorum.
+    pub(crate) async fn prepare(
+        &mut self,
+        mailer: &Mailer,
+        context: &Context,
+        is_sender: bool,
+    ) -> Result<(), ServiceError> {
+        self.recipients.clear();
+        if is_sender {
+            for administrator in context.administrators().await? {
+                let to = mailer.addresses.of_person(context, &administrator)?;
+                self.recipients.extend(to.map(|to| (to.to_string().to_lowercase(), to)));
+            }
+        }
+        if is_sender && self.recipients.is_empty() {
+            self.no_recipient.report("");
+        } else {
+            self.no_recipient.clear();
+        }
+        Ok(())
+    }
+
+    /// Sends a mail to each administrator. Returns false if it reached nobody, and so remains due.
+    pub(crate) async fn send(&mut self, mailer: &Mailer, text: &FaultMail) -> bool {
+        let mut attempts = Vec::new();
+        for to in self.recipients.values().cloned() {
+            let mail =
+                Mail { to, subject: Arc::clone(&text.subject), body: Arc::clone(&text.body) };
+            attempts.push(async move { (mailer.send(&mail).await, mail) });
+        }
+        let results: Vec<_> =
+            futures::stream::iter(attempts).buffered(MAX_SESSIONS).collect().await;
+        let is_sent = results.iter().any(|(result, _)| result.is_ok());
+        for (result, mail) in results {
+            match result {
+                Ok(()) => {}
+                Err(error) if is_sent => self.defer(mail, &error),
+                Err(error) => self.failure = Some(describe(&error)),
+            }
+        }
+        is_sent
+    }
+
+    /// Ends a round, and retries one deferred mail, so that these never delay a new mail for long.
+    pub(crate) async fn finish(&mut self, mailer: &Mailer) {
+        self.mail_server.record(&self.failure.take().map_or(Ok(()), Err));
+        if let Some(mail) = self.deferred.pop_front()
+            && let Err(error) = mailer.send(&mail).await
+        {
+            // The recipient's later mails move too, so that an end does not overtake its start.
+            let (later, others): (VecDeque<_>, _) =
+                self.deferred.drain(..).partition(|other| other.to == mail.to);
+            self.deferred = others;
+            self.defer(mail, &error);
+            self.deferred.extend(later);
+        }
+    }
+
+    fn defer(&mut self, mail: Mail, error: &SendError) {
+        if matches!(error, SendError::Rejected(_)) || self.deferred.len() >= MAX_DEFERRED_MAILS {
+            tracing::warn!(
+                to = %mail.to,
+                error = describe(error),
+                event = "fault.mail_dropped",
+                "the mail about a fault cannot be delivered to one administrator; check the address"
+            );
+        } else {
+            self.deferred.push_back(mail);
+        }
+    }
+}
+
+fn describe(error: &SendError) -> String {
+    let (SendError::Rejected(error) | SendError::Deferred(error) | SendError::Unavailable(error)) =
+        error;
+    with_causes(error)
+}
