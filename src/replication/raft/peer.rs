@@ -22,6 +22,7 @@ use super::adapter::wire::{
     vote_from_wire, vote_request_from_wire, vote_response_to_wire,
 };
 use super::api::{Hello, RaftError, Refusal};
+use super::guard::lost_leader::LeaderStreamGuard;
 use super::membership::{Change, change_from_wire, changed_to_wire};
 use super::node::Node;
 use crate::storage::wal::Wal;
@@ -135,23 +136,17 @@ impl PeerHandle {
         requests: Streaming<pb::AppendRequest>,
     ) -> impl Stream<Item = Result<pb::AppendResponse, Status>> + Send + 'static {
         let (fault, faults) = tokio::sync::mpsc::channel(1);
-        let node = self.0.clone();
+        let stream = LeaderStreamGuard::new(self.0.clone());
         // Stop at the first batch that cannot be decoded or accepted. The earlier batches still get
         // their responses.
         let decoded = futures::stream::unfold(Some((requests, fault)), move |state| {
-            let node = node.clone();
+            let node = stream.node().clone();
             async move {
                 let (mut requests, fault) = state?;
                 let result = match requests.message().await {
                     Ok(Some(request)) => accept(&node, sender, request),
-                    Ok(None) => {
-                        super::guard::lost_leader::spawn_leader_check(&node);
-                        return None;
-                    }
-                    Err(status) => {
-                        super::guard::lost_leader::spawn_leader_check(&node);
-                        Err(status)
-                    }
+                    Ok(None) => return None,
+                    Err(status) => Err(status),
                 };
                 match result {
                     Ok(request) => Some((request, Some((requests, fault)))),

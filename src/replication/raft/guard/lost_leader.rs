@@ -43,16 +43,36 @@ struct SuspectedLeader {
     voters: u32,
 }
 
+/// A guard that lives as long as a stream from the leader, and then checks whether the leader has
+/// died. Openraft drops the stream of a broken connection without reading it to its end.
+pub(crate) struct LeaderStreamGuard(Node);
+
+impl LeaderStreamGuard {
+    pub(crate) fn new(node: Node) -> Self {
+        Self(node)
+    }
+
+    pub(crate) fn node(&self) -> &Node {
+        &self.0
+    }
+}
+
+impl Drop for LeaderStreamGuard {
+    fn drop(&mut self) {
+        spawn_leader_check(&self.0);
+    }
+}
+
 /// Spawns a check of whether the leader has died, after its replication stream has ended.
 ///
 /// Only one check runs at a time. If another stream ends during a check, a further check follows,
 /// because the running check may have just seen the leader alive.
-pub(crate) fn spawn_leader_check(node: &Node) {
+fn spawn_leader_check(node: &Node) {
     if node.is_stopping() || node.0.pending_leader_checks.fetch_add(1, Ordering::AcqRel) > 0 {
         return;
     }
-    let node = node.clone();
-    tokio::spawn(async move {
+    let (runtime, node) = (node.runtime(), node.clone());
+    runtime.spawn(async move {
         loop {
             let known = node.0.pending_leader_checks.load(Ordering::Acquire);
             check_leader(&node).await;
