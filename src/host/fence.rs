@@ -140,7 +140,7 @@ fn sign(
 }
 
 fn data_dir(sources: ConfigSources) -> Result<PathBuf, CliError> {
-    Ok(sources.load().map_err(|error| CliError::usage(error.to_string()))?.data_dir)
+    sources.data_dir().map_err(|error| CliError::usage(error.to_string()))
 }
 
 /// Prints the order that has fenced this host's server, and the keys that the backup lacks.

@@ -68,6 +68,11 @@ impl ConfigSources {
         Config::from_layer(self.merge()?)
     }
 
+    /// Returns only the data directory, for commands that must work without the keys' files.
+    pub fn data_dir(self) -> Result<PathBuf, ConfigError> {
+        holdfast_core::settings::required("data_dir", self.merge()?.data_dir)
+    }
+
     /// Reads the configuration file, if one is specified, and applies the flags to it.
     pub(crate) fn merge(self) -> Result<Layer, ConfigError> {
         let file = self.config.as_deref().map(read_layer).transpose()?.unwrap_or_default();

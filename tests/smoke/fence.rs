@@ -22,6 +22,8 @@ async fn fence(harness: &Harness, nodes: &[&str]) -> CommandOutput {
 async fn on_host(harness: &Harness, node: u64, command: &str) -> Value {
     let config = harness.cluster.node(node).unwrap().config_path();
     let args = ["server", command, "--config", text(&config), "-ojson"];
+    // The root key may have been removed from a fenced host.
+    let args = [&args[..], &["--auto-unseal-key-file", "/nonexistent/root.key"]].concat();
     harness.run(&harness.administrator, &args).await.assert_code(0).json()
 }
 
