@@ -9,11 +9,11 @@ use std::sync::Arc;
 
 use holdfast_auth::{Authorities, Operation, authorize, identify};
 use holdfast_core::crypto::{FenceOrder, RootKeyId};
-use holdfast_core::domain::Actor;
+use holdfast_core::domain::{Actor, Timestamp};
 use holdfast_core::tls::PeerCertificates;
-use holdfast_state::{CommandBody, FenceStep, query};
-use parking_lot::Mutex;
-use tokio::sync::watch;
+use holdfast_state::{CommandBody, FenceStep, StateMeta, query};
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
 use super::context::new_request_id;
 use super::{BackupService, Context, Sealing, ServiceError};
@@ -54,7 +54,11 @@ pub struct Fence {
     backups: BackupService,
     is_fenced: watch::Sender<bool>,
     /// Serialises the writes of an order, which all restored servers deliver at the same time.
-    write_lock: Mutex<()>,
+    /// While the server is frozen, only one thread therefore waits for the disk.
+    write_lock: Arc<Mutex<()>>,
+    /// The time of the last command before this start, or of the start if there was none.
+    last_active: Timestamp,
+    started: Instant,
 }
 
 impl Fence {
@@ -66,7 +70,19 @@ impl Fence {
     ) -> Arc<Self> {
         let backups = BackupService::new(Arc::clone(&context), sealing);
         let (is_fenced, write_lock) = Default::default();
-        Arc::new(Self { context, authorities, backups, is_fenced, write_lock })
+        let meta = StateMeta::load(context.consensus().state_store());
+        let meta = meta.inspect_err(|fault| context.report_fault(fault)).unwrap_or_default();
+        let last_active = if meta.cluster.is_some() { meta.time } else { context.now() };
+        let started = Instant::now();
+        Arc::new(Self {
+            context,
+            authorities,
+            backups,
+            is_fenced,
+            write_lock,
+            last_active,
+            started,
+        })
     }
 
     /// Returns true if an order was accepted, so that the server must stop.
@@ -83,9 +99,10 @@ impl Fence {
     /// Verifies an order, stores it durably, and completes [`Fence::fenced`].
     pub async fn receive(self: Arc<Self>, order: FenceOrder) -> Result<(), FenceRefusal> {
         let administrator = self.verify(&order).await?;
+        let turn = Arc::clone(&self.write_lock).lock_owned().await;
         // The task continues if the caller disconnects, so a stored order always stops the server.
         let stored = holdfast_core::runtime::blocking(move || {
-            let _one_at_a_time = self.write_lock.lock();
+            let _one_at_a_time = turn;
             let markers = self.context.consensus().data_dir().fence_markers();
             if !markers.set(&order).map_err(FenceRefusal::Storage)? {
                 return Err(FenceRefusal::Undone);
@@ -96,6 +113,14 @@ impl Fence {
             Ok(())
         });
         stored.await.map_err(|_| ServiceError::Unexpected("a write task was aborted"))?
+    }
+
+    /// Returns the time as if none had passed while the server was switched off, because an order
+    /// may wait for the server for longer than its signer's certificate is valid.
+    fn time_without_outage(&self) -> Timestamp {
+        let uptime_ms = self.started.elapsed().as_secs().saturating_mul(1000);
+        let time = Timestamp::from_millis(self.last_active.as_millis().saturating_add(uptime_ms));
+        time.min(self.context.now())
     }
 
     /// Returns the administrator who has signed a valid order.
@@ -120,8 +145,9 @@ impl Fence {
 
         let chain = order.signer().map_err(not_accepted)?.iter().map(|der| der.to_vec()).collect();
         let peer = PeerCertificates::new(chain, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-        // An order may wait for longer than its signer's certificate is valid.
-        let signer = identify(&peer, &self.authorities, own.cluster, fields.signed_at);
+        // The signer chooses the time of signing, so that time alone would revive old certificates.
+        let when = fields.signed_at.max(self.time_without_outage());
+        let signer = identify(&peer, &self.authorities, own.cluster, when);
         let signer = signer.map_err(not_accepted)?;
         self.context.check_denied(&signer).map_err(|error| match error {
             ServiceError::Denied(denied) => not_accepted(denied),

@@ -8,7 +8,7 @@ use holdfast_core::crypto::testing::{
     CLUSTER, CertificateSpec, TestCa, TestCertificate, now, operator,
 };
 use holdfast_core::crypto::{FenceFields, FenceOrder, RootKey, Share, system_rng};
-use holdfast_core::domain::{ClusterId, DenialSubject, Incarnation, NodeId, Role, Text};
+use holdfast_core::domain::{ClusterId, DenialSubject, Incarnation, NodeId, Role, Text, Timestamp};
 use holdfast_state::{FenceStep, query};
 
 use crate::testing::*;
@@ -93,6 +93,10 @@ async fn root_key_without_an_accepted_administrator_fences_nothing() {
     ] {
         assert_refused!(site, signed(site.fields(), &site.root, &signer), Administrator);
     }
+    let signed_at = Timestamp::from_millis(now().as_millis() - 3_600_000);
+    let backdated = FenceFields { signed_at, ..site.fields() };
+    let expired = site.users.issue(&alice().expired());
+    assert_refused!(site, signed(backdated, &site.root, &expired), Administrator);
 }
 
 #[tokio::test]
