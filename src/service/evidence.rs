@@ -1,7 +1,7 @@
 //! The signed evidence about a device: a text for a data protection officer.
 //!
 //! The signature covers the text itself, so the reader sees exactly what was verified.
-//! `docs/reference/formats-device-evidence.md` specifies the format.
+//! `docs/reference/formats-evidence.md` specifies the format.
 
 use bytes::Bytes;
 use holdfast_auth::Permit;

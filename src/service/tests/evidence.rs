@@ -30,7 +30,7 @@ async fn evidence_counts_all_disclosures_and_lists_the_newest() {
     assert_eq!(signed.text.matches("Disclosed to:").count(), limits::MAX_EVIDENCE_DISCLOSURES);
     assert_eq!(signed.fields.head, bench.context.state_meta().unwrap().audit);
 
-    // The layout is that of docs/reference/formats-device-evidence.md.
+    // The layout is that of docs/reference/formats-evidence.md.
     let statement = evidence_statement(signed.cluster, &signed.fields, signed.node);
     assert_eq!((statement.len(), &statement[..28]), (148, &b"holdfast device evidence v1\0"[..]));
     assert_eq!(&statement[44..60], DEVICE.as_bytes());
