@@ -351,6 +351,9 @@ pub struct NodeStatus {
     pub term: u64,
     /// Whether the server is the leader.
     pub leads: bool,
+    /// Whether the server runs on a disk copy and has not caught up.
+    #[serde(default)]
+    pub copied: bool,
     /// The leader according to this server; 0 if none.
     pub leader: u64,
     /// Index of the last log entry.

@@ -65,6 +65,7 @@ async fn sample(server: &Server, client: &Client, recorder: &Recorder) -> Sample
         node,
         status: own.map(|own| NodeStatus {
             term: own.term,
+            copied: own.copied,
             leads: own.role == crate::env::LEADER,
             leader: status.as_ref().map_or(0, |status| status.leader_id),
             last_log: own.last_log_index,

@@ -68,7 +68,7 @@ pub(crate) async fn run(context: &Context, command: FreezeCommand) -> CommandRes
             }
             let config = load(sources)?;
             if !is_running(&config)? {
-                let what = "the server is not running: its files don't change";
+                let what = "the server is not running: its files don't change. Never start a server from this copy; restore it with `holdfast backup from-data-dir`";
                 context.printer.print(&FreezeView { frozen: false, since_ms: 0, what })?;
                 return Ok(Exit::Ok);
             }

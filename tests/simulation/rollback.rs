@@ -100,9 +100,13 @@ impl Rollback {
     }
 
     fn log_end(&self, id: u64) -> Option<Position> {
+        self.log(id).last()
+    }
+
+    fn log(&self, id: u64) -> Wal {
         let options =
             WalOptions { inline: true, segment_bytes: 16 * 1024, ..WalOptions::default() };
-        Wal::open(self.disk(id).restart(), &wal_dir(), options).unwrap().last()
+        Wal::open(self.disk(id).restart(), &wal_dir(), options).unwrap()
     }
 
     fn has_file(&self, id: u64, name: &str) -> bool {
@@ -215,7 +219,7 @@ fn two_copies_and_an_intact_leader_or_follower_need_the_command() {
 
 #[test]
 fn missing_server_rejoins_if_it_is_older_and_keeps_its_log_if_it_is_newer() {
-    for is_newer in [false, true] {
+    for (is_newer, is_purged) in [(false, false), (true, false), (true, true)] {
         let mut cluster = Rollback::new(1, 0);
         let [a, b, c] = cluster.order;
         let [other, source, missing] = if is_newer { [a, b, c] } else { [b, c, a] };
@@ -226,6 +230,17 @@ fn missing_server_rejoins_if_it_is_older_and_keeps_its_log_if_it_is_newer() {
         cluster.start_copies(&[source]);
         assert_eq!(cluster.resume(other, true), Ok(source));
         cluster.assert_restored(&[other, source], source);
+        if is_purged {
+            // The leader then has only a snapshot for the missing server.
+            let end = cluster.log_end(missing).unwrap().index;
+            cluster.world.stopping.store(false, Ordering::Relaxed);
+            cluster.sim.client(agent_host(2), workload::agent(Arc::clone(&cluster.world), 2));
+            cluster.until("the purge", |this| {
+                this.world.millis().is_multiple_of(100)
+                    && this.log(source).purged().is_some_and(|purged| purged.index > end)
+            });
+            cluster.world.stopping.store(true, Ordering::Relaxed);
+        }
         if is_newer {
             cluster.assert_stops_ahead(missing);
         } else {
@@ -245,6 +260,30 @@ fn newest_server_keeps_its_log_if_copies_without_a_freeze_have_elected_a_leader(
     }
     cluster.until("an election", |this| this.meta(oldest).position > end);
     cluster.assert_stops_ahead(newest);
+}
+
+#[test]
+fn copy_whose_rollback_has_won_no_election_stops_campaigning() {
+    let mut cluster = Rollback::new(1, 0);
+    let [missing, intact, copy] = cluster.order;
+    let end = cluster.log_end(copy).unwrap();
+    start(&mut cluster.sim, &cluster.world, intact);
+    cluster.start_copies(&[copy]);
+    cluster.until("the fault", |this| this.is_waiting(copy));
+    let node = cluster.node(copy).unwrap();
+    let task = node.runtime().clone().spawn(async move { node.resume(true).await });
+    cluster.until("the entry", |this| this.log_end(copy) > Some(end));
+    for other in [missing, intact] {
+        cluster.sim.partition(host(copy), host(other));
+    }
+    cluster.until("the command ends", |_| task.is_finished());
+    assert!(task.now_or_never().unwrap().unwrap().is_err());
+    cluster.sim.repair(host(copy), host(intact));
+    let repaired = cluster.world.millis();
+    cluster.until("several election timeouts", |this| {
+        assert!(!this.node(copy).unwrap().is_leader());
+        this.world.millis() > repaired + 5_000
+    });
 }
 
 #[test]

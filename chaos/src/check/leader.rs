@@ -16,7 +16,8 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
         let Some(status) = &sample.status else { continue };
         let (node, term) = (sample.node, status.term);
         result.count();
-        if let Some(before) = led.get(&node).filter(|before| **before > term) {
+        // A disk copy has the term of its time, and must have left that term when it has caught up.
+        if let Some(before) = led.get(&node).filter(|before| **before > term && !status.copied) {
             // A leader has persisted its vote, so a lower term means that the vote was lost.
             result.violate(
                 [],

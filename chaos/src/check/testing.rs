@@ -179,6 +179,7 @@ impl HistoryBuilder {
         let status = NodeStatus {
             term,
             leads,
+            copied: false,
             leader: 0,
             last_log: applied,
             applied,

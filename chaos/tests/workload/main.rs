@@ -92,6 +92,7 @@ async fn sample(cluster: &LocalCluster, recorder: &Recorder) {
         let node = member.node.as_ref().unwrap().node_id;
         let status = member.reachable.then(|| NodeStatus {
             term: member.term,
+            copied: member.copied,
             leads: answer.leader_id == node,
             leader: answer.leader_id,
             last_log: member.last_log_index,

@@ -33,7 +33,7 @@ const NO_LEADER: u64 = u64::MAX;
 /// Timeout for the election after a rollback entry has been appended.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of surveys that a voter must miss before a rollback proceeds without it.
-const SURVEY_ATTEMPTS: u32 = 4;
+const SURVEY_ATTEMPTS: u32 = 3;
 /// Delay before a voter that has not responded is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// Number of device records that are counted in one read.
@@ -156,14 +156,17 @@ impl Node {
         );
         link.peers.disk_copy.join_rollback(term);
         link.raft.set_voting(true);
-        timeout(ELECTION_TIMEOUT, self.announce_until_elected(&survey, term)).await.map_err(
-            |_| {
-                RaftError::Membership(
-                    "no leader was elected; check the servers, and try again".into(),
-                )
-            },
-        )?;
-        Ok(survey.response(newest.id))
+        if timeout(ELECTION_TIMEOUT, self.announce_until_elected(&survey, term)).await == Ok(true) {
+            return Ok(survey.response(newest.id));
+        }
+        // The intact voters may continue without this copy. If it won a later election, it would
+        // undo what they have acknowledged.
+        if link.peers.disk_copy.is_copy() && !self.is_leader() {
+            link.raft.set_voting(false);
+            *link.peers.disk_copy.appended.lock() = None;
+        }
+        let what = "the newest log has won no election; check `holdfast cluster status`";
+        Err(RaftError::Membership(what.into()))
     }
 
     fn rollback_command(&self, survey: &Survey, devices: u64) -> Command {
@@ -215,8 +218,9 @@ impl Node {
         result.map_err(stopped)?.map(drop).map_err(|_| changed_meanwhile())
     }
 
-    /// Announces the rollback of `term` to the surveyed processes until there is a leader.
-    async fn announce_until_elected(&self, survey: &Survey, term: u64) {
+    /// Announces the rollback of `term` to the surveyed processes until there is a leader. Returns
+    /// false if the intact voters have elected that leader in an earlier term.
+    async fn announce_until_elected(&self, survey: &Survey, term: u64) -> bool {
         while !self.knows_leader() {
             let mut calls = Vec::new();
             for (member, voter) in survey.present() {
@@ -226,8 +230,12 @@ impl Node {
                     calls.push(self.survey_member(member, request));
                 }
             }
-            tokio::join!(futures::future::join_all(calls), sleep(RETRY_DELAY));
+            let (voters, ()) = tokio::join!(futures::future::join_all(calls), sleep(RETRY_DELAY));
+            if voters.iter().flatten().any(|voter| voter.knows_leader && voter.term < term) {
+                return false;
+            }
         }
+        self.0.link.wal.last().is_some_and(|last| last.term > term)
     }
 }
 

@@ -441,6 +441,9 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         self.wait_until_joined().await.map_err(StreamingError::from)?;
+        // A snapshot must not replace a log that is newer than the cluster's.
+        let greeting = self.peers.handshake(&self.member, vote.leader_id.term).await;
+        greeting.map_err(|message| StreamingError::from(unreachable(message_error(message))))?;
         let mut client = self.client().map_err(StreamingError::from)?;
         let file = snapshot.snapshot;
         let header = snapshot_header_to_wire(&vote, &snapshot.meta, file.meta());

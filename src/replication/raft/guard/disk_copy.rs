@@ -13,6 +13,9 @@ use crate::raft::node::Node;
 
 /// Interval at which a copy checks whether it has caught up, and surveys the other voters.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Time for which a copy that knows no other voter waits for a leader. The cluster may have grown
+/// since the copy was taken.
+const SOLE_VOTER_DELAY: Duration = Duration::from_secs(10);
 
 /// Makes a node that was started from a disk copy an ordinary member again, once that is safe. Runs
 /// until then, or until the node stops.
@@ -55,6 +58,7 @@ async fn watch_voters(node: &Node) {
     while !node.is_stopping() {
         let survey = node.survey().await;
         let has_newest = survey.newest().is_some_and(|(newest, _)| newest.id == node.0.identity.id);
+        let is_early = survey.voters.len() == 1 && node.0.started.elapsed() < SOLE_VOTER_DELAY;
         if !survey.is_blocked_by_copies() {
             fault.clear();
         } else if !survey.has_only_copies() {
@@ -62,7 +66,7 @@ async fn watch_voters(node: &Node) {
             if node.0.started.elapsed() > RESPONSE_TIMEOUT {
                 fault.report(&survey);
             }
-        } else if !has_newest {
+        } else if !has_newest || is_early {
             fault.clear();
         } else if let Err(error) = node.clone().roll_back(false).await {
             let why = error.into_reason();
