@@ -51,6 +51,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("server/config/reserved", "runs in the bulkhead of the writer whose path is checked"),
     ("server/config/root_key", "only commands call it, and not a server"),
     ("server/credentials", "runs in the bulkheads of the start and of the reload"),
+    ("server/faults/configuration", "runs in the bulkhead of the configuration check"),
     ("server/forwarder", "runs in the bulkhead of the records file"),
     ("server/mailer/transport", "runs in the bulkhead of the mail client"),
     ("server/operator_expiry", "reads one file of the data directory at the start"),

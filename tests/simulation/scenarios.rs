@@ -31,11 +31,27 @@ fn run_scenario<S>(seed: u64, latency: (u64, u64), scenario: impl Fn(Caller) -> 
 where
     S: Future<Output = ()> + 'static,
 {
+    run_distant_scenario(seed, latency, None, scenario);
+}
+
+/// Like [`run_scenario`], with an optional one-way delay between server 3 and the other two.
+fn run_distant_scenario<S>(
+    seed: u64,
+    latency: (u64, u64),
+    delay: Option<Duration>,
+    scenario: impl Fn(Caller) -> S,
+) where
+    S: Future<Output = ()> + 'static,
+{
     holdfast_core::runtime::simulate(seed);
     let world = World::new(seed, std::env::var_os("HOLDFAST_SIM_ECHO").is_some());
     let mut nemesis = Nemesis::new(seed, FaultProfile::All);
     let mut sim = three_nodes(&world, &mut nemesis, latency);
     nemesis.add_machine(&mut sim, &world);
+    if let Some(delay) = delay {
+        sim.set_link_latency(host(1), host(3), delay);
+        sim.set_link_latency(host(2), host(3), delay);
+    }
     for number in 1..=AGENTS {
         sim.client(agent_host(number), workload::agent(Arc::clone(&world), number));
     }
@@ -114,19 +130,28 @@ fn leader_that_sends_heartbeats_but_no_entries_is_replaced() {
 
 #[test]
 fn status_forbids_a_stop_only_beyond_the_supported_distance() {
-    for (one_way_ms, expected) in [((135, 165), &[][..]), ((210, 220), &["too_distant"])] {
-        run_scenario(1, one_way_ms, |mut ops| async move {
-            init_cluster(&mut ops).await;
-            wait_for_escrows(&ops, 20, 60_000).await;
-            for id in [1, 2, 3, 1, 2, 3] {
-                let mut client = ClusterServiceClient::new(ops.channel(id));
-                let status = client.get_status(v1::GetStatusRequest { all_members: true }).await;
-                let status = status.unwrap().into_inner();
-                let reasons = status.faults.iter().filter(|fault| fault.forbids_stop);
-                let reasons: Vec<_> = reasons.map(|fault| fault.kind.as_str()).collect();
-                assert_eq!((&*reasons, status.safe_to_stop), (expected, expected.is_empty()));
-            }
-        });
+    for (one_way_ms, expected) in [(165, &[][..]), (210, &["too_distant"])] {
+        run_distant_scenario(
+            1,
+            LATENCY,
+            Some(Duration::from_millis(one_way_ms)),
+            |mut ops| async move {
+                init_cluster(&mut ops).await;
+                while !node(&ops, 3).report().unsealed {
+                    assert!(ops.world.millis() < 30_000, "the distant server stays sealed");
+                    sleep(Duration::from_millis(50)).await;
+                }
+                for id in 1..=3 {
+                    let mut client = ClusterServiceClient::new(ops.channel(id));
+                    let status =
+                        client.get_status(v1::GetStatusRequest { all_members: true }).await;
+                    let status = status.unwrap().into_inner();
+                    let reasons = status.faults.iter().filter(|fault| fault.forbids_stop);
+                    let reasons: Vec<_> = reasons.map(|fault| fault.kind.as_str()).collect();
+                    assert_eq!((&*reasons, status.safe_to_stop), (expected, expected.is_empty()));
+                }
+            },
+        );
     }
 }
 

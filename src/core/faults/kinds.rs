@@ -105,7 +105,7 @@ kinds! {
     AuditChainConflict = "audit_chain_conflict", Critical, Server, Impairs,
         "The audit log of {servers} conflicts with a signed checkpoint, which stops disclosures.",
         "Follow \"The audit log does not match a checkpoint\" in the manual.";
-    SelfTestFailed = "self_test_failed", Critical, Server, Impairs,
+    SelfTestFailed = "self_test_failed", Critical, Server, Allows,
         "Stored keys or the escrow key fail the decryption self-test on {servers}.",
         "Follow \"Stored keys cannot be decrypted\" in the manual.";
     EscrowSignerRefused = "escrow_signer_refused", Critical, Cluster, Allows,
@@ -152,7 +152,7 @@ kinds! {
         "The certificate files cannot be loaded on {servers}.",
         "Repair the files first, because a stopped server would not start.";
     ConfigurationFile = "configuration_file", Warning, Server, Forbids,
-        "The configuration file cannot be loaded on {servers}.",
+        "The configuration, or a file that it names, cannot be used on {servers}.",
         "Correct the file first, because a stopped server would not start.";
     Snapshot = "snapshot", Warning, Server, Forbids,
         "A needed snapshot cannot be written on {servers}.",

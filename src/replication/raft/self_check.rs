@@ -127,7 +127,7 @@ impl Node {
                 Fault::new(FaultKind::TooDistant, detail)
             }
             None => {
-                let detail = format!("cannot reach node {id}: {}", connected.err()?);
+                let detail = format!("cannot reach {}: {}", member.peer_address, connected.err()?);
                 Fault::new(FaultKind::PeerConnection, detail)
             }
         };

@@ -65,7 +65,12 @@ impl FaultHistory {
         for (key, episode) in &mut self.0 {
             // A server that does not answer reports no faults, which is no evidence of their end.
             let is_silent = |node: &u64| list.has(FaultKind::ServerUnreachable, *node);
-            let is_hidden = !episode.nodes.is_empty() && episode.nodes.iter().all(is_silent);
+            let is_hidden = match key.0 {
+                FaultKind::TooDistant | FaultKind::PeerConnection => {
+                    list.voters.iter().any(is_silent)
+                }
+                _ => !episode.nodes.is_empty() && episode.nodes.iter().all(is_silent),
+            };
             if let Some(nodes) = present.get(key) {
                 (episode.absent_since, episode.nodes) = (None, nodes.clone());
             } else if open.contains(key) && (is_hidden || !list.has_leader) {

@@ -82,6 +82,16 @@ impl FaultList {
         !self.entries.keys().any(|kind| self.forbids_stop(*kind))
     }
 
+    /// Returns whether `node` sends the mail about faults. The leader does, and so does each voter
+    /// whose predecessors cannot. Without any leader, every server does.
+    pub(super) fn is_sender(&self, node: u64, leader: Option<u64>) -> bool {
+        let Some(leader) = leader else { return !self.has_leader };
+        let has_no_mail = |id: u64| self.has(FaultKind::MailServer, id);
+        let cannot_send =
+            |id: &u64| has_no_mail(*id) || self.has(FaultKind::ServerUnreachable, *id);
+        leader == node || has_no_mail(leader) && self.voters.range(..node).all(cannot_send)
+    }
+
     /// Encodes the list for the API, with the most urgent fault first.
     pub(crate) fn encode(&self) -> Vec<v1::ClusterFault> {
         let encode = |(kind, entry): (&FaultKind, &Entry)| {

@@ -1,6 +1,4 @@
 //! The task that checks the cluster periodically, and mails the start and the end of each fault.
-//!
-//! The leader sends the mail. A server that finds no leader sends its own.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,6 +7,7 @@ use std::time::Duration;
 
 use holdfast_auth::Authorities;
 use holdfast_client::with_causes;
+use holdfast_core::domain::NodeId;
 use holdfast_core::faults::FaultKind;
 use holdfast_replication::raft::{ClusterView, encode_member};
 use holdfast_service::{Context, ServiceError};
@@ -86,8 +85,9 @@ impl Monitor {
         let open = context.consensus().announcements().open();
         let due = running.fault_history.lock().observe(&list, &open);
         // A server that the members reject is no longer part of the cluster.
-        let is_alone = !list.has_leader && view.rejection_reason.is_none();
-        self.due.send_replace((view.leader == Some(context.node()) || is_alone).then_some(due));
+        let is_rejected = view.leader.is_none() && view.rejection_reason.is_some();
+        let is_sender = list.is_sender(context.node().get(), view.leader.map(NodeId::get));
+        self.due.send_replace((is_sender && !is_rejected).then_some(due));
         Ok(())
     }
 

@@ -98,6 +98,16 @@ fn the_reason_for_a_missing_leader_is_named() {
     }
 }
 
+#[test]
+fn one_follower_sends_the_mail_that_the_leader_cannot() {
+    let senders = |list: FaultList, leader| [1, 2, 3].map(|id| list.is_sender(id, leader));
+    assert_eq!(senders(list(&[1, 2, 3].map(healthy)), Some(2)), [false, true, false]);
+    let with = |first| list(&[first, reporting(2, MailServer, 0), healthy(3)]);
+    assert_eq!(senders(with(healthy(1)), Some(2)), [true, true, false]);
+    assert!(with(dead(1)).is_sender(3, Some(2)));
+    assert_eq!(senders(FaultList::of_members(&[1, 2, 3].map(healthy), false), None), [true; 3]);
+}
+
 /// The part of a server that decides about mail.
 #[derive(Default)]
 struct Sender {

@@ -3,14 +3,17 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use holdfast_client::with_causes;
+use holdfast_core::backoff::Backoff;
 use holdfast_core::domain::SettingGroup;
 use holdfast_core::faults::{FaultKind, FaultReporter, Faults};
 use holdfast_service::{Context, ServiceError};
 use holdfast_state::query;
 use lettre::message::Mailbox;
+use tokio::time::Instant;
 
 use super::{Mail, Mailer, SendError};
 
@@ -18,6 +21,32 @@ use super::{Mail, Mailer, SendError};
 const MAX_DEFERRED_MAILS: usize = 256;
 /// Maximum number of concurrent SMTP sessions.
 const MAX_SESSIONS: usize = 4;
+/// The delays after failed attempts, which with a wrong password could otherwise lock the account.
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(600));
+
+/// The schedule of the attempts after a failure.
+struct RetrySchedule {
+    backoff: Backoff,
+    next: Instant,
+}
+
+impl RetrySchedule {
+    fn new() -> Self {
+        Self { backoff: RETRY_BACKOFF, next: Instant::now() }
+    }
+
+    fn is_due(&self) -> bool {
+        self.next <= Instant::now()
+    }
+
+    fn record(&mut self, is_success: bool) {
+        if is_success {
+            self.backoff.reset();
+        } else {
+            self.next = Instant::now() + self.backoff.next_delay();
+        }
+    }
+}
 
 /// The text of one mail about faults.
 pub(crate) struct FaultMail {
@@ -71,8 +100,10 @@ pub(crate) struct FaultOutbox {
     recipients: BTreeMap<String, Mailbox>,
     /// The mails that other recipients already have, oldest first.
     deferred: VecDeque<Mail>,
-    /// The error of a mail that reached nobody in this round.
-    failure: Option<String>,
+    /// Whether a mail is due in this round, and has reached nobody.
+    has_unsent: bool,
+    unsent_retry: RetrySchedule,
+    deferred_retry: RetrySchedule,
     mail_server: FaultReporter,
     no_recipient: FaultReporter,
 }
@@ -82,7 +113,9 @@ impl FaultOutbox {
         Self {
             recipients: BTreeMap::new(),
             deferred: VecDeque::new(),
-            failure: None,
+            has_unsent: false,
+            unsent_retry: RetrySchedule::new(),
+            deferred_retry: RetrySchedule::new(),
             mail_server: faults.reporter(FaultKind::MailServer),
             no_recipient: faults.reporter(FaultKind::NoMailRecipient),
         }
@@ -112,6 +145,10 @@ impl FaultOutbox {
 
     /// Sends a mail to each administrator. Returns false if it reached nobody, and so remains due.
     pub(crate) async fn send(&mut self, mailer: &Mailer, text: &FaultMail) -> bool {
+        if self.recipients.is_empty() || !self.unsent_retry.is_due() {
+            self.has_unsent = true;
+            return false;
+        }
         let mut attempts = Vec::new();
         for to in self.recipients.values().cloned() {
             let mail =
@@ -125,18 +162,26 @@ impl FaultOutbox {
             match result {
                 Ok(()) => {}
                 Err(error) if is_sent => self.defer(mail, &error),
-                Err(error) => self.failure = Some(describe(&error)),
+                Err(error) => self.mail_server.report(describe(&error)),
             }
         }
+        self.has_unsent |= !is_sent;
+        self.unsent_retry.record(is_sent);
         is_sent
     }
 
     /// Ends a round, and retries one deferred mail, so that these never delay a new mail for long.
     pub(crate) async fn finish(&mut self, mailer: &Mailer) {
-        self.mail_server.record(&self.failure.take().map_or(Ok(()), Err));
-        if let Some(mail) = self.deferred.pop_front()
-            && let Err(error) = mailer.send(&mail).await
-        {
+        if !std::mem::take(&mut self.has_unsent) {
+            self.mail_server.clear();
+        }
+        if !self.deferred_retry.is_due() {
+            return;
+        }
+        let Some(mail) = self.deferred.pop_front() else { return };
+        let sent = mailer.send(&mail).await;
+        self.deferred_retry.record(sent.is_ok());
+        if let Err(error) = sent {
             // The recipient's later mails move too, so that an end does not overtake its start.
             let (later, others): (VecDeque<_>, _) =
                 self.deferred.drain(..).partition(|other| other.to == mail.to);
@@ -164,4 +209,20 @@ fn describe(error: &SendError) -> String {
     let (SendError::Rejected(error) | SendError::Deferred(error) | SendError::Unavailable(error)) =
         error;
     with_causes(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn retries_slow_down_from_30_seconds_to_ten_minutes() {
+        let mut retry = RetrySchedule::new();
+        for seconds in [30, 60, 120, 240, 480, 600, 600] {
+            assert!(retry.is_due());
+            retry.record(false);
+            assert_eq!((retry.next - Instant::now()).as_secs(), seconds);
+            tokio::time::sleep_until(retry.next).await;
+        }
+    }
 }

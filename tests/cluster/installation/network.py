@@ -251,7 +251,7 @@ def faults_behind_open_connections():
     wait_for_status(0)
 
     run(2, "echo mistake >> /etc/holdfast/server.toml; mkdir /var/lib/holdfast/data/write-test.tmp")
-    wait_for_status(7, "The configuration file cannot be loaded on server 2")
+    wait_for_status(7, "cannot be used on server 2")
     wait_for_status(7, "fails or hangs on server 2")
 
 
