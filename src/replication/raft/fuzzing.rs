@@ -1,6 +1,7 @@
 //! Fuzz targets for messages from other nodes.
 
 use holdfast_core::domain::Timestamp;
+use holdfast_core::faults::Announcements;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_state::codec;
 use prost::Message;
@@ -64,6 +65,13 @@ pub fn request(bytes: &[u8]) -> bool {
                 assert_eq!(time, Some(command.time));
                 true
             })
+        }),
+        accepted(bytes, |message: pb::StatusRequest| {
+            let (mailed, all) = (Announcements::default(), message.announcements.into_iter());
+            mailed.merge(all.map(|one| (one.kind, one.node_id, one.count)));
+            mailed.open().into_iter().for_each(|key| mailed.record(key, false));
+            assert!(mailed.open().is_empty());
+            !mailed.export().is_empty()
         }),
         decode_stored_membership(bytes).is_ok(),
     ]

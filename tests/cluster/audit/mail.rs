@@ -115,7 +115,11 @@ async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
     assert_eq!(subjects(dir.path(), 1).await, [format!("warning: Server {dead} does not answer.")]);
 
     let transfer = ["cluster", "transfer", &survivor.to_string()];
-    harness.run(&harness.administrator, &transfer).await.assert_code(0);
+    let transferred = wait_for("the other server leads", WAIT_TIMEOUT, || async {
+        let ran = harness.run(&harness.administrator, &transfer).await;
+        if ran.code() == 0 { Ok(()) } else { Err(ran.stderr()) }
+    });
+    transferred.await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
     assert!(subjects(dir.path(), 2).await[1].starts_with("critical: Keys can be neither"));
 
