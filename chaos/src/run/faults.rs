@@ -20,7 +20,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(240);
 const SKIPPED_RETRY_WINDOW: Duration = Duration::from_secs(120);
 /// Probability that a server is stopped after a heal. A stop after every heal would make runs much
 /// longer, and leave the checker `leak` no long-lived process.
-const STOP_AFTER_HEAL_PROBABILITY: f64 = 0.25;
+const STOP_AFTER_HEAL_PROBABILITY: f64 = 0.125;
 /// How long the permission to stop a server is awaited after a heal.
 const PERMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
