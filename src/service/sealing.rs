@@ -429,8 +429,10 @@ impl Sealing {
     /// next start may find no source for the root key. A file that the key was read from is
     /// re-checked only if `thorough` is set or its last read failed.
     async fn verify_key_file(&self, keyring: &Keyring, thorough: bool) {
+        // After a rekey from shares to a file, a node without any source needs a file too.
+        let needs_file = self.key_file.is_some() || (self.command.is_none() && !self.asks_peers);
         // A key file is of no use if the root key is split.
-        if self.key_file.is_none() || keyring.shares.is_some() {
+        if !needs_file || keyring.shares.is_some() {
             return;
         }
         let thorough = thorough || self.key_file_failed.load(Ordering::Relaxed);

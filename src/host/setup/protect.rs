@@ -72,7 +72,7 @@ pub(crate) async fn protect(args: &ProtectArgs, printer: Printer) -> CommandResu
             file.display()
         ));
     }
-    let what = "the root key is encrypted with this host's TPM. Wait until `holdfast cluster status --safe-to-stop` succeeds before you continue with the next host";
+    let what = "the root key is encrypted with this host's TPM. Wait until `holdfast cluster status --safe-to-stop` succeeds before you continue with the next host. After a rekey, wait only until `holdfast root-key status` shows all servers unsealed";
     printer.print(&ChangedView { what: what.to_owned(), changed: true })?;
     Ok(if left.is_empty() { Exit::Ok } else { Exit::Partial })
 }

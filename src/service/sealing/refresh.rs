@@ -44,8 +44,8 @@ pub async fn refresh_sealing(
     unlock_confirmed(context, sealing).await
 }
 
-/// Returns why this node's file or command does not provide the current root key. Returns `None` if
-/// it does, or if the node needs neither.
+/// Returns why this node's file or command does not provide the current root key, or why a rekey is
+/// unfinished on this node. A sealed node that has no such source has no fault of this kind.
 ///
 /// Unless `thorough` is set, the file is read only if it is not known to have the current key. A
 /// read may take seconds, so no request should wait for this function.
@@ -58,14 +58,12 @@ pub async fn check_root_key_source(
     thorough: bool,
 ) -> Result<Option<String>, ServiceError> {
     let keyring = query::keyring(context.consensus().state_store())?;
-    let keyring = keyring.filter(|keyring| keyring.shares.is_none());
-    let Some(keyring) = keyring.filter(|_| sealing.unseals_automatically()) else {
-        return Ok(None);
-    };
+    let Some(keyring) = keyring else { return Ok(None) };
     if sealing.has_unlocked(&keyring) {
         sealing.verify_key_file(&keyring, thorough).await;
     }
-    Ok(sealing.source_fault())
+    let has_source = sealing.unseals_automatically() && keyring.shares.is_none();
+    Ok(if has_source { sealing.source_fault() } else { sealing.unlock_problem() })
 }
 
 /// Unlocks the keyring from the current state, which may have changed while the quorum was

@@ -243,6 +243,8 @@ async fn node_with_the_old_root_key_keeps_working_and_accepts_new_shares() {
     // Another node performed the rekey. This node keeps the keyring that it has unlocked.
     commit_elsewhere(&bench, 30, rewrapped(&bench, &new)).await;
     assert!(bench.sealing.unlock_problem().unwrap().contains("2 of its 3 shares"));
+    let fault = check_root_key_source(&bench.context, &bench.sealing, false).await.unwrap();
+    assert_eq!(fault, bench.sealing.unlock_problem());
     discloses(&bench, 20, &key).await;
     let permit = bench.permit(&alice(), Operation::RotateEscrowKey).unwrap();
     let refused =

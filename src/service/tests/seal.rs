@@ -104,6 +104,18 @@ async fn init_with_shares_unseals_the_node_and_reports_the_share_set() {
 }
 
 #[tokio::test]
+async fn rekey_from_shares_to_a_file_that_the_node_lacks_is_a_fault() {
+    let SplitKeyCluster { bench, root, .. } = SplitKeyCluster::initialised().await;
+    let fault = || crate::check_root_key_source(&bench.context, &bench.sealing, false);
+    assert_eq!(fault().await.unwrap(), None);
+    let current = RootKey::from_slice(root.expose_secret()).unwrap();
+    let root = Arc::new(RootKey::generate(&mut system_rng()));
+    let permit = bench.permit(&alice(), Operation::RekeyRootKey).unwrap();
+    bench.root_key.rekey(&permit, crate::NewRootKey { current, root, shares: None }).await.unwrap();
+    assert!(fault().await.unwrap().unwrap().contains("no auto_unseal_key_file"));
+}
+
+#[tokio::test]
 async fn init_retry_succeeds_only_with_the_clusters_root_key() {
     let split = SplitKeyCluster::initialised().await;
     let permit = split.bench.permit_stale(&alice(), Operation::InitCluster).unwrap();
