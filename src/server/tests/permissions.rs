@@ -55,10 +55,10 @@ AdminService/UnlockLogin              . . . . X . . . .
 AuditService/GetHead                  . . . U . . . . .
 AuditService/ListRecords              . . . U . . . . .
 BackupService/CreateBackup            . . . . X . . . .
-BackupService/ListBackups             . . . U X . . . .
-BackupService/RecordRehearsal         . . . . X . . . .
-BackupService/ListFormerServers       . . . . X . . . .
 BackupService/FenceServer             . . . . X . . . .
+BackupService/ListBackups             . . . U X . . . .
+BackupService/ListFormerServers       . . . . X . . . .
+BackupService/RecordRehearsal         . . . . X . . . .
 BackupService/StoreBackup             . . . . X . . . .
 CertificateService/CreateAgentCa      . . . . X . . . .
 CertificateService/GetRenewalKey      H A R U X M . . .
