@@ -1,7 +1,9 @@
 //! What a node may do after a start from a disk copy; see `rollback.rs` for the reasons.
 
+use holdfast_proto::peer::v1::SurveyRequest;
 use holdfast_state::{DiscardedLog, Position};
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 /// A node's knowledge of disk copies and rollbacks. It ends with the process.
 #[derive(Default)]
@@ -38,6 +40,13 @@ impl DiskCopyState {
         if let Some(copy) = self.copy.lock().as_mut().filter(|copy| copy.rollback_term < Some(term))
         {
             *copy = Permissions { rollback_term: Some(term), follows_from: Some(term) };
+        }
+    }
+
+    /// Joins the rollback that a survey announces, if it is addressed to this node's `process`.
+    pub(crate) fn on_survey(&self, request: &SurveyRequest, process: Uuid) {
+        if request.rollback_term != 0 && request.process == process.as_bytes().as_slice() {
+            self.join_rollback(request.rollback_term);
         }
     }
 

@@ -8,6 +8,7 @@ use prost::Message;
 
 use super::adapter::types::position;
 use super::adapter::wire::*;
+use super::disk_copy_state::DiskCopyState;
 use super::guard::compare;
 use super::membership::{change_from_wire, change_to_wire};
 use super::{forward, root_key, status};
@@ -72,6 +73,13 @@ pub fn request(bytes: &[u8]) -> bool {
             mailed.open().into_iter().for_each(|key| mailed.record(key, false));
             assert!(mailed.open().is_empty());
             !mailed.export().is_empty()
+        }),
+        accepted(bytes, |message: pb::SurveyRequest| {
+            let state = DiskCopyState::default();
+            state.set_copy(true);
+            state.on_survey(&message, uuid::Uuid::nil());
+            assert!(!state.may_vote_for(None) && !state.may_follow(0));
+            state.may_follow(message.rollback_term)
         }),
         decode_stored_membership(bytes).is_ok(),
     ]

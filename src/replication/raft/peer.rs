@@ -264,11 +264,9 @@ impl PeerHandle {
 
     /// Returns this node's condition, and joins a rollback that was announced to this process.
     pub fn survey(&self, request: &pb::SurveyRequest) -> pb::SurveyResponse {
-        let condition = self.0.condition();
-        if request.rollback_term != 0 && request.process == condition.process {
-            self.0.0.link.peers.disk_copy.join_rollback(request.rollback_term);
-        }
-        condition
+        let peers = &self.0.0.link.peers;
+        peers.disk_copy.on_survey(request, peers.process_id());
+        self.0.condition()
     }
 
     /// Continues from the newest log, like [`Node::resume`].
