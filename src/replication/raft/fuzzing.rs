@@ -1,5 +1,6 @@
 //! Fuzz targets for messages from other nodes.
 
+use holdfast_core::crypto::FenceOrder;
 use holdfast_core::domain::Timestamp;
 use holdfast_core::faults::Announcements;
 use holdfast_proto::peer::v1 as pb;
@@ -80,6 +81,11 @@ pub fn request(bytes: &[u8]) -> bool {
             state.on_survey(&message, uuid::Uuid::nil());
             assert!(!state.may_vote_for(None) && !state.may_follow(0));
             state.may_follow(message.rollback_term)
+        }),
+        accepted(bytes, |message: pb::FenceRequest| {
+            let Ok(order) = FenceOrder::from_bytes(&message.order) else { return false };
+            assert_eq!(order.to_bytes(), message.order);
+            order.signer().is_ok()
         }),
         decode_stored_membership(bytes).is_ok(),
     ]

@@ -38,7 +38,7 @@ pub(super) fn check(path: &Path, user: u32) -> Result<(), OwnerError> {
 fn foreign_file(dir: &Path, user: u32) -> io::Result<Option<(PathBuf, u32)>> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let found = entry.metadata().and_then(|metadata| {
+        let found = std::fs::symlink_metadata(entry.path()).and_then(|metadata| {
             // A link's owner has no effect, and root owns `lost+found` on every mount point.
             if metadata.is_symlink() || entry.file_name() == "lost+found" {
                 Ok(None)

@@ -311,6 +311,8 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
     let chain = format!("{MAX_CHAIN_CERTIFICATES}, of {} each", size(MAX_CERTIFICATE_BYTES));
     vec![
         ("Nodes of a new cluster", MAX_INITIAL_NODES.to_string()),
+        ("Servers from before a restore that are watched", MAX_FORMER_SERVERS.to_string()),
+        ("Addresses of such a server", MAX_FORMER_ADDRESSES.to_string()),
         ("Certificates in a signer's chain", chain),
         ("Shares of a root key", MAX_KEY_SHARES.to_string()),
         ("Shares needed to recover a root key", format!("at least {MIN_KEY_THRESHOLD}")),
