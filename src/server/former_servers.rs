@@ -91,10 +91,15 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    /// Runs until the state store fails. Addresses are only ever added while a server runs.
+    /// Runs until the state store fails, unless the cluster was never restored.
+    /// Addresses are only ever added while a server runs.
     pub(crate) async fn run(self) {
         let (mut watched, mut tasks) = (BTreeSet::new(), JoinSet::new());
         while let Some(former) = self.read() {
+            let meta = self.context.consensus().current_meta();
+            if meta.cluster.is_some() && meta.restored.is_none() {
+                return;
+            }
             for server in &former.servers {
                 for address in server.addresses.iter().filter(|at| watched.insert(at.to_string())) {
                     tasks.spawn(self.clone().watch(address.clone()));
