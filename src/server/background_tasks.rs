@@ -65,6 +65,8 @@ pub(crate) struct StatePoller {
     idle_timer: Interval,
     pause: Duration,
     not_before: Instant,
+    /// Whether applied entries caused the last poll.
+    is_busy: bool,
 }
 
 impl StatePoller {
@@ -77,14 +79,19 @@ impl StatePoller {
             idle_timer,
             pause,
             not_before: Instant::now(),
+            is_busy: false,
         }
     }
 
     pub(crate) async fn next(&mut self) {
-        tokio::select! {
-            _ = self.idle_timer.tick() => {}
-            Ok(()) = self.applied.changed() => {}
+        // While entries are being applied, the pause comes first, so that a poll costs one wake-up.
+        if self.is_busy {
+            tokio::time::sleep_until(self.not_before).await;
         }
+        self.is_busy = tokio::select! {
+            _ = self.idle_timer.tick() => false,
+            Ok(()) = self.applied.changed() => true,
+        };
         if Instant::now() < self.not_before {
             tokio::time::sleep_until(self.not_before).await;
         }

@@ -9,7 +9,7 @@ use holdfast_auth::Authorities;
 use holdfast_client::with_causes;
 use holdfast_core::domain::NodeId;
 use holdfast_core::faults::FaultKind;
-use holdfast_replication::raft::{ClusterView, encode_member};
+use holdfast_replication::raft::{ClusterView, RaftError, encode_member};
 use holdfast_service::{Context, ServiceError};
 use tokio::sync::{Notify, watch};
 
@@ -77,7 +77,10 @@ impl Monitor {
 
     async fn check(&self) -> Result<(), ServiceError> {
         let LocalFaults { context, running, .. } = &*self.local;
-        let view = context.consensus().check_cluster().await;
+        // The connections run on the node's own thread, from which the calls wake no other one.
+        let node = context.consensus().clone();
+        let view = context.consensus().runtime().spawn(async move { node.check_cluster().await });
+        let view = view.await.map_err(|error| RaftError::Stopped(error.to_string()))?;
         learn_operators(context, &view.members);
         context.forget_former_operators()?;
         self.local.check_forwarding()?;

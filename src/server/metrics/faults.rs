@@ -3,6 +3,7 @@
 use std::fmt;
 
 use holdfast_core::faults::{FaultKind, Scope};
+use holdfast_replication::raft::{Identity, Member, MemberStatus};
 use prometheus_client::encoding::EncodeMetric as _;
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -17,7 +18,14 @@ impl Sources {
             "Log lines that were dropped because standard error did not accept them",
             holdfast_core::telemetry::stderr_queue().status().dropped,
         )?;
-        let view = self.context.consensus().last_check();
+        let node = self.context.consensus();
+        let (mut view, Identity { id, incarnation, .. }) = (node.last_check(), node.identity());
+        // A fault of a new server, such as a full disk, may be the reason why it is no member yet.
+        if view.members.iter().all(|status| status.member.id != id) {
+            let (peer_address, client_address) = Default::default();
+            let member = Member { id, incarnation, peer_address, client_address };
+            view.members.push(MemberStatus { member, voter: false, report: Ok(node.report()) });
+        }
         // The scrape fails rather than show a list that is empty without evidence.
         let list =
             assess(&self.context, self.renewal.authorities(), &view).map_err(|_| fmt::Error)?;
