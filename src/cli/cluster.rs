@@ -174,7 +174,7 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
         }
         ClusterCommand::ConfirmRestore => {
             let changed = client.confirm_restore().await?;
-            let what = "the restored cluster can be unsealed (holdfast root-key unseal)".to_owned();
+            let what = "the restored cluster can be unsealed (holdfast root-key unseal, with --auto unless the root key is split)".to_owned();
             context.printer.print(&ChangedView { what, changed })?;
             return Ok(Exit::Ok);
         }

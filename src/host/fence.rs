@@ -204,7 +204,9 @@ impl From<v1::FormerServer> for ServerView {
             State::Unreachable => ("unreachable", "nothing stops it if it returns"),
             State::Ordered => ("ordered", "the order is delivered when it responds"),
             State::Running => ("running", server.detail.as_str()),
-            State::Fenced => ("fenced", "see `holdfast server fence-status` on its host"),
+            State::Fenced => {
+                ("fenced", "see `holdfast server fence-status --config FILE` on its host")
+            }
         };
         let detail = detail.to_owned();
         let v1::FormerServer { node_id, addresses, root_key_id, .. } = server;

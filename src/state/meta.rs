@@ -188,12 +188,6 @@ impl StateMeta {
         self.restored.filter(|restored| !restored.confirmed)
     }
 
-    /// Returns the last restore if it was a rollback that no administrator has confirmed yet.
-    pub fn unconfirmed_rollback(&self) -> Option<RestoreStatus> {
-        let index = self.rollbacks.last()?.after.index.saturating_add(1);
-        self.unconfirmed_restore().filter(|restored| restored.index == index)
-    }
-
     /// Returns a node id that has never been used.
     pub fn free_node_id(&self) -> NodeId {
         let last = self.members.iter().chain(&self.removed).max();

@@ -161,7 +161,7 @@ impl Rollback {
     fn assert_restored(&mut self, ids: &[u64], source: u64) {
         for &id in ids {
             self.until("the server has caught up", |this| {
-                !this.has_file(id, "FROZEN") && this.meta(id).unconfirmed_rollback().is_some()
+                !this.has_file(id, "FROZEN") && this.meta(id).unconfirmed_restore().is_some()
             });
             assert!(self.has_keys(id, &self.escrows[&source]) && !self.is_waiting(id), "n{id}");
         }

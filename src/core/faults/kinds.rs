@@ -92,16 +92,16 @@ kinds! {
     NoLeader = "no_leader", Critical, Cluster, Forbids,
         "There is no leader, although a majority of the voters answers.",
         "An election takes a few seconds; otherwise see \"There is no leader\" in the manual.";
+    RestoreUnconfirmed = "restore_unconfirmed", Critical, Cluster, Allows,
+        "The cluster was restored or rolled back, and discloses no key until that is confirmed.",
+        "Repeat the changes that were lost, confirm the restore, and unseal the cluster.",
+        "holdfast cluster confirm-restore";
     AllSealed = "all_sealed", Critical, Cluster, Forbids,
         "No key can be disclosed, because every server that answers is sealed.",
         "Provide the root key or its shares.", "holdfast root-key status";
     FormerMemberServing = "former_member_serving", Critical, Cluster, Allows,
         "A server from before the restore is running, and may disclose and accept keys.",
         "Stop that server on its host, or fence it.", "holdfast cluster fence";
-    RollbackUnconfirmed = "rollback_unconfirmed", Critical, Cluster, Allows,
-        "The cluster has gone back in time, and no administrator has confirmed that.",
-        "Repeat the changes that were lost, confirm the restore, and unseal the cluster.",
-        "holdfast cluster confirm-restore";
     AuditChainConflict = "audit_chain_conflict", Critical, Server, Impairs,
         "The audit log of {servers} conflicts with a signed checkpoint, which stops disclosures.",
         "Follow \"The audit log does not match a checkpoint\" in the manual.";
@@ -135,7 +135,7 @@ kinds! {
         "Keep the other servers running.";
     Frozen = "frozen", Warning, Server, Impairs,
         "{Servers} {is} frozen for a disk copy.",
-        "Wait for the copy, or end the freeze on that host.", "holdfast backup thaw";
+        "Wait for the copy, or end the freeze on that host.", "holdfast backup thaw --config /etc/holdfast/server.toml";
     DiskStalled = "disk_stalled", Warning, Server, Impairs,
         "A test write to the data directory fails or hangs on {servers}.",
         "Check the disk; see \"The disk stalls\" in the manual.";
@@ -152,8 +152,8 @@ kinds! {
         "The certificate files cannot be loaded on {servers}.",
         "Repair the files first, because a stopped server would not start.";
     ConfigurationFile = "configuration_file", Warning, Server, Forbids,
-        "The configuration, or a file that it names, cannot be used on {servers}.",
-        "Correct the file first, because a stopped server would not start.";
+        "The configuration, a certificate or the data directory cannot be used on {servers}.",
+        "Repair that first, because a stopped server would not start.";
     Snapshot = "snapshot", Warning, Server, Forbids,
         "A needed snapshot cannot be written on {servers}.",
         "Check the disk and its free space.";

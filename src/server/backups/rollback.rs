@@ -1,11 +1,9 @@
-//! Reports that the cluster has gone back in time, and adds the epoch that a rollback needs.
+//! Adds the epoch that a rollback needs, and finds backups that are newer than the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_client::console::time;
 use holdfast_core::crypto::RootKeyId;
-use holdfast_core::faults::FaultKind;
 use holdfast_service::{BackupService, Context, Sealing, ServiceError, rotate_after_rollback};
 use holdfast_state::StateMeta;
 
@@ -20,16 +18,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay before another attempt to add the epoch.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// Reports each rollback until it is confirmed, and adds its epoch as soon as this server has the
-/// root key. Runs until the state store fails.
+/// Adds the epoch of each rollback as soon as this server has the root key. Runs until the state
+/// store fails.
 pub(crate) async fn complete_rollbacks(context: Arc<Context>, sealing: Arc<Sealing>) {
-    let (node, mut poller) = (context.consensus(), StatePoller::new(&context, POLL_INTERVAL));
+    let mut poller = StatePoller::new(&context, POLL_INTERVAL);
     loop {
         poller.next().await;
-        let unconfirmed = node.current_meta().unconfirmed_rollback().map(|rollback| {
-            format!("the changes after {} may be lost", time(rollback.state_time.as_millis()))
-        });
-        node.faults().record(FaultKind::RollbackUnconfirmed, &unconfirmed.map_or(Ok(()), Err));
         match rotate_after_rollback(&context, &sealing).await {
             // A sealed server is a fault of its own.
             Ok(()) | Err(ServiceError::Sealed(_)) => {}

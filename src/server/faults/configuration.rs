@@ -34,8 +34,9 @@ pub(crate) async fn watch_configuration(sources: ConfigSources, faults: Faults) 
 fn check(sources: ConfigSources, with_certificates: bool) -> io::Result<()> {
     // A parser's error can quote the file, which the readers of the status may not read.
     let config = sources.merge().and_then(Config::without_key_file_check);
-    let config =
-        config.map_err(|_| io::Error::other("`holdfast server check-config` shows the error"))?;
+    let config = config.map_err(|_| {
+        io::Error::other("`holdfast server check-config --config FILE` shows the error")
+    })?;
     if with_certificates {
         Credentials::load(&config).map_err(|error| io::Error::other(with_causes(&error)))?;
     }

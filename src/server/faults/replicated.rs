@@ -41,6 +41,11 @@ impl FaultList {
         if rehearsal_due_ms < now.as_millis() {
             self.add_for_cluster(FaultKind::RehearsalOverdue, "");
         }
+        if let Some(restore) = meta.unconfirmed_restore() {
+            let since = time(restore.state_time.as_millis());
+            let detail = format!("the changes after {since} may be lost");
+            self.add_for_cluster(FaultKind::RestoreUnconfirmed, &detail);
+        }
         if let Some(count @ 1..) = meta.restored.map(|restored| restored.unplaced) {
             self.add_for_cluster(FaultKind::UnplacedDevices, &format!("devices: {count}"));
         }

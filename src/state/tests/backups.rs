@@ -347,7 +347,7 @@ fn rollback_begins_a_term_seals_and_lets_a_node_add_one_epoch() {
         run_in_term(&mut rig, term, rollback()).unwrap();
     }
     let meta = rig.machine.meta();
-    assert_eq!(meta.unconfirmed_rollback().unwrap().state_time, before);
+    assert_eq!(meta.unconfirmed_restore().unwrap().state_time, before);
     assert_eq!((meta.sealed, meta.rollbacks.len()), (true, DiscardedLog::MAX_REMEMBERED));
     for (epoch, changed) in [(7, true), (8, false)] {
         assert_eq!(run_in_term(&mut rig, 40, rotate(epoch)), Ok(Accepted::Done { changed }));

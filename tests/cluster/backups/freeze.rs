@@ -138,10 +138,10 @@ async fn start_from_copies_has_the_safeguards_of_a_restore() {
     });
     rotated.await.unwrap();
     keys.push(escrow(&harness).await);
-    wait_for_fault(&harness, "rollback_unconfirmed", true).await;
+    wait_for_fault(&harness, "restore_unconfirmed", true).await;
 
     confirm_and_unseal(&harness, 3).await;
-    wait_for_fault(&harness, "rollback_unconfirmed", false).await;
+    wait_for_fault(&harness, "restore_unconfirmed", false).await;
     wait_for_fault(&harness, "newer_backup", true).await;
     for key in &keys {
         try_disclose_key(&harness, 3, key).await.unwrap();

@@ -75,7 +75,7 @@ pub enum LayoutError {
     /// The server has accepted a fence order.
     #[error(
         "this server is fenced, because its cluster was restored on other servers. Its data is kept: `holdfast server \
-         fence-status` lists the keys that are newer than the backup (see \"Stop a superseded cluster\" in the manual)"
+         fence-status --config FILE` lists the keys that are newer than the backup (see \"Stop a superseded cluster\" in the manual)"
     )]
     Fenced,
     /// The cluster has gone back to a state that lacks entries of this directory's log.

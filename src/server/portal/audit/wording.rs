@@ -176,6 +176,7 @@ const fn phrase(detail: Detail) -> Option<&'static str> {
         Detail::Node => "server {}",
         Detail::FromNode => " with the root key from server {}",
         Detail::BackupNode => "backup of server {}",
+        Detail::MissingNodes => "without servers {}",
         Detail::CopiedNodes => "copies of servers {}",
         Detail::AgentCa => "enrolment CA {}",
         Detail::DetectedMs => "detected {}",
