@@ -217,6 +217,10 @@ async fn unusable_root_key_file_is_reported_even_after_peer_unseal() {
     write_file(&path, config.to_string().as_bytes());
     harness.cluster.start_node(3).await.unwrap();
     wait_for_unsealed(&harness, 3).await;
-    let status_json = status(&harness).await.to_string();
-    assert!(status_json.contains("another-cluster.key"), "{status_json}");
+    // A separate task reads the file, because a file that hangs must not delay the unsealing.
+    let reported = wait_for("the unusable file is reported", WAIT_TIMEOUT, || async {
+        let status_json = status(&harness).await.to_string();
+        if status_json.contains("another-cluster.key") { Ok(()) } else { Err(status_json) }
+    });
+    reported.await.unwrap();
 }
