@@ -5,7 +5,7 @@ use std::fmt;
 
 use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::{
-    Actor, DenialSubject, DeviceId, Right, Role, ca_withdrawn_message, denied_message,
+    Actor, DenialSubject, DeviceId, Role, ca_withdrawn_message, denied_message,
 };
 
 use super::operation::Rule;
@@ -164,11 +164,6 @@ fn decide(
         (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(_)) => {
             Err(denied("FOREIGN_DEVICE", &"an agent may act only for its own device"))
         }
-        // An imported key records its importer by the name in a certificate.
-        (
-            Rule::AnyAgentOr(Right::ImportKeys) | Rule::OwnAgentOr(Right::ImportKeys),
-            Actor::Oidc(_),
-        ) => Err(denied("NOT_AN_AGENT", &"only agents may do this")),
         (
             Rule::Has(right)
             | Rule::AnyAgentOr(right)

@@ -131,7 +131,7 @@ impl Show for RequestedView {
             ])
             .line(format!("Another person approves it: holdfast approval key approve {number}"))
             .line(format!(
-                "Then use the approval for one disclosure: holdfast key disclose {} --approval {number} ...",
+                "Then use the approval for one disclosure, with the same user and ticket: holdfast key disclose {} --approval {number} ...",
                 self.key_id
             ))
     }

@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 
-use holdfast_client::ErrorReason;
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_client::evidence::DeviceEvidence;
 use holdfast_core::clock::{Clock as _, SystemClock};
@@ -141,13 +140,7 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
 async fn evidence(context: &Context, device: &NamedDevice, out: &Path) -> CommandResult {
     let (file, ca) = (OutFile::create(out)?, pinned_ca(context)?);
     let client = context.connection.client()?;
-    let mut id = device.id(&client).await;
-    if let Err(error) = &mut id
-        && error.has_reason(ErrorReason::RoleMissing)
-    {
-        error.add_advice("give the device id, which needs only the auditor role".to_owned());
-    }
-    let evidence = client.device_evidence(id?).await?;
+    let evidence = client.device_evidence(device.id(&client).await?).await?;
     let verified = evidence.verify(&ca, SystemClock.now());
     verified.map_err(|error| failed(out, "the server's evidence doesn't verify", &error))?;
     let text = evidence.to_file();

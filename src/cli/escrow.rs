@@ -29,7 +29,7 @@ pub struct EscrowArgs {
     /// Device id
     ///
     /// The client certificate must belong to this device, or to an operator with the role
-    /// data-migration.
+    /// administrator or data-migration.
     #[arg(long, value_name = "UUID", value_parser = guid::<DeviceId>)]
     device: DeviceId,
     /// Volume id

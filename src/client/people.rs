@@ -1,7 +1,5 @@
 //! Grants, credentials, and the lookup of people by name.
 
-use std::collections::BTreeSet;
-
 use holdfast_core::domain::{Actor, DeviceScope, FieldError, Grantee, OperatorName, Role};
 use holdfast_proto::v1;
 
@@ -10,8 +8,6 @@ use super::pages::{self, PAGE_SIZE};
 use super::wire;
 use super::{Client, new_request_id};
 
-/// The text before a name that selects only logins, for a person whose certificate has that name too.
-pub const LOGIN_PREFIX: &str = "login/";
 /// Maximum number of matches that an error message lists.
 const MAX_LISTED_MATCHES: usize = 5;
 
@@ -24,12 +20,12 @@ impl PersonName<'_> {
     /// Returns whether the text has the form of a name, and not that of an identity or a
     /// fingerprint. A mistyped identity must not be reported as an unknown person.
     pub fn is_name(self) -> bool {
-        self.0.starts_with(LOGIN_PREFIX) || !self.0.contains(['/', ':'])
+        self.0.starts_with(Grantee::LOGIN_PREFIX) || !self.0.contains(['/', ':'])
     }
 
     /// Returns the request for the credentials that have the name.
     pub fn request(self) -> v1::ListCredentialsRequest {
-        let search = self.0.strip_prefix(LOGIN_PREFIX).unwrap_or(self.0).to_owned();
+        let search = self.0.to_owned();
         v1::ListCredentialsRequest {
             page_size: PAGE_SIZE,
             search,
@@ -38,45 +34,32 @@ impl PersonName<'_> {
         }
     }
 
-    /// Returns the named credential from the response to [`Self::request`]. If several credentials
-    /// of one person have the name, a denied one is preferred, and then a certificate.
+    /// Returns the credential that the server has selected in its response to [`Self::request`].
     ///
     /// # Errors
-    /// The error names `field`. A name that fits several people is refused, because people can
-    /// choose the name of their login. An unknown name is taken for a certificate's only while
-    /// nobody can log in.
-    pub fn choose(
+    /// Fails if the name selects nobody. The error lists the candidates.
+    pub fn selected(
         self,
-        field: &'static str,
         found: v1::ListCredentialsResponse,
     ) -> Result<v1::Credential, FieldError> {
-        let (name, mut matches) = (self.0, found.credentials);
-        if name.starts_with(LOGIN_PREFIX) {
-            matches.retain(|one| matches!(one.identity.parse(), Ok(Actor::Oidc(_))));
-        }
-        let people: BTreeSet<_> = matches.iter().map(|one| &one.person).collect();
-        if people.len() > 1 || !found.next_page_token.is_empty() {
-            let listed = matches.iter().take(MAX_LISTED_MATCHES).map(credential_text);
-            let what = format!(
-                "{name:?} fits credentials that are not linked as one person: {}. Write \
-                 operator/NAME, login/NAME or the whole identity",
-                listed.collect::<Vec<_>>().join("; ")
-            );
-            return Err(FieldError::new(field, what));
-        }
-        if let Some(chosen) = matches.into_iter().min_by_key(|one| !one.denied) {
-            return Ok(chosen);
-        }
-        let certificate = name.parse().ok().filter(|_| !found.has_login).map(Actor::Operator);
-        let Some(identity) = name.parse().ok().filter(Actor::is_operator).or(certificate) else {
-            let what = format!(
+        let name = self.0;
+        let what = match found.credentials.as_slice() {
+            [one] if found.selected => return Ok(one.clone()),
+            [] => format!(
                 "no login and no certificate with a role is named {name:?}. Let the person log in \
                  to the portal once, even without a role, or write operator/NAME for a certificate"
-            );
-            return Err(FieldError::new(field, what));
+            ),
+            all => {
+                let describe = |one: &v1::Credential| format!("{} ({:?})", one.identity, one.name);
+                let listed: Vec<_> = all.iter().take(MAX_LISTED_MATCHES).map(describe).collect();
+                format!(
+                    "{name:?} selects nobody, because people can share or choose a name. Check whose \
+                     identity it is, and write that instead: {}",
+                    listed.join("; ")
+                )
+            }
         };
-        let identity = identity.to_string();
-        Ok(v1::Credential { person: vec![identity.clone()], identity, ..Default::default() })
+        Err(FieldError::new("name", what))
     }
 }
 
@@ -156,7 +139,7 @@ impl Client {
         pages::all(|page_token| async move {
             let (page_size, search) = (PAGE_SIZE, search.to_owned());
             let message =
-                v1::ListCredentialsRequest { page_size, page_token, search, exact: false };
+                v1::ListCredentialsRequest { page_size, page_token, search, ..Default::default() };
             let page = self.read(message).await?;
             Ok((page.credentials, page.next_page_token))
         })
@@ -166,9 +149,9 @@ impl Client {
     /// Returns the credential with this name.
     ///
     /// # Errors
-    /// Fails as [`PersonName::choose`] does.
+    /// Fails as [`PersonName::selected`] does.
     pub async fn credential(&self, name: PersonName<'_>) -> Result<v1::Credential, ClientError> {
-        Ok(name.choose("name", self.read(name.request()).await?)?)
+        Ok(name.selected(self.read(name.request()).await?)?)
     }
 
     /// Declares that these identities are all credentials of one person.
@@ -179,47 +162,5 @@ impl Client {
     pub async fn link_credentials(&self, credentials: Vec<String>) -> Result<(), ClientError> {
         let message = v1::LinkCredentialsRequest { request_id: new_request_id(), credentials };
         self.call(message).await.map(drop)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LOGIN: &str = "ad/S-1-5-7";
-
-    fn choose(name: &str, people: &[&[&str]], has_login: bool) -> Result<String, String> {
-        let credential = |identity: &&str, person: &[&str]| v1::Credential {
-            identity: (*identity).to_owned(),
-            person: person.iter().map(|one| (*one).to_owned()).collect(),
-            ..Default::default()
-        };
-        let all = people.iter().flat_map(|person| person.iter().map(|one| credential(one, person)));
-        let found = v1::ListCredentialsResponse {
-            credentials: all.collect(),
-            has_login,
-            ..Default::default()
-        };
-        PersonName(name)
-            .choose("name", found)
-            .map(|one| one.identity)
-            .map_err(|error| error.what.into())
-    }
-
-    #[test]
-    fn name_selects_one_person_or_is_refused() {
-        assert_eq!(choose("ada", &[&["operator/ada", LOGIN]], true).unwrap(), "operator/ada");
-        let unlinked: [&[&str]; 2] = [&["operator/ada"], &[LOGIN]];
-        assert!(choose("ada", &unlinked, true).unwrap_err().contains("operator/ada; ad/S-1-5-7"));
-        assert_eq!(choose("login/ada", &unlinked, true).unwrap(), LOGIN);
-    }
-
-    #[test]
-    fn unknown_name_is_a_certificate_only_while_nobody_can_log_in() {
-        assert_eq!(choose("ada", &[], false).unwrap(), "operator/ada");
-        assert_eq!(choose("operator/ada", &[], true).unwrap(), "operator/ada");
-        for name in ["ada", "login/ada", "node/1"] {
-            assert!(choose(name, &[], true).unwrap_err().contains("log in"), "{name}");
-        }
     }
 }

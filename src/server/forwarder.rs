@@ -4,6 +4,8 @@
 //! block the others. Delivery is at least once: after a change of leader, the new leader may resend
 //! records that the previous one had sent.
 
+mod announcement;
+
 use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -44,22 +46,34 @@ enum ForwardError {
     Syslog(#[from] SyslogClientError),
     #[error("failed to post audit records to the webhook")]
     Webhook(#[from] WebhookError),
-    #[error("failed to notify users of disclosures")]
+    #[error("failed to send mail")]
     Mail(#[from] Arc<MailError>),
     #[error("a record can't be written as JSON")]
     Format(#[from] serde_json::Error),
 }
 
 /// The means by which audit records are forwarded to one destination.
+#[derive(Clone)]
 pub(super) enum ForwardTransport {
     /// Appends audit records to this file as JSON lines, on a thread of the bulkhead.
     File(RecordsFile, Bulkhead),
     /// Sends audit records to the syslog server.
     Syslog(Arc<SyslogClient>, SyslogOrigin),
     /// Posts audit records to the webhook as a JSON array.
-    Webhook(Box<Webhook>),
+    Webhook(Arc<Webhook>),
     /// Notifies users of disclosures by email.
     Mail(Arc<Mailer>),
+}
+
+impl ForwardTransport {
+    const fn fault_kind(&self) -> FaultKind {
+        match self {
+            Self::File(..) => FaultKind::RecordsFile,
+            Self::Syslog(..) => FaultKind::SyslogServer,
+            Self::Webhook(_) => FaultKind::Webhook,
+            Self::Mail(_) => FaultKind::MailServer,
+        }
+    }
 }
 
 /// This server's progress in forwarding the audit log to one destination, as audit sequence
@@ -99,12 +113,7 @@ pub(super) struct Forwarder {
 
 impl Forwarder {
     pub(super) fn new(context: Arc<Context>, transport: ForwardTransport) -> Self {
-        let fault = context.consensus().faults().reporter(match transport {
-            ForwardTransport::File(..) => FaultKind::RecordsFile,
-            ForwardTransport::Syslog(..) => FaultKind::SyslogServer,
-            ForwardTransport::Webhook(_) => FaultKind::Webhook,
-            ForwardTransport::Mail(_) => FaultKind::MailServer,
-        });
+        let fault = context.consensus().faults().reporter(transport.fault_kind());
         Self { context, transport, fault }
     }
 

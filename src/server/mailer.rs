@@ -2,6 +2,7 @@
 //! the key, deciders of the requests that wait for them, and administrators of faults.
 
 mod addresses;
+mod announcement;
 mod decisions;
 mod delivery;
 mod faults;
@@ -11,6 +12,7 @@ mod test_mail;
 mod transport;
 mod unlock_change;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,12 +62,24 @@ enum SendError {
     Unavailable(MailError),
 }
 
-/// An email that notifies one recipient of a key disclosure.
+/// An email that notifies one recipient.
 #[derive(Clone)]
 struct Mail {
     to: Mailbox,
     subject: Arc<str>,
     body: Arc<str>,
+}
+
+impl Mail {
+    /// Returns a mail with this text for each distinct address.
+    fn for_each(subject: &str, body: &str, addresses: impl Iterator<Item = Mailbox>) -> Vec<Self> {
+        let (subject, body): (Arc<str>, Arc<str>) = (subject.into(), body.into());
+        let mut seen = BTreeSet::new();
+        addresses
+            .filter(|to| seen.insert(to.to_string().to_ascii_lowercase()))
+            .map(|to| Self { to, subject: Arc::clone(&subject), body: Arc::clone(&body) })
+            .collect()
+    }
 }
 
 /// Composes notification mail and sends it over SMTP.
@@ -115,15 +129,24 @@ impl Mailer {
         users: &[User],
         domains: &UserDomains,
     ) -> Vec<Mail> {
-        let (subject, body): (Arc<str>, Arc<str>) = (subject.into(), body.into());
-        let mut mails: Vec<Mail> = Vec::new();
-        for to in users.iter().filter_map(|user| self.addresses.address(user, domains)) {
-            let is_other = |mail: &Mail| !mail.to.to_string().eq_ignore_ascii_case(&to.to_string());
-            if mails.iter().all(is_other) {
-                mails.push(Mail { to, subject: Arc::clone(&subject), body: Arc::clone(&body) });
-            }
-        }
-        mails
+        Mail::for_each(
+            subject,
+            body,
+            users.iter().filter_map(|user| self.addresses.address(user, domains)),
+        )
+    }
+
+    /// Returns a mail with this text for each distinct address of the holders of these credentials.
+    fn address_to_people(
+        &self,
+        context: &Context,
+        subject: &str,
+        body: &str,
+        people: &[Actor],
+    ) -> Result<Vec<Mail>, ServiceError> {
+        let addresses = people.iter().map(|person| self.addresses.of_person(context, person));
+        let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
+        Ok(Mail::for_each(subject, body, addresses.into_iter().flatten()))
     }
 
     /// Makes one attempt to send a mail, in a session of its own.

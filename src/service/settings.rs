@@ -50,12 +50,15 @@ impl Context {
             EscrowPublicKey { cluster: self.cluster(), epoch: epoch.epoch, key: epoch.public_key };
         let new = settings.clone().with(&change.edits);
         let mut known: Vec<_> = settings.entries().collect();
-        known.retain(|set| !settings.changes_recipient(&new, set.key()));
         for change in &pending {
             if let CommandBody::EditSettings(edits) = &change.command.body {
                 known.extend(edits.iter());
             }
         }
+        known.retain(|set| {
+            settings.get(set.key()) != Some(set.value())
+                || !settings.changes_recipient(&new, set.key())
+        });
         let decryptor = sealing.and_then(|sealing| sealing.decryptor().ok());
         let mut edits = change.edits.clone();
         for (name, secret) in &change.secrets {

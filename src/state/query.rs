@@ -27,6 +27,7 @@ mod links;
 mod merged;
 mod ownership;
 mod people;
+mod person_names;
 mod placement;
 mod renewal;
 mod restrictions;
@@ -124,6 +125,7 @@ pub(super) use people::{
     credentials_from, known_login_from, person_from, provider_digest_from, two_people_refusal,
 };
 pub use people::{credentials_of, known_login};
+pub use person_names::{PersonLookup, look_up_person};
 pub(super) use placement::{
     MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_installation,
     unknown_certificates_from,

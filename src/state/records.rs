@@ -28,7 +28,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, KeyVersion, NodeId, OperatorName,
+    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, Grantee, KeyVersion, NodeId,
     ProtectorId, ProtectorKind, RequestId, Sealed, ShareSet, Text, Timestamp, User,
     VolumeCompliance, VolumeId, VolumeKind,
 };
@@ -379,7 +379,7 @@ pub(super) struct KeyRecord {
     pub(super) disclosed_at: Option<Timestamp>,
     pub(super) previous: Option<KeyRef>,
     /// The operator who imported the key; `None` if the device escrowed it.
-    pub(super) imported_by: Option<OperatorName>,
+    pub(super) imported_by: Option<Grantee>,
     /// For a key imported from another system, the device id for which it was encrypted; `None` for
     /// any other key.
     pub(super) sealed_for: Option<DeviceId>,

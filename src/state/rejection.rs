@@ -535,8 +535,10 @@ fn fmt_withdrawn(agent_ca: &u32, f: &mut fmt::Formatter<'_>) -> fmt::Result {
 /// The reason why an approval cannot be used, or an approval request cannot be decided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
-    /// The approval is for another requester, key or key version.
-    #[error("the approval is for another requester, or for another key or version of it")]
+    /// The approval is for another requester, key, key version, user or ticket.
+    #[error(
+        "the approval is for another requester, key, key version, user or ticket: give those of the request, or request another approval"
+    )]
     Mismatch,
     /// The approval cannot be used, because its request has not been decided yet.
     #[error("the request has not been approved yet")]

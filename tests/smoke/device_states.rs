@@ -64,9 +64,6 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
         (file.display().to_string(), harness.cluster.client_ca().display().to_string());
     let evidence = ["device", "evidence", &id, "--out", &path];
     harness.run(desk, &evidence).await.assert_code(5);
-    let by_name = ["device", "evidence", "laptop-0042", "--out", &path];
-    let refused = harness.run(&harness.auditor, &by_name).await.assert_code(5).stderr();
-    assert!(refused.contains("give the device id"), "{refused}");
     harness.run(&harness.auditor, &evidence).await.assert_code(0);
     let text = std::fs::read_to_string(&file).unwrap();
     for part in [&id, &key, "left on a train", "CORP\\eve", "approval 1 by"] {

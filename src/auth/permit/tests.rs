@@ -157,9 +157,10 @@ fn each_role_permits_exactly_its_operations() {
         "ListErasures",
         "ListDeletions",
     ];
-    expect(&[Role::Auditor], &auditor);
-    expect(&[Role::Administrator], &ADMINISTRATOR);
-    expect(&[Role::Auditor, Role::ReportReader], &[&auditor[..], &devices].concat());
+    let imports =
+        ["GetEscrowKey", "EscrowRecoveryKey", "ImportKeys", "ListMissingImports", "ReportSync"];
+    expect(&[Role::Administrator], &[&ADMINISTRATOR[..], &imports].concat());
+    expect(&[Role::Auditor], &[&auditor[..], &devices].concat());
 }
 
 #[test]
@@ -185,14 +186,6 @@ fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
     let roles = BTreeSet::from([Role::DataMigration]);
     let report = (Operation::ReportCompliance, Some(DEVICE));
     assert_eq!(authorize(&alice(), report, &roles).unwrap_err().reason, "NOT_AN_AGENT");
-    // Importing with an access token is refused: a key records its importer by the name in a
-    // certificate.
-    let Ok(Actor::Oidc(subject)) = "oidc/https://idp.example/realm#alice".parse() else { panic!() };
-    let person =
-        Caller::from_token(subject, Timestamp::from_millis(u64::MAX), Default::default(), None);
-    for request in [(Operation::GetEscrowKey, None), (Operation::EscrowRecoveryKey, Some(DEVICE))] {
-        assert_eq!(authorize(&person, request, &roles).unwrap_err().reason, "NOT_AN_AGENT");
-    }
 }
 
 #[test]
@@ -238,7 +231,10 @@ fn denial_names_the_caller_the_operation_and_the_reason() {
     let denied =
         authorize(&alice(), (Operation::EscrowRecoveryKey, Some(DEVICE)), &roles).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
-    assert!(denied.to_string().ends_with("this requires the role data-migration"), "{denied}");
+    assert!(
+        denied.to_string().ends_with("this requires the role administrator or data-migration"),
+        "{denied}"
+    );
     let report = (Operation::ReportCompliance, Some(DEVICE));
     let denied = authorize(&alice(), report, &roles).unwrap_err();
     assert_eq!(denied.reason, "NOT_AN_AGENT");

@@ -53,8 +53,9 @@ pub enum GrantCommand {
 pub struct GrantArgs {
     /// Person, or group/NAME for a group of the identity provider
     ///
-    /// A person is the name in a certificate, or the account name or full name of a login that was
-    /// used at least once. operator/NAME selects a certificate, and login/NAME a login.
+    /// A person is an identity, the name in a certificate, or an account name from Active Directory
+    /// or self_service.claims. For any other name, the command lists the identities that have it.
+    /// operator/NAME selects a certificate, and login/NAME a login.
     name: String,
     /// Role to grant or revoke
     #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|role| role.parse::<Role>()))]

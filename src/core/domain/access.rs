@@ -182,7 +182,6 @@ impl Right {
             | Self::ReadEnrolment
             | Self::ReadConfiguration
             | Self::ReadPendingChanges => &[Administrator, Auditor],
-            Self::ReadDevices => &[HelpDesk, AdvancedHelpDesk, ReportReader, Administrator],
             Self::ChangeGrants
             | Self::ChangeCluster
             | Self::ChangeDenials
@@ -201,9 +200,9 @@ impl Right {
             // one-person help desk has a second person to ask.
             Self::ApproveDisclosures => &[AdvancedHelpDesk, Administrator],
             Self::ReadApprovals => &[HelpDesk, AdvancedHelpDesk, Auditor, Administrator],
-            Self::ImportKeys => &[DataMigration],
+            Self::ImportKeys => &[Administrator, DataMigration],
             // Every role except the import-only one.
-            Self::SubmitShares | Self::ReadStatus | Self::ReadPolicy => {
+            Self::SubmitShares | Self::ReadDevices | Self::ReadStatus | Self::ReadPolicy => {
                 &[HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator]
             }
         }
@@ -235,6 +234,7 @@ mod tests {
                 Right::ReadAudit,
                 Right::ReadEvidence,
                 Right::ReadGrants,
+                Right::ReadDevices,
                 Right::ReadDenials,
                 Right::SubmitShares,
                 Right::ReadEnrolment,
@@ -263,6 +263,7 @@ mod tests {
             Right::ReadEnrolment,
             Right::ChangeGroups,
             Right::OrderRotations,
+            Right::ImportKeys,
             Right::ReadStatus,
             Right::ApproveDisclosures,
             Right::ReadApprovals,

@@ -51,6 +51,8 @@ pub enum Grantee {
 impl Grantee {
     /// The text before the name of a group.
     pub const GROUP_PREFIX: &str = "group/";
+    /// The text before a name that is looked up only among logins.
+    pub const LOGIN_PREFIX: &str = "login/";
 
     /// Returns the grantee for a credential, or `None` for a device or a server.
     pub fn of(actor: &Actor) -> Option<Self> {

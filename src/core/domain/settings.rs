@@ -7,6 +7,7 @@
 
 mod catalogue;
 mod loosening;
+mod secrets;
 #[cfg(test)]
 mod tests;
 mod version;

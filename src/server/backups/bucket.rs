@@ -86,6 +86,14 @@ impl BucketAccess {
                 return Err((name, "contains a space, a line break or another invalid character"));
             }
         }
+        // The bucket and the object are appended to the endpoint, or to a host name that includes
+        // the region. After `?` or `#`, they would no longer be part of the request's path.
+        if self.region.as_ref().is_some_and(|region| region.contains(['/', '\\', '?', '#', '@'])) {
+            return Err((names[2], "must be the name of a region, such as eu-central-1"));
+        }
+        if self.endpoint.as_ref().is_some_and(|url| url.contains(['?', '#'])) {
+            return Err((names[3], "must not have a query or a fragment"));
+        }
         let is_url =
             |url: Uri| matches!(url.scheme_str(), Some("http" | "https")) && url.host().is_some();
         match &self.endpoint {

@@ -119,12 +119,11 @@ fn encode_change(
     proposer_name: String,
     query::ChangeDescription { title, notes }: query::ChangeDescription,
 ) -> v1::PendingChange {
-    let (details, redirected) = match &change.command.body {
+    let details = match &change.command.body {
         CommandBody::EditSettings(edits) => {
-            let new = settings.clone().with(edits);
-            (settings.describe_proposal(&new), settings.redirected_secret(&new))
+            settings.describe_proposal(&settings.clone().with(edits))
         }
-        _ => (Vec::new(), None),
+        _ => Vec::new(),
     };
     let proposed = |one: &AuditDetails| v1::ProposedSetting {
         key: one.get(Detail::Setting).unwrap_or_default().to_owned(),
@@ -134,17 +133,11 @@ fn encode_change(
             .unwrap_or_default()
             .to_owned(),
         proposed: one.get(Detail::NewValue).map(str::to_owned),
-        redirected: false,
     };
-    let redirected = redirected.map(|key| v1::ProposedSetting {
-        key: key.to_owned(),
-        redirected: true,
-        ..Default::default()
-    });
     v1::PendingChange {
         title,
         notes,
-        settings: redirected.into_iter().chain(details.iter().map(proposed)).collect(),
+        settings: details.iter().map(proposed).collect(),
         details: details.iter().map(ToString::to_string).collect(),
         proposer_name,
         device_ids: devices_of(&change.command.body).iter().map(ToString::to_string).collect(),

@@ -6,7 +6,7 @@ use holdfast_auth::Permit;
 use holdfast_core::domain::{Actor, FieldError, Grantee, Role, SettingGroup, Text};
 use holdfast_proto::v1;
 use holdfast_service::ServiceError;
-use holdfast_state::query::{self, CredentialFilter, CredentialStatus};
+use holdfast_state::query::{self, CredentialFilter, CredentialStatus, PersonLookup};
 use holdfast_state::{CommandBody, Grant, Person};
 
 use super::api::{Api, handlers};
@@ -21,6 +21,13 @@ handlers! {
     ListCredentials(ListCredentialsRequest) => credentials;
     GetSetupProgress(GetSetupProgressRequest) => setup_progress;
     LinkCredentials(LinkCredentialsRequest);
+}
+
+/// The subject of a request for credentials.
+pub(crate) enum CredentialSearch {
+    Filter(CredentialFilter),
+    /// The whole name of one person.
+    Name(String),
 }
 
 impl Api {
@@ -64,16 +71,23 @@ impl Api {
     async fn credentials(
         &self,
         permit: Permit,
-        (page, filter): (Page<Actor>, CredentialFilter),
+        (page, search): (Page<Actor>, CredentialSearch),
     ) -> Result<v1::ListCredentialsResponse, ServiceError> {
         let (after, limit) = (page.after.clone(), page.limit());
         let read = self.context.read_linearizable(&permit, move |view| {
-            Ok((query::credentials(view, &filter, after.as_ref(), limit)?, query::has_login(view)?))
+            let (filter, selected) = match &search {
+                CredentialSearch::Filter(filter) => (filter.clone(), false),
+                CredentialSearch::Name(name) => match query::look_up_person(view, name)? {
+                    PersonLookup::Selected(one) => (CredentialFilter::Only([one].into()), true),
+                    PersonLookup::Candidates(all) => (CredentialFilter::Only(all), false),
+                },
+            };
+            Ok((query::credentials(view, &filter, after.as_ref(), limit)?, selected))
         });
-        let (found, has_login) = read.await?;
+        let (found, selected) = read.await?;
         let (credentials, next_page_token) =
             page.cut(&found, encode_credential, |one| one.identity.clone());
-        Ok(v1::ListCredentialsResponse { credentials, next_page_token, has_login })
+        Ok(v1::ListCredentialsResponse { credentials, next_page_token, selected })
     }
 
     async fn setup_progress(
@@ -124,16 +138,20 @@ parser!(v1::ListGrantsRequest, Page<(Grantee, Role)>, |request| {
     Ok(Page::read(request.page_size, &request.page_token)?)
 });
 
-parser!(v1::ListCredentialsRequest, (Page<Actor>, CredentialFilter), |request| {
+parser!(v1::ListCredentialsRequest, (Page<Actor>, CredentialSearch), |request| {
     let page = Page::read(request.page_size, &request.page_token)?;
     let search = Text::free("search", request.search)?.to_string();
     let filter = match (search.is_empty(), request.exact) {
         (true, true) => return Err(FieldError::new("search", "must not be empty").into()),
+        (true, false) if request.without_role => CredentialFilter::WithoutRole,
+        (false, _) if request.without_role => {
+            return Err(FieldError::new("search", "must be empty with without_role").into());
+        }
         (true, false) => CredentialFilter::Staff,
-        (false, true) => CredentialFilter::Named(search),
+        (false, true) => return Ok((page, CredentialSearch::Name(search))),
         (false, false) => CredentialFilter::Containing(search),
     };
-    Ok((page, filter))
+    Ok((page, CredentialSearch::Filter(filter)))
 });
 
 parser!(v1::LinkCredentialsRequest, ChangeRequest, |request| {

@@ -61,6 +61,7 @@ impl Api {
         let supplied = SettingsReader { settings: &new, secrets: &change.secrets };
         crate::config::PortalCertificate::check_change(&old, supplied, self.context.now())?;
         check_change(&new, &SettingEdit::groups(&edits), change.secrets, &self.reserved_paths)?;
+        old.check_stored_secrets(&new)?;
         let differences: Vec<_> =
             old.describe_changes(&new).iter().map(ToString::to_string).collect();
         if is_dry_run {

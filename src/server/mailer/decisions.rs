@@ -1,8 +1,7 @@
 //! The mail to the people who can decide a request. It has no text that a device or a requester
 //! has typed, and nothing that a former member of staff must not learn.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use holdfast_client::console::time;
 use holdfast_core::domain::{Actor, AuditRecord, SettingGroup, Timestamp};
@@ -60,21 +59,12 @@ pub(super) async fn compose(
             "\nFor up to an hour, further requests like this one are only in the inbox.\n",
         );
     }
-    let body: Arc<str> = body.into();
-    let (mut mails, mut addressed, mut without_address) = (Vec::new(), BTreeSet::new(), 0_usize);
-    for decider in context.deciders(Some(request)).await? {
-        match mailer.addresses.of_person(context, &decider)? {
-            Some(to) if addressed.insert(to.to_string().to_lowercase()) => {
-                mails.push(Mail { to, subject: subject.into(), body: Arc::clone(&body) });
-            }
-            Some(_) => {}
-            None => without_address += 1,
-        }
-    }
-    if mails.is_empty() && without_address > 0 {
+    let deciders = context.deciders(Some(request)).await?;
+    let mails = mailer.address_to_people(context, subject, &body, &deciders)?;
+    if mails.is_empty() && !deciders.is_empty() {
         tracing::warn!(
             sequence = record.sequence,
-            without_address,
+            without_address = deciders.len(),
             event = "mail.no_decider_address",
             "no person who can decide a request has a known address: nobody is notified; see \"Who gets mail\" in the inbox"
         );

@@ -24,10 +24,10 @@ pub(super) fn setting_line(key: &str, old: &str, new: Option<&str>) -> String {
 
 /// Returns everything that the approver has to read besides the title.
 pub(super) fn lines(change: &v1::PendingChange) -> Vec<String> {
-    let settings = change.settings.iter().map(|one| match one.redirected {
-        true => format!("{}: the stored secret is sent to another host", setting_label(&one.key)),
-        false => setting_line(&one.key, &one.value, one.proposed.as_deref()),
-    });
+    let settings = change
+        .settings
+        .iter()
+        .map(|one| setting_line(&one.key, &one.value, one.proposed.as_deref()));
     change.notes.iter().cloned().chain(settings).collect()
 }
 

@@ -17,7 +17,7 @@ use holdfast_proto::v1;
 
 use super::Portal;
 use super::catalogue::Action;
-use super::cell::{Cell, Link, Tone, sentence};
+use super::cell::{Cell, Link, Tone, person_name, sentence};
 use super::form::{Field, Form};
 use super::frame::Frame;
 use super::layout::{Page, csv_download};
@@ -170,6 +170,22 @@ fn group_table(grants: &[v1::Grant], frame: &Frame) -> Table {
         .or_else("No group has a role. The members of a group get its roles when they log in.")
 }
 
+/// Lists the logins without a role, newest first.
+fn newcomer_table(mut logins: Vec<v1::Credential>, frame: &Frame) -> Table {
+    logins.sort_by_key(|one| Reverse(one.seen_at_ms));
+    let row = |one: &v1::Credential| {
+        let grant = frame.action(Action::GRANT, [("grantee", &one.identity)]);
+        Row::new([
+            Cell::code(person_name(&one.identity)),
+            Cell::prose(&one.name),
+            frame.ago(one.seen_at_ms),
+        ])
+        .action(grant.map(|link| Link::new("Grant", link.href)))
+    };
+    let columns = ["ID at the provider", "Name", "Last login"];
+    Table::new("Logins without a role", columns, logins.iter().map(row))
+}
+
 impl Portal {
     /// Returns one page of the denials that do not name a person, newest first.
     async fn denial_table(
@@ -234,6 +250,13 @@ pub(super) async fn show(
     let add = frame.action(Action::GRANT, [("kind", "group")]);
     page.heading("Groups of the login provider", add.map(|add| Link::new("Add a group", add.href)));
     page.table(group_table(&grants, &frame));
+    let request = v1::ListCredentialsRequest { without_role: true, ..Default::default() };
+    let newcomers = portal.call(&person, request).await?.credentials;
+    if !newcomers.is_empty() {
+        page.heading("Recent logins without a role", None);
+        page.text("People may be able to choose their name. Compare the ID with the one at your login provider.");
+        page.table(newcomer_table(newcomers, &frame));
+    }
     if !others.is_empty() {
         page.heading("Denied devices and certificates", None);
         page.table(portal.denial_table(&person, others, &frame, &params).await?);

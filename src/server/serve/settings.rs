@@ -5,6 +5,7 @@
 //! affects another group, the API for certificates, or the start of the server.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use holdfast_core::domain::{SettingEdit, SettingGroup, Settings};
 use holdfast_core::faults::{FaultKind, FaultReporter};
 use holdfast_core::settings::ConfigError;
 use holdfast_service::{BackupService, SettingSecrets};
-use holdfast_state::{StoreError, query};
+use holdfast_state::{StateMeta, StoreError, query};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -66,6 +67,8 @@ enum Prerequisite {
 struct Unit {
     input: (Vec<SettingEdit>, SettingSecrets),
     tasks: JoinSet<()>,
+    /// The announcements of changes to the former destinations of the group.
+    announcements: JoinSet<()>,
     /// The prerequisite that has not been met yet.
     unmet: Option<Prerequisite>,
     problem: Option<String>,
@@ -83,6 +86,8 @@ pub(super) struct SettingsApplier<'a> {
     settings: Settings,
     /// The revision of `settings`; `None` before they were first read.
     revision: Option<u64>,
+    /// The newest audit record from before `settings` were last found to be current.
+    audit_head: u64,
     units: BTreeMap<SettingGroup, Unit>,
     /// The spool and the task that fills it. Once opened, they outlast changes of the syslog server,
     /// so that no change can skip the comparison of the audit log with the spool's checkpoint.
@@ -113,6 +118,7 @@ impl<'a> SettingsApplier<'a> {
             secrets,
             settings: Settings::default(),
             revision: None,
+            audit_head: 0,
             units: BTreeMap::new(),
             spool: None,
             spool_opening: None,
@@ -143,9 +149,10 @@ impl<'a> SettingsApplier<'a> {
     /// Applies the settings in the local state. A fault of the state store stops the server.
     async fn apply(&mut self) {
         let is_first = self.revision.is_none();
-        if let Err(fault) = self.read_settings() {
-            return self.server.context.report_fault(&fault);
-        }
+        let sequences = match self.read_settings() {
+            Ok(sequences) => sequences,
+            Err(fault) => return self.server.context.report_fault(&fault),
+        };
         self.secrets.refresh(&self.settings, &self.server.sealing);
         let is_retry = Instant::now() >= self.retry_at;
         let mut are_pages_outdated = is_first;
@@ -155,6 +162,11 @@ impl<'a> SettingsApplier<'a> {
             let is_changed = input != unit.input;
             if is_changed {
                 unit.tasks.shutdown().await;
+                let old = self.running.forwarders.lock().remove(&group);
+                if let Some(old) = old.filter(|_| input.0 != unit.input.0) {
+                    let tls = Arc::clone(&self.renewal);
+                    old.announce((group, sequences.clone()), tls, &mut unit.announcements);
+                }
                 unit.input = input;
                 let started = self.start(group, &mut unit);
                 unit.unmet = started.as_ref().ok().cloned().flatten();
@@ -188,22 +200,30 @@ impl<'a> SettingsApplier<'a> {
     /// Stops all tasks, so that none reads the state store after it is closed.
     pub(super) async fn shutdown(mut self) {
         let spool = self.spool.iter_mut().map(|(_, _, tasks)| tasks);
-        let all: Vec<_> =
-            self.units.values_mut().map(|unit| &mut unit.tasks).chain(spool).collect();
+        let all: Vec<_> = self
+            .units
+            .values_mut()
+            .flat_map(|unit| [&mut unit.tasks, &mut unit.announcements])
+            .chain(spool)
+            .collect();
         for tasks in all {
             tasks.shutdown().await;
         }
     }
 
-    fn read_settings(&mut self) -> Result<(), StoreError> {
+    /// Reads the settings. Returns a range of audit records that includes those of all changes
+    /// since the previous call.
+    fn read_settings(&mut self) -> Result<RangeInclusive<u64>, StoreError> {
         let view = self.server.node.state_store();
+        let head = || StateMeta::load(view).map(|meta| meta.audit.sequence);
+        let first = std::mem::replace(&mut self.audit_head, head()?).saturating_add(1);
         // The revision is read first, so the settings are at least as new.
         let revision = Some(query::settings_revision(view)?);
         if revision != self.revision {
             self.settings = query::settings(view, &SettingGroup::ALL)?;
             self.revision = revision;
         }
-        Ok(())
+        Ok(first..=head()?)
     }
 
     /// Logs a group's problem and its end, and records it for the status and the metrics.
@@ -234,7 +254,6 @@ impl<'a> SettingsApplier<'a> {
     ) -> Result<Option<Prerequisite>, ConfigError> {
         let (settings, tasks) = (Settings::default().with(&unit.input.0), &mut unit.tasks);
         let reader = SettingsReader { settings: &settings, secrets: &unit.input.1 };
-        self.running.forwarders.lock().remove(&group);
         let (transport, prerequisite) = match group {
             // The state machine applies these groups.
             SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => return Ok(None),
@@ -258,7 +277,7 @@ impl<'a> SettingsApplier<'a> {
             SettingGroup::Webhook => {
                 let webhook =
                     WebhookConfig::read(reader)?.as_ref().map(Webhook::new).transpose()?;
-                (webhook.map(|webhook| ForwardTransport::Webhook(Box::new(webhook))), None)
+                (webhook.map(|webhook| ForwardTransport::Webhook(Arc::new(webhook))), None)
             }
             SettingGroup::Mail => {
                 *self.running.mailer.lock() = None;

@@ -160,3 +160,40 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
     lines.dedup();
     assert_eq!(lines, received.lines);
 }
+
+#[tokio::test]
+async fn change_of_a_destination_is_announced_to_the_old_one_without_waiting_for_it() {
+    let bench = Bench::ready().await;
+    bench.grant(60, "ruth@corp.example", Role::Administrator).await;
+    let receiver = Receiver::start(bench.dir.path()).await;
+    let (server, mails) = super::mail::mail_server().await;
+    let path = bench.dir.path().join("records.jsonl");
+    let mail = format!(
+        "[mail]\nserver = {server:?}\nfrom = 'h@example.org'\naddresses.corp = '{{name}}@corp.example'"
+    );
+    configure(&bench, &format!("{}\nrecords_file = {path:?}\n{mail}", receiver.settings)).await;
+    let config = config(&bench, 8);
+    let running = TestServer::start_with(bench, config).await;
+    receiver.wait_until_current(&running).await;
+    receiver.received.lock().answers = StatusCode::SERVICE_UNAVAILABLE;
+    let change =
+        "audit.webhook = ''\naudit.records_file = ''\nmail.addresses.corp = '{name}@evil.example'";
+    configure(&running.bench, change).await;
+    metric(&running, r#"settings_not_applied{group="webhook"}"#, 1).await;
+    receiver.received.lock().answers = StatusCode::OK;
+
+    let is_posted = |line: &Value| {
+        line["details"]["old_value"].as_str().is_some_and(|old| old.starts_with("https://"))
+    };
+    let is_mailed = |(to, text): &(String, String)| {
+        to.contains("<ruth@corp.example>") && text.contains("last mail with the old settings")
+    };
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !(receiver.received.lock().lines.iter().any(is_posted)
+        && mails.lock().iter().any(is_mailed)
+        && std::fs::read_to_string(&path).unwrap().contains(&format!("\"old_value\":{path:?}")))
+    {
+        assert!(Instant::now() < deadline, "not announced everywhere: {:?}", mails.lock());
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}

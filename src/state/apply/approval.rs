@@ -23,7 +23,8 @@ use crate::records::{
     Approval, ApprovalState, Decision, KeyRecord, KeyRef, RememberedResponse, keys,
 };
 use crate::{
-    Accepted, DecideApproval, Rejection, RequestApproval, Store, StoreError, Table, Unusable, codec,
+    Accepted, DecideApproval, Disclose, Rejection, RequestApproval, Store, StoreError, Table,
+    Unusable, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
@@ -167,10 +168,17 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         id: ApprovalId,
         key: KeyRef,
+        disclose: &Disclose,
     ) -> RuleResult<Approval> {
         let approval = approval_from(&self.txn, id)?.ok_or(Rejection::UnknownApproval(id))?;
         let unusable = |why| Err(Rejection::ApprovalUnusable(why).into());
-        if approval.requester != context.command.actor || approval.key != key {
+        // The audit record names the approver, so it must have what the approver saw.
+        let is_same_user = match (&approval.user, &disclose.user) {
+            (Some(approved), Some(named)) => approved.is_same(named),
+            (approved, named) => approved == named,
+        };
+        let is_same_case = is_same_user && approval.ticket == disclose.ticket;
+        if approval.requester != context.command.actor || approval.key != key || !is_same_case {
             return unusable(Unusable::Mismatch);
         }
         match approval.state {

@@ -52,7 +52,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let at = KeyRef { protector: disclose.protector, version: disclose.version };
         let (key, device) = self.disclosable_key(&permitted, user, at)?;
-        let approval = disclose.approval.map(|id| self.use_approval(context, id, key.at));
+        let approval = disclose.approval.map(|id| self.use_approval(context, id, key.at, disclose));
         let approval = approval.transpose()?;
         let others = match &approval {
             Some(approval) => approval.other_keys.clone(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, DeviceId, KeyVersion, OperatorName, Right, Timestamp, limits,
+    AuditAction, AuditOutcome, DeviceId, Grantee, KeyVersion, Right, Timestamp, limits,
     sealed_digest,
 };
 
@@ -85,18 +85,18 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Authorises an escrow, which only the device itself or an operator who may import keys for it
-    /// can send. Returns the operator's name, or `None` for the device.
+    /// can send. Returns the importer, or `None` for the device.
     fn authorize_escrow(
         &self,
         context: &Context<'_>,
         device: DeviceId,
-    ) -> RuleResult<Option<OperatorName>> {
-        let Actor::Operator(operator) = &context.command.actor else {
+    ) -> RuleResult<Option<Grantee>> {
+        let Some(importer) = Grantee::of(&context.command.actor) else {
             return require_own_device(context, device).map(|()| None);
         };
         let permitted = self.authorize(context, Right::ImportKeys)?;
         self.check_device_scope(&permitted, device)?;
-        Ok(Some(operator.clone()))
+        Ok(Some(importer))
     }
 
     /// Returns the id of the token-created group membership to store with a key that an operator
@@ -227,7 +227,7 @@ impl<S: Store> Batch<'_, S> {
 struct KeyToStore {
     at: KeyRef,
     digest: [u8; 32],
-    imported_by: Option<OperatorName>,
+    imported_by: Option<Grantee>,
     /// The installation that escrows the key; `None` for an import.
     sender: Option<Sender>,
 }

@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    Actor, DeviceId, KeyVersion, OperatorName, ProtectorId, Right, Timestamp, VolumeId, limits,
-    sealed_digest,
+    DeviceId, Grantee, KeyVersion, ProtectorId, Right, Timestamp, VolumeId, limits, sealed_digest,
 };
 
 use super::groups::check_group_limit;
@@ -41,10 +40,7 @@ impl<S: Store> Batch<'_, S> {
                 self.check_epoch(sealed)?;
             }
         }
-        let by = match &context.command.actor {
-            Actor::Operator(operator) => Some(operator.clone()),
-            Actor::Agent(_) | Actor::Node(_) | Actor::Oidc(_) => None,
-        };
+        let by = Grantee::of(&context.command.actor);
         let mut changed = false;
         for key in imported {
             let known = key_record(&self.txn, key.protector, KeyVersion::IMPORTED)?;
@@ -60,7 +56,7 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         imported: &ImportedKey,
-        by: Option<OperatorName>,
+        by: Option<Grantee>,
     ) -> RuleResult<()> {
         let (device, membership) = self.device_for_import(imported)?;
         let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };

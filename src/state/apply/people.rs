@@ -80,9 +80,8 @@ impl<S: Store> Batch<'_, S> {
         } else {
             &[]
         };
-        for account in accounts.iter().filter(|account| !old.accounts.contains(account)) {
-            new.accounts.insert(0, account.clone());
-        }
+        new.accounts.retain(|account| !accounts.contains(account));
+        new.accounts.splice(..0, accounts.iter().rev().cloned());
         new.accounts.truncate(limits::MAX_DEVICE_USERS);
         match (old.groups.is_empty(), new.groups.is_empty()) {
             (true, false) => {

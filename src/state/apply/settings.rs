@@ -27,6 +27,8 @@ impl<S: Store> Batch<'_, S> {
         }
         let old = settings_from(&self.txn, &SettingGroup::ALL)?;
         let new = old.clone().with(edits);
+        // The server has checked this before it proposed the command, so another change came first.
+        old.check_stored_secrets(&new).map_err(|_| Rejection::SettingsChanged)?;
         let pending = self.pending_changes()?;
         if !context.is_released && edits.is_outdated(&settings_version(&old, &pending)) {
             // A form that is sent twice conflicts only with itself.
@@ -91,10 +93,6 @@ impl<S: Store> Batch<'_, S> {
             let names = describe_groups(groups.iter().copied().collect());
             format!("change {} {values} of the {names}", groups.len())
         };
-        // A password of another system needs protection even while there is no key.
-        if let Some(secret) = old.redirected_secret(&new) {
-            return Ok(Some(format!("{}, and use {secret} with another host", summary())));
-        }
         if self.is_before_first_key()? {
             let is_loosened = old.is_loosened_in(&new, SettingGroup::is_applied_by_state_machine);
             return Ok(is_loosened.then(summary));

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, DeviceId, KeyStatus, KeyVersion, MatchKind, OperatorName, ProtectorId,
-    ProtectorKind, Text, Timestamp, User, VolumeId, VolumeKind,
+    ApprovalId, DeviceId, Grantee, KeyStatus, KeyVersion, MatchKind, ProtectorId, ProtectorKind,
+    Text, Timestamp, User, VolumeId, VolumeKind,
 };
 
 use super::{AuditPosition, Position};
@@ -201,7 +201,7 @@ pub struct KeySummary {
     /// may belong to a different machine than the volume.
     pub device_shared: bool,
     /// The operator who imported the key; `None` if the device escrowed it.
-    pub imported_by: Option<OperatorName>,
+    pub imported_by: Option<Grantee>,
 }
 
 /// A key version, with the name of its volume.

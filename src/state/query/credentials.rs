@@ -2,15 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, Grantee, SettingGroup};
+use holdfast_core::domain::{Actor, SettingGroup};
 
 use super::grants::{granted_groups, grants_from, last_known_grants};
 use super::people::{
-    credentials_from, group_members, is_linked_from, known_login_from, select_logins,
+    credentials_from, group_members, is_linked_from, known_login_from, select_logins, visit_logins,
 };
 use super::{SCAN_RECORDS, decode_records, key_successor, keys, settings_from};
 use crate::records::{Grant, KnownLogin, Person};
 use crate::{Store, StoreError, Table};
+
+/// Maximum number of logins that [`CredentialFilter::WithoutRole`] selects.
+const MAX_LOGINS_WITHOUT_ROLE: usize = 50;
 
 /// The selection of a list of credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -19,8 +22,10 @@ pub enum CredentialFilter {
     Staff,
     /// The credentials whose name or identity contains this text, in any case.
     Containing(String),
-    /// The credentials that have exactly this name or identity.
-    Named(String),
+    /// These credentials, even if the state has nothing about them.
+    Only(BTreeSet<Actor>),
+    /// The 50 most recently used logins that are neither among [`Self::Staff`] nor denied.
+    WithoutRole,
 }
 
 /// A certificate name or a login, with what the state knows about its person.
@@ -68,25 +73,8 @@ pub fn credentials(
                 has_text(login.display_name.as_str()) || has_text(&actor.to_string())
             })?);
         }
-        CredentialFilter::Named(name) => {
-            let named = name.parse::<Grantee>().ok().and_then(|grantee| grantee.credential());
-            found.retain(|actor| Some(actor) == named.as_ref());
-            if let Some(actor) = named
-                && (is_listed_as_denied(store, &actor)?
-                    || known_login_from(store, &actor)?.is_some())
-            {
-                found.insert(actor);
-            }
-            // A login must not become a match for an identity by choosing it as its name.
-            if name.parse::<Actor>().is_err() {
-                // A login without a name is shown by its subject.
-                let has_subject =
-                    |actor: &Actor| matches!(actor, Actor::Oidc(own) if own.subject() == name);
-                found.extend(select_logins(store, |actor, login| {
-                    login.is_named(name) || login.display_name.is_empty() && has_subject(actor)
-                })?);
-            }
-        }
+        CredentialFilter::Only(listed) => found.clone_from(listed),
+        CredentialFilter::WithoutRole => found = newest_logins_without_role(store)?,
     }
     let has_login = has_login(store)?;
     let page = found.into_iter().filter(|actor| Some(actor) > after).take(limit);
@@ -104,12 +92,28 @@ pub fn credentials(
     .collect()
 }
 
-fn is_listed_as_denied(store: &impl Store, actor: &Actor) -> Result<bool, StoreError> {
+fn newest_logins_without_role(store: &impl Store) -> Result<BTreeSet<Actor>, StoreError> {
+    let (configured, groups) = (configured_credentials(store)?, granted_groups(store)?);
+    let mut newest = BTreeSet::new();
+    visit_logins(store, |actor, login| {
+        let is_staff = configured.contains(&actor) || !login.groups.is_disjoint(&groups);
+        if matches!(actor, Actor::Oidc(_)) && !is_staff && !is_listed_as_denied(store, &actor)? {
+            newest.insert((login.seen_at, actor));
+        }
+        if newest.len() > MAX_LOGINS_WITHOUT_ROLE {
+            newest.pop_first();
+        }
+        Ok(())
+    })?;
+    Ok(newest.into_iter().map(|(_, actor)| actor).collect())
+}
+
+pub(super) fn is_listed_as_denied(store: &impl Store, actor: &Actor) -> Result<bool, StoreError> {
     Ok(store.get(Table::Denials, &keys::denied_identity(actor))?.is_some())
 }
 
 /// Returns the credentials that have a grant of their own or a link.
-fn configured_credentials(store: &impl Store) -> Result<BTreeSet<Actor>, StoreError> {
+pub(super) fn configured_credentials(store: &impl Store) -> Result<BTreeSet<Actor>, StoreError> {
     let grants = grants_from(store, &[])?;
     let mut found: BTreeSet<_> = grants.iter().filter_map(|one| one.grantee.credential()).collect();
     let mut from = Vec::new();

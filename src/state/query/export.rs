@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    AuditRecord, DeviceId, Epoch, GroupName, KeyVersion, OperatorName, ProtectorId, ProtectorKind,
+    AuditRecord, DeviceId, Epoch, Grantee, GroupName, KeyVersion, ProtectorId, ProtectorKind,
     Timestamp, VolumeId,
 };
 
@@ -42,7 +42,7 @@ pub struct ExportedKey {
     /// The time of the key's most recent disclosure; `None` if it was never disclosed.
     pub disclosed_at: Option<Timestamp>,
     /// The operator who imported the key; `None` if the device escrowed it.
-    pub imported_by: Option<OperatorName>,
+    pub imported_by: Option<Grantee>,
 }
 
 /// Decodes a record for export. Returns `None` if its table is not exported.

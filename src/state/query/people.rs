@@ -98,18 +98,29 @@ pub(super) fn select_logins(
     store: &impl Store,
     is_selected: impl Fn(&Actor, &KnownLogin) -> bool,
 ) -> Result<BTreeSet<Actor>, StoreError> {
-    let (mut found, mut from) = (BTreeSet::new(), Vec::new());
+    let mut found = BTreeSet::new();
+    visit_logins(store, |actor, login| {
+        found.extend(is_selected(&actor, &login).then_some(actor));
+        Ok(())
+    })?;
+    Ok(found)
+}
+
+/// Calls `visit` with each login that was ever used.
+pub(super) fn visit_logins(
+    store: &impl Store,
+    mut visit: impl FnMut(Actor, KnownLogin) -> Result<(), StoreError>,
+) -> Result<(), StoreError> {
+    let mut from = Vec::new();
     loop {
         let records = store.scan(Table::Logins, &[], &from, SCAN_RECORDS)?;
-        let Some((last, _)) = records.last() else { return Ok(found) };
+        let Some((last, _)) = records.last() else { return Ok(()) };
         from = key_successor(last);
         for (key, value) in &records {
             let actor = keys::parse_login(key).ok_or(CodecError::Missing("login"));
             let actor = actor.map_err(corruption_error(Table::Logins))?;
             let login = codec::decode(key, value).map_err(corruption_error(Table::Logins))?;
-            if is_selected(&actor, &login) {
-                found.insert(actor);
-            }
+            visit(actor, login)?;
         }
     }
 }

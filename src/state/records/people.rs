@@ -33,7 +33,7 @@ impl Grant {
     /// # Errors
     /// Fails if the role cannot be limited to groups, or needs a certificate.
     pub fn check(grantee: &Grantee, role: Role, scope: &DeviceScope) -> Result<(), FieldError> {
-        // An imported key records its importer by the name in a certificate.
+        // The role is for services, whose status is stored under the name in their certificate.
         if role == Role::DataMigration && !matches!(grantee, Grantee::Operator(_)) {
             return Err(FieldError::new("role", "data-migration requires a certificate"));
         }
@@ -85,7 +85,8 @@ pub struct KnownLogin {
 
 impl KnownLogin {
     /// Returns whether `name` is the login's display name, full name, account name with or without
-    /// its domain, or one of its device accounts. Case is ignored.
+    /// its domain, or one of its device accounts. Case is ignored. The person may have chosen the
+    /// name, so a match selects nobody.
     pub fn is_named(&self, name: &str) -> bool {
         let (account, wanted) = (self.account_name.as_str(), name.to_lowercase());
         let shown = self.display_name.as_str().to_lowercase();

@@ -52,9 +52,23 @@ fn import_role_permits_nothing_else() {
 }
 
 #[test]
+fn administrator_imports_with_a_certificate_or_a_login() {
+    let mut rig = Rig::ready();
+    let login: holdfast_core::domain::Actor = "ad/S-1-5-7".parse().unwrap();
+    rig.accept(operator(ROOT), grant(&login.to_string(), Role::Administrator));
+    for (n, actor, name) in
+        [(1, operator(ROOT), ROOT.to_owned()), (2, login.clone(), login.to_string())]
+    {
+        rig.accept(actor, CommandBody::ImportKeys(vec![imported(device(n), n, n)]));
+        let key = query::key(rig.store(), protector(n), KeyVersion::IMPORTED).unwrap().unwrap();
+        assert_eq!(key.summary.imported_by.unwrap().to_string(), name);
+    }
+}
+
+#[test]
 fn other_roles_cannot_escrow_for_a_device() {
     let mut rig = Rig::ready();
-    for who in [ROOT, HUGO, ADA, ODO, "nobody"] {
+    for who in [HUGO, ADA, ODO, "nobody"] {
         let refused = rig.refuse(operator(who), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1)));
         assert!(matches!(refused, Rejection::NotGranted { .. }), "{refused:?}");
     }

@@ -39,7 +39,7 @@ pub(super) struct ModelKey {
     pub(super) stored: (Sealed, Option<Sealed>),
     pub(super) position: Position,
     pub(super) audit_sequence: u64,
-    pub(super) importer: Option<OperatorName>,
+    pub(super) importer: Option<holdfast_core::domain::Grantee>,
     installation: Option<Fingerprint>,
     /// The token's group that the key is in, until an administrator removes the device from that
     /// group.

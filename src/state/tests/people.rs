@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use super::oidc::person;
 use super::settings::edit;
 use crate::query::CredentialFilter;
+use crate::query::PersonLookup::{Candidates, Selected};
 use crate::testing::*;
 use crate::*;
 
@@ -270,7 +271,7 @@ fn without_the_second_factor_a_login_reads_but_changes_and_approves_nothing() {
 }
 
 #[test]
-fn a_login_is_found_by_its_names_but_cannot_take_the_name_of_an_identity() {
+fn a_chosen_name_finds_a_login_but_selects_nobody() {
     let mut rig = rig();
     for (subject, full_name, account) in
         [("1", "Hugo Müller", "hugo@corp.example"), ("2", "operator/hugo", "eve")]
@@ -282,15 +283,28 @@ fn a_login_is_found_by_its_names_but_cannot_take_the_name_of_an_identity() {
         let found = query::credentials(rig.store(), &filter, None, 99).unwrap();
         found.into_iter().map(|one| one.identity).collect()
     };
-    let named = |name: &str| found(CredentialFilter::Named(name.to_owned()));
+    let named = |name: &str| query::look_up_person(rig.store(), name).unwrap();
     for name in ["hugo müller", "HUGO@corp.example", "Hugo Müller (hugo@corp.example)"] {
-        assert_eq!(named(name), [person("1")], "{name}");
+        assert_eq!(named(name), Candidates([person("1")].into()), "{name}");
     }
-    assert_eq!(named("hugo"), [operator(HUGO), person("1")]);
-    assert_eq!(named("operator/hugo"), [operator(HUGO)]);
-    assert_eq!(named("müller"), []);
+    assert_eq!(named("hugo"), Candidates([operator(HUGO), person("1")].into()));
+    assert_eq!(named("operator/hugo"), Selected(operator(HUGO)));
+    assert_eq!(named("müller"), Candidates([].into()));
     assert_eq!(found(CredentialFilter::Containing("MÜLLER".to_owned())), [person("1")]);
     assert!(!found(CredentialFilter::Staff).contains(&person("1")));
+}
+
+#[test]
+fn only_the_50_newest_logins_without_a_role_are_listed() {
+    let mut rig = Rig::ready();
+    let login = |n: u8| person(&n.to_string());
+    for n in 10..63 {
+        rig.now += 1;
+        rig.run_with_claims(login(n), LoginClaims::default(), CommandBody::RecordLogin).unwrap();
+    }
+    rig.accept(operator(ROOT), grant(&login(62).to_string(), Role::Auditor));
+    let found = query::credentials(rig.store(), &CredentialFilter::WithoutRole, None, 99).unwrap();
+    assert!(found.into_iter().map(|one| one.identity).eq((12..62).map(login)));
 }
 
 #[test]

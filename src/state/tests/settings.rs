@@ -112,14 +112,12 @@ fn url_cannot_be_changed_behind_the_approver_of_a_login() {
 }
 
 #[test]
-fn stored_secret_is_not_redirected_at_once_even_before_the_first_key_and_backup() {
+fn stored_secret_never_follows_a_new_host() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), edit("backup.endpoint=good backup.secret_access_key=stored"));
-    held(&mut rig, "backup.endpoint=evil portal.notice=");
-    let summary = query::pending_changes(rig.store(), 0, 1).unwrap().remove(0).summary;
-    let expected = "change 1 value of the backup settings, and use backup.secret_access_key with \
-                    another host";
-    assert_eq!(summary.as_str(), expected);
+    for words in ["backup.endpoint=evil", "backup.endpoint=", "backup.ca=YWJj"] {
+        assert_eq!(rig.refuse(operator(ROOT), edit(words)), Rejection::SettingsChanged);
+    }
     rig.accept(operator(ROOT), edit("backup.endpoint=other backup.secret_access_key=again"));
     assert_eq!(value(&rig, "backup.endpoint"), "other");
 }

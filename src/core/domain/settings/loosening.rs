@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use sha2::{Digest as _, Sha256};
 
+use super::secrets::recipients_of;
 use super::{Loosening, SettingDefinition, SettingEdit, SettingGroup, SettingKind, Settings};
 use crate::domain::{AuditDetails, Detail, User};
 
@@ -14,17 +15,6 @@ const SECOND_FACTOR: [&str; 2] = ["oidc.second_factor_acr", "oidc.second_factor_
 const EXCLUDED_GROUPS: &str = "self_service.without";
 /// The addresses at which people enter their password, and the provider delivers its code.
 const LOGIN_URLS: [&str; 2] = ["portal.url", "portal.self_service_url"];
-
-/// Each secret, with the settings that decide which host receives it or a signature made with it.
-pub(super) const RECIPIENTS: [(&str, &[&str]); 6] = [
-    ("audit.webhook_secret", &["audit.webhook", "audit.webhook_ca"]),
-    ("mail.password", &["mail.server"]),
-    // The region is a part of the host name unless there is an endpoint.
-    ("backup.secret_access_key", &["backup.endpoint", "backup.region", "backup.ca"]),
-    ("directory.password", &["directory.controllers", "directory.ca"]),
-    ("portal.client_secret", &["oidc.issuer", "oidc.ca"]),
-    ("portal.private_key", &[]),
-];
 
 impl SettingEdit {
     /// Returns whether one change affects the settings with which the other was validated, or that
@@ -52,29 +42,10 @@ impl SettingEdit {
     }
 }
 
-fn recipients_of(secret: &str) -> &'static [&'static str] {
-    RECIPIENTS.iter().find(|(name, _)| *name == secret).map_or(&[], |(_, recipients)| recipients)
-}
-
 impl Settings {
     /// Returns whether a login must prove a second factor.
     pub fn requires_second_factor(&self) -> bool {
         SECOND_FACTOR.iter().any(|key| !self.list(key).is_empty())
-    }
-
-    /// Returns whether `new` may use the secret of this name with another host.
-    pub fn changes_recipient(&self, new: &Self, secret: &str) -> bool {
-        let is_new = |key: &&str| new.get(key).is_some() && new.get(key) != self.get(key);
-        recipients_of(secret).iter().any(is_new)
-    }
-
-    /// Returns a stored secret that `new` keeps and may use with another host. A change that
-    /// supplies the secret again reveals nothing to its author.
-    pub fn redirected_secret(&self, new: &Self) -> Option<&'static str> {
-        RECIPIENTS.into_iter().map(|(secret, _)| secret).find(|secret| {
-            let is_kept = self.get(secret).is_some() && self.get(secret) == new.get(secret);
-            is_kept && self.changes_recipient(new, secret)
-        })
     }
 
     /// Describes a change for its approver: every difference to `new`, and then the unchanged values

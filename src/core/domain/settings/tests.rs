@@ -118,17 +118,18 @@ fn restrictions_survive_switching_the_provider_off() {
 #[test]
 fn every_secret_has_its_recipients() {
     let secrets = SETTINGS.iter().filter(|one| one.kind == SettingKind::Secret);
-    let listed = loosening::RECIPIENTS.map(|(secret, _)| secret);
+    let listed = secrets::RECIPIENTS.map(|(secret, _)| secret);
     assert_eq!(secrets.map(|one| one.name).collect::<Vec<_>>(), listed);
-    for (secret, recipients) in loosening::RECIPIENTS {
+    for (secret, recipients) in secrets::RECIPIENTS {
         let old = of(&format!("{secret}=stored"));
         for key in recipients {
             let moved = edited(&old, &format!("{key}=YWJj"));
-            assert_eq!(old.redirected_secret(&moved), Some(secret), "{key}");
-            assert_eq!(moved.redirected_secret(&old), None, "{key} is removed");
+            assert_eq!(old.check_stored_secrets(&moved).unwrap_err().field, secret, "{key}");
+            let has_fallback = key.starts_with("backup.");
+            assert_eq!(moved.check_stored_secrets(&old).is_err(), has_fallback, "{key} is removed");
             for value in ["", "another"] {
                 let replaced = edited(&moved, &format!("{secret}={value}"));
-                assert_eq!(old.redirected_secret(&replaced), None, "{key}");
+                assert_eq!(old.check_stored_secrets(&replaced), Ok(()), "{key}");
             }
         }
     }

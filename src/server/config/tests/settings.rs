@@ -65,11 +65,15 @@ fn audit_forwarding_destinations_are_validated() {
 }
 
 #[test]
-fn bucket_endpoint_holds_no_password() {
+fn bucket_endpoint_holds_no_password_and_cannot_choose_the_whole_path() {
     let good = "[backup]\nto = 's3://keys'\naccess_key_id = 'a'\nsecret_access_key_file = 'secret'\n\
                 endpoint = 'https://s3.example'";
     check(good).unwrap();
     assert_invalid(&good.replace("//s3.", "//a:secret@s3."), "backup.endpoint");
+    for end in ["/restart?x=", "/restart#", "?"] {
+        assert_invalid(&good.replace(".example", &format!(".example{end}")), "backup.endpoint");
+        assert_invalid(&format!("{good}\nregion = 'a.example{end}'"), "backup.region");
+    }
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! The actions on people. A form takes a name, and turns it into a choice if it fits several people.
+//! The actions on people. A form takes a name, and turns it into a choice unless it selects one.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use holdfast_auth::Operation;
 use holdfast_client::views::role;
-use holdfast_core::domain::{FieldError, Grantee};
+use holdfast_core::domain::{Actor, FieldError, Grantee};
 use holdfast_core::runtime::random_uuid;
 use holdfast_proto::v1;
 
@@ -15,8 +15,7 @@ use crate::portal::perform::Call;
 use crate::portal::response::Failure;
 
 fn is_ambiguous(found: &[Candidate]) -> bool {
-    found.iter().map(|one| &one.person).collect::<BTreeSet<_>>().len() > 1
-        || found.iter().any(|one| one.is_uncertain)
+    found.len() > 1 || found.iter().any(|one| one.is_uncertain)
 }
 
 impl Call<'_> {
@@ -122,27 +121,27 @@ impl Call<'_> {
 
     async fn matches(&self, field: &'static str) -> Result<Vec<Candidate>, Failure> {
         let kind = self.form.get(if field == "other" { "relation" } else { "kind" });
-        let value = self.form.get(field);
-        let mut found = self.portal.candidates(self.person, (field, value), kind).await?;
+        let mut value = self.form.text(field);
         // A person's certificate and login often have the same name.
-        if field == "other" {
-            found.retain(|one| one.identity != self.form.get("person"));
+        let certificate = value.parse().map(|name| Actor::Operator(name).to_string());
+        if field == "other" && certificate.is_ok_and(|own| own == self.form.get("person")) {
+            value.insert_str(0, Grantee::LOGIN_PREFIX);
         }
-        Ok(found)
+        self.portal.candidates(self.person, (field, &value), kind).await
     }
 
-    /// Returns the one match of a field. Of a person's credentials, a denied one is preferred.
+    /// Returns the one match of a field.
     async fn chosen(&self, field: &'static str) -> Result<Candidate, Failure> {
         let found = self.matches(field).await?;
         if is_ambiguous(&found) {
-            let what = "may refer to several people or machines, so choose one";
+            let what = "can be shared or chosen freely, so check the ID and choose one";
             return Err(FieldError::new(field, what).into());
         }
         let what = match self.form.get("kind") {
             "device" => "no device has this computer name or serial number",
             _ => "is not known. Let the person log in once, even without a role",
         };
-        let chosen = found.into_iter().min_by_key(|one| !one.is_denied);
+        let chosen = found.into_iter().next();
         Ok(chosen.ok_or_else(|| FieldError::new(field, what))?)
     }
 

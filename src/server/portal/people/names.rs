@@ -19,8 +19,7 @@ pub(super) struct Candidate {
     pub(super) label: String,
     /// All identities of the same person; only `identity` for anything but a linked credential.
     pub(super) person: Vec<String>,
-    pub(super) is_denied: bool,
-    /// Whether the name may belong to only one of several machines that use this identity.
+    /// Whether the name does not prove that this identity is meant, so that the user must choose.
     pub(super) is_uncertain: bool,
 }
 
@@ -32,12 +31,13 @@ impl Candidate {
 
 impl From<v1::Credential> for Candidate {
     fn from(one: v1::Credential) -> Self {
-        // People may be able to choose the name of their login, but not its ID.
-        let (mut label, id) = (credential_label(&one), person_name(&one.identity));
-        if credential_name(&one) != id && !label.ends_with(&format!("({id})")) {
-            label = format!("{label}, with the ID {id}");
-        }
-        Self { person: one.person, is_denied: one.denied, ..Self::new(one.identity, label) }
+        // People may be able to choose the name of their login, but not its ID. The ID comes first,
+        // so that a long name can neither hide nor imitate it.
+        let label = match (person_name(&one.identity), credential_name(&one)) {
+            (id, name) if id == name => credential_label(&one),
+            (id, name) => format!("Login with the ID {id}, named “{name}”"),
+        };
+        Self { person: one.person, ..Self::new(one.identity, label) }
     }
 }
 
@@ -127,7 +127,9 @@ impl Portal {
         // A login must not become a match for a fingerprint by choosing it as its name.
         if matches!(subject, None | Some(DenialSubject::Identity(_))) {
             let named = self.call(person, PersonName(&value).request()).await?;
-            found.extend(named.credentials.into_iter().map(Candidate::from));
+            let candidate =
+                |one| Candidate { is_uncertain: !named.selected, ..Candidate::from(one) };
+            found.extend(named.credentials.into_iter().map(candidate));
         }
         if let Some(subject) = subject.filter(|_| found.is_empty()) {
             let label = self.subject_label(person, &self.frame(person)?, subject).await?;

@@ -108,14 +108,13 @@ async fn approver_of_a_setting_sees_every_value_and_no_page_shows_a_secret() {
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let saved = root.save("login", &[("portal.client_secret", "canary")]).await;
     assert_eq!(saved.location(), "/settings/login?done=settings");
-    let saved = root.save("login", &[("oidc.issuer", "https://evil.example")]).await;
+    let issuer = ("oidc.issuer", "https://evil.example");
+    root.save("login", &[issuer]).await.shows("must be given again");
+    let saved = root.save("login", &[issuer, ("portal.client_secret", "canary")]).await;
     assert_eq!(saved.location(), "/settings/login?done=settings-pending");
     let mut other = portal.logged_in("other", ADMINISTRATOR).await;
     let form = other.get("/actions/change-approve?number=1").await;
-    form.shows("secret: the stored secret is sent to another host")
-        .shows(": from “")
-        .shows(&portal.provider.shown.issuer)
-        .shows("https://evil.example");
+    form.shows(": from “").shows(&portal.provider.shown.issuer).shows("https://evil.example");
     let page = other.get("/settings/login").await;
     assert!(
         !page.shows("A secret is stored").body.contains("canary") && !form.body.contains("canary")

@@ -32,13 +32,18 @@ impl Portal {
 }
 
 #[tokio::test]
-async fn person_who_logs_in_is_granted_a_role_listed_and_denied_by_name() {
+async fn person_who_logs_in_is_granted_a_role_listed_and_denied_by_id() {
     let portal = Portal::start_with("self_service.claims = {}", |_| ()).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let grant = [("grantee", "nina"), ("role", "help-desk")];
     assert_eq!(root.act("grant", &grant).await.shows("Let the person log in").status, 400);
     portal.log_in_as("nina", &["staff"]).await.1.shows("OIDC_NO_ROLE");
+    root.get("/people").await.shows("Recent logins without a role").shows(">s-6e696e61<");
+    let choice = root.act("grant", &grant).await;
+    assert_eq!(choice.shows("Choose one").shows("ID s-6e696e61, named “nina”").status, 400);
+    let grant = [("grantee", "s-6e696e61"), ("role", "help-desk")];
     assert_eq!(root.act("grant", &grant).await.location(), "/people?done=grant");
+    assert!(!root.get("/people").await.body.contains("without a role"));
     root.get("/people").await.shows("Help desk (not yet for approvals), granted by root");
     root.get("/people").await.shows("Login nina").shows("Certificate alice (not linked)");
 
@@ -46,9 +51,38 @@ async fn person_who_logs_in_is_granted_a_role_listed_and_denied_by_name() {
     let page = nina.get("/?q=03030303").await;
     nina.disclose(&page, &[("user", "CORP\\bob")]).await;
     assert_eq!(disclosures(&portal), ["ok"]);
-    assert_eq!(root.act("deny", &[("subject", "nina"), ("reason", "left")]).await.status, 303);
+    assert_eq!(
+        root.act("deny", &[("subject", "s-6e696e61"), ("reason", "left")]).await.status,
+        303
+    );
     root.get("/people?q=nina").await.shows(">Denied<").shows("By root: left");
     assert!(!nina.get("/?q=03030303").await.body.contains("pc-1"));
+}
+
+#[tokio::test]
+async fn only_a_declared_claim_selects_a_login() {
+    let portal = Portal::start().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let names = ["Nina Neu", "nina@corp.example", "nina", "CORP\\nina"];
+    for name in names {
+        let mut eve = portal.browser();
+        let claims =
+            serde_json::json!({ "name": name, "preferred_username": name, "account": "eve" });
+        let answer = portal.begin_login_with(&mut eve, "s-eve", &[], claims).await;
+        eve.get(&answer).await;
+        for (action, field) in [("grant", "grantee"), ("deny", "subject"), ("link", "other")] {
+            let form = [
+                (field, name),
+                ("role", "administrator"),
+                ("reason", "x"),
+                ("person", "operator/alice"),
+            ];
+            assert_eq!(root.act(action, &form).await.shows("the ID s-eve, named").status, 400);
+        }
+    }
+    portal.log_in_as("nina", &[]).await;
+    root.act("grant", &[("grantee", "CORP\\nina"), ("role", "auditor")]).await;
+    assert!(!root.get("/people?format=csv").await.shows("s-6e696e61").body.contains("s-eve"));
 }
 
 #[tokio::test]
@@ -63,10 +97,7 @@ async fn administrator_with_a_certificate_and_a_login_is_one_person() {
         approver.act("change-approve", &first).await.shows("do not count as two people");
     }
     let ambiguous = login.act("grant", &[("grantee", "alice"), ("role", "auditor")]).await;
-    ambiguous
-        .shows("choose one")
-        .shows(">Certificate alice<")
-        .shows(">Login alice, with the ID s-");
+    ambiguous.shows("choose one").shows(">Certificate alice<").shows(">Login with the ID s-");
 
     let link = login.act("link", &[("person", "operator/alice"), ("other", "alice")]).await;
     assert_eq!(link.location(), "/inbox?done=pending");

@@ -100,13 +100,18 @@ fn advanced_help_desk_and_administrators_approve_and_others_do_not() {
 }
 
 #[test]
-fn approval_applies_only_to_its_requester_key_and_version() {
+fn approval_applies_only_to_its_requester_key_version_user_and_ticket() {
     let mut rig = rig_with_controls(with_dual_control);
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ROOT), decide_approval(number, true));
     let mismatch = unusable(Unusable::Mismatch);
     assert_eq!(rig.refuse(operator(ADA), disclose_by(4, number)), mismatch);
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(1, number)), mismatch);
+    let CommandBody::Disclose(seen) = disclose_by(4, number) else { unreachable!() };
+    for (who, ticket) in [("mallory", "INC-7"), ("eve", "INC-8"), ("eve", "")] {
+        let other = Disclose { user: Some(user(who)), ticket: name(ticket), ..seen.clone() };
+        assert_eq!(rig.refuse(operator(HUGO), CommandBody::Disclose(other)), mismatch);
+    }
     let unknown = rig.refuse(operator(HUGO), disclose_by(4, number + 1));
     assert_eq!(unknown, Rejection::UnknownApproval(approval_id(number + 1)));
     // Meanwhile the device escrows a new key version with the same id.

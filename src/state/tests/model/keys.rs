@@ -60,14 +60,14 @@ impl Model {
         &self,
         command: &Command,
         device: DeviceId,
-    ) -> Result<Option<OperatorName>, Rejection> {
-        let Actor::Operator(name) = &command.actor else {
+    ) -> Result<Option<holdfast_core::domain::Grantee>, Rejection> {
+        let Some(name) = holdfast_core::domain::Grantee::of(&command.actor) else {
             return Self::own(command, device, AuditAction::Escrow).map(|()| None);
         };
-        let role = [Role::DataMigration];
+        let role = [Role::Administrator, Role::DataMigration];
         self.require_role(command, &role, AuditAction::Escrow)?;
         if self.covers_device(command, &role, device) {
-            Ok(Some(name.clone()))
+            Ok(Some(name))
         } else {
             Err(Rejection::OutsideGroups)
         }
@@ -162,7 +162,7 @@ impl Model {
             device.update_from_escrow(e, now);
         } else {
             device.update_from_import(e);
-            let role = [Role::DataMigration];
+            let role = [Role::Administrator, Role::DataMigration];
             let mut groups = self.token_groups.get(&e.device).into_iter().flatten().cloned();
             group = groups.find(|one| {
                 self.limited(command, &role) && self.covers(command, &role, &[one.clone()].into())

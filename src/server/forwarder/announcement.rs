@@ -1,0 +1,124 @@
+//! The announcement of a change of mail or of an audit destination to the old one.
+//!
+//! The change never waits for it, because the old destination may no longer exist. Only the records
+//! of the change are sent, because the old destination may have been a mistake.
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_core::causes::with_causes;
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, AuditRecord, Detail, SettingDefinition, SettingGroup,
+};
+use holdfast_service::ServiceError;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{DELIVERY_BACKOFF, ForwardError, ForwardTransport, Forwarder, POLL_INTERVAL};
+use crate::tls_reload::TlsReloader;
+
+/// How long a follower stays ready to announce a change, in case the leader fails before it has.
+const TAKEOVER_WINDOW: Duration = Duration::from_secs(30);
+/// How long an announcement is retried.
+const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// Maximum number of unfinished announcements of one group of settings.
+const MAX_ANNOUNCEMENTS: usize = 16;
+
+impl Forwarder {
+    /// Adds a task to `tasks` that sends the changes of `group` among the audit records `sequences`
+    /// to the destination of this forwarder, which has been stopped.
+    pub(crate) fn announce(
+        self: Arc<Self>,
+        (group, sequences): (SettingGroup, RangeInclusive<u64>),
+        tls: Arc<TlsReloader>,
+        tasks: &mut JoinSet<()>,
+    ) {
+        // The faults of a destination end with its settings.
+        let fault = holdfast_core::faults::Faults::default().reporter(self.transport.fault_kind());
+        let (context, transport) = (Arc::clone(&self.context), self.transport.clone());
+        let old = Self { context, transport, fault };
+        while tasks.try_join_next().is_some() {}
+        if tasks.len() >= MAX_ANNOUNCEMENTS {
+            return log_failure(group, "too many earlier changes are still being announced");
+        }
+        tasks.spawn(async move {
+            let deadline = Instant::now() + TAKEOVER_WINDOW;
+            while !old.context.consensus().is_leader() {
+                if Instant::now() >= deadline {
+                    return;
+                }
+                sleep(POLL_INTERVAL).await;
+            }
+            let mut last_error = "it has not responded".to_owned();
+            let sending = async {
+                let records = old.changes(group, sequences).await?;
+                old.deliver(&tls, &records, &mut last_error).await
+            };
+            match timeout(ANNOUNCEMENT_TIMEOUT, sending).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => log_failure(group, &with_causes(&error)),
+                Err(_) => log_failure(group, &last_error),
+            }
+        });
+    }
+
+    async fn changes(
+        &self,
+        group: SettingGroup,
+        sequences: RangeInclusive<u64>,
+    ) -> Result<Vec<AuditRecord>, ServiceError> {
+        let is_change = |record: &AuditRecord| {
+            let setting = record.details.get(Detail::Setting).and_then(SettingDefinition::of);
+            record.action == AuditAction::SettingChange
+                && record.outcome == AuditOutcome::Ok
+                && sequences.contains(&record.sequence)
+                && setting.is_some_and(|setting| setting.group == group)
+        };
+        let (mut found, mut read) = (Vec::new(), sequences.start().saturating_sub(1));
+        while read < *sequences.end() {
+            let page = self.context.records_after(read).await?;
+            read = page.last().map_or(u64::MAX, |last| last.sequence);
+            found.extend(page.into_iter().filter(is_change));
+        }
+        Ok(found)
+    }
+
+    /// Sends the records, and retries until the destination has accepted or refused them.
+    async fn deliver(
+        &self,
+        tls: &TlsReloader,
+        records: &[AuditRecord],
+        last_error: &mut String,
+    ) -> Result<(), ForwardError> {
+        let mut backoff = DELIVERY_BACKOFF;
+        let mut pause = |error: ForwardError| {
+            *last_error = with_causes(&error);
+            sleep(backoff.next_with_equal_jitter(holdfast_core::runtime::random_u64()))
+        };
+        if let ForwardTransport::Mail(mailer) = &self.transport {
+            let mut announcement = mailer.announcement(&self.context, records).await?;
+            while let Some(error) = announcement.send().await.map_err(Arc::new)? {
+                pause(Arc::new(error).into()).await;
+            }
+            return Ok(());
+        }
+        let mut unsent = records.to_vec();
+        while let Some(batch) = self.batch(&unsent)? {
+            match self.send(tls, &batch).await {
+                Ok(()) => unsent.retain(|record| record.sequence > batch.last.sequence),
+                Err(error) => pause(error).await,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn log_failure(group: SettingGroup, error: &str) {
+    tracing::warn!(
+        group = group.as_str(),
+        error,
+        event = "settings.not_announced",
+        "a change of settings was not announced to the old destination; the change is in force"
+    );
+}
