@@ -64,6 +64,12 @@ pub mod v1 {
         }
     }
 
+    impl std::fmt::Debug for AppointAdministratorRequest {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("AppointAdministratorRequest([redacted])")
+        }
+    }
+
     impl std::fmt::Debug for SettingChange {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             write!(f, "SettingChange({}, [redacted])", self.key)

@@ -84,12 +84,13 @@ operations! {
     ListApprovals: Has(ReadApprovals);
     GetDisclosureStatus: Has(ReadConfiguration);
     SetDisclosurePolicy: Has(ChangeDisclosureControls);
-    ProposeMassRecovery: Has(ChangeDisclosureControls);
-    ConfirmMassRecovery: Has(ChangeDisclosureControls);
+    StartMassRecovery: Has(ChangeDisclosureControls);
     EndMassRecovery: Has(ChangeDisclosureControls);
     ListChanges: Has(ReadPendingChanges);
     ApproveChange: Has(DecidePendingChanges);
     CancelChange: Has(DecidePendingChanges);
+    SetMode: Has(ChangeDisclosureControls);
+    AppointAdministrator: Has(ChangeGrants);
     EraseUser: Has(EraseUsers);
     PreviewErasure: Has(ReadPendingChanges);
     ListErasures: Has(ReadPendingChanges);

@@ -20,7 +20,7 @@ pub enum ApprovalCommand {
     /// Request, approve and deny the disclosure of a key
     #[command(subcommand)]
     Key(KeyApprovalCommand),
-    /// List, approve and cancel pending changes that loosen a control
+    /// List, approve and cancel pending changes
     #[command(subcommand)]
     Change(change::ChangeCommand),
     /// Request, approve and deny temporary exemptions from the encryption policy

@@ -2,6 +2,7 @@
 
 pub mod catch_up;
 mod change;
+mod mode;
 mod replace;
 mod startup;
 mod status;
@@ -85,12 +86,20 @@ pub enum ClusterCommand {
     /// This confirms that you have repeated the changes made since the backup, which `holdfast
     /// backup verify --audit-file` lists. Until then, no server can be unsealed.
     ConfirmRestore,
-    /// Accept the servers' clocks as correct, with a second administrator
+    /// Accept the servers' clocks as correct
     ///
     /// Use this if `holdfast cluster status` reports that the clocks disagree with the counted
     /// time, and you have verified that they are right. Nothing that has expired becomes valid
-    /// again, and no delay ends sooner.
+    /// again, and no delay ends sooner. In two-person mode, this needs a second administrator.
     AcceptClock,
+    /// Show the mode, or propose to switch it
+    ///
+    /// In standard mode, an administrator's changes apply at once, and only destruction waits. In
+    /// two-person mode, which dual control requires, sensitive changes need a second administrator.
+    /// A second administrator approves the switch, in both directions.
+    ///
+    /// Example: `holdfast cluster mode two-person`
+    Mode(mode::ModeArgs),
     /// Transfer leadership to another server
     Transfer {
         /// Host name or node id of the new leader (default: the server with the newest log)
@@ -166,6 +175,7 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
         ClusterCommand::Status { safe_to_stop } => {
             return status::run(context, client, safe_to_stop).await;
         }
+        ClusterCommand::Mode(args) => return mode::run(context, client, args).await,
         ClusterCommand::AcceptClock => {
             let changed = client.accept_clock().await?;
             let what = "the servers' clocks are not in doubt".to_owned();

@@ -1,7 +1,8 @@
 //! `holdfast device delete`, and the commands that list and cancel scheduled deletions.
 
 use holdfast_client::console::{CommandResult, Exit, Show, TextOutput, dash, time};
-use holdfast_client::views::DeletionView;
+use holdfast_client::views::{ChangedView, DeletionView};
+use holdfast_core::domain::limits::DELETION_WAIT_DAYS;
 use serde::Serialize;
 
 use crate::Context;
@@ -12,8 +13,8 @@ use crate::named::{self, NamedDevice};
 pub enum DeletionCommand {
     /// Delete a retired device and all its keys, irreversibly
     ///
-    /// A second administrator must approve the pending change. The keys are deleted 30 days later,
-    /// unless the deletion is cancelled.
+    /// The keys are deleted after 30 days, unless the deletion is cancelled. In two-person mode,
+    /// that time begins when a second administrator approves.
     ///
     /// Example: `holdfast device delete laptop-0042 --reason shredded`
     Delete {
@@ -40,8 +41,13 @@ pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandR
     let client = context.connection.client()?;
     match command {
         DeletionCommand::Delete { device, reason } => {
-            // The request always becomes a pending change, which the error describes.
-            client.delete_device(device.id(&client).await?, &reason).await?;
+            let device = device.id(&client).await?;
+            client.delete_device(device, &reason).await?;
+            let what = format!(
+                "the device and all its keys will be deleted in {DELETION_WAIT_DAYS} days, unless an \
+                 administrator runs `holdfast device cancel-deletion {device}`"
+            );
+            context.printer.print(&ChangedView { what, changed: true })?;
         }
         DeletionCommand::Deletions => {
             let mut deletions: Vec<DeletionView> =
@@ -71,7 +77,7 @@ impl Show for DeletionsView {
         }
         let rows = self.deletions.iter().map(|one| {
             let (id, name) = (one.device_id.clone(), dash(&one.host_name));
-            [id, name, time(one.due_at_ms), one.scheduled_by(), one.reason.clone()]
+            [id, name, time(one.due_at_ms), one.scheduled_by(), dash(&one.reason)]
         });
         TextOutput::new()
             .table(["device", "host name", "deleted on", "scheduled by", "reason"], rows)

@@ -90,14 +90,13 @@ pub enum DeviceCommand {
     Merge(merge::MergeArgs),
     /// Undo a merge
     ///
-    /// The change waits for a second administrator or for 24 hours.
+    /// In two-person mode, this needs a second administrator.
     ///
     /// Example: `holdfast device unmerge 4c4c4544-0042-3510-8058-b9c04f4e5232`
     Unmerge(merge::UnmergeArgs),
     /// End the restrictions that a device has from the earlier holders of a volume
     ///
-    /// `holdfast device show` lists them. The change waits for a second administrator or for 24
-    /// hours.
+    /// `holdfast device show` lists them. In two-person mode, this needs a second administrator.
     ///
     /// Example: `holdfast device end-inheritance 0b9d6a6e-53c1-4f0e-9a57-2c1f7e8d4b30 --device pc-7`
     EndInheritance(inheritance::EndArgs),

@@ -32,7 +32,7 @@ pub enum StateCommand {
     MarkLost(StateArgs),
     /// Remove the lost mark of a device, and order new recovery keys
     ///
-    /// The change waits for a second administrator or for 24 hours.
+    /// In two-person mode, this needs a second administrator.
     ///
     /// Example: `holdfast device mark-found laptop-0042 --reason INC-4711`
     MarkFound(StateArgs),
@@ -42,7 +42,7 @@ pub enum StateCommand {
     Hold(StateArgs),
     /// Lift the legal hold of a device
     ///
-    /// The change waits for a second administrator or for 24 hours.
+    /// In two-person mode, this needs a second administrator.
     ///
     /// Example: `holdfast device lift-hold laptop-0042 --reason CASE-17`
     LiftHold(StateArgs),

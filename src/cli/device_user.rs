@@ -29,7 +29,7 @@ pub enum DeviceUserCommand {
     },
     /// Assign a user, who then has self-service instead of the reported users
     ///
-    /// This waits for a second administrator or for 24 hours.
+    /// In two-person mode, this needs a second administrator.
     ///
     /// Example: `holdfast device user add laptop-0042 ivan@corp.example`
     Add {

@@ -1,6 +1,7 @@
 //! `holdfast device end-inheritance`: ends the restrictions that followed a disk to a device.
 
 use holdfast_client::console::{CommandResult, Exit};
+use holdfast_client::views::ChangedView;
 use holdfast_core::domain::VolumeId;
 
 use crate::Context;
@@ -29,7 +30,8 @@ pub(crate) async fn end(context: &Context, args: EndArgs) -> CommandResult {
         Some(device) => Some(device.id(&client).await?),
         None => None,
     };
-    // The servers always answer with a pending change, which is reported like an error.
     client.end_inheritance(args.volume, device).await?;
+    let what = format!("the inheritance of restrictions through {} has ended", args.volume);
+    context.printer.print(&ChangedView { what, changed: true })?;
     Ok(Exit::Ok)
 }

@@ -63,7 +63,7 @@ pub enum KeyCommand {
     Controls(controls::ControlsCommand),
     /// Lift the quotas temporarily when many devices need their keys
     ///
-    /// A mass recovery needs two administrators.
+    /// In two-person mode, this needs a second administrator.
     #[command(subcommand)]
     MassRecovery(controls::MassRecoveryCommand),
     /// Import recovery keys from Active Directory, MBAM, Entra ID or files

@@ -4,6 +4,7 @@
 //! gives access to keys.
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
+use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, ClientError, ErrorReason};
 use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
@@ -85,7 +86,6 @@ pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs)
             }
         }
     };
-    // The servers always answer with a pending change, which is reported like an error.
     match (client.unmerge_device(id).await, old) {
         (Err(error), NamedDevice::Term(name)) if error.has_reason(ErrorReason::UnknownDevice) => {
             let what = format!(
@@ -93,7 +93,12 @@ pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs)
             );
             Err(CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"))
         }
-        (proposed, _) => Ok(proposed.map(|()| Exit::Ok)?),
+        (result, _) => {
+            result?;
+            let what = format!("the merge of device {id} is undone");
+            context.printer.print(&ChangedView { what, changed: true })?;
+            Ok(Exit::Ok)
+        }
     }
 }
 
@@ -106,6 +111,8 @@ enum MatchResult {
     /// An administrator must verify the machine and merge the two ids.
     Ambiguous,
     Merged,
+    /// The merge waits for a second administrator.
+    Pending,
     /// The servers refused the merge.
     Refused,
 }
@@ -160,6 +167,8 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
     let has = |result| view.devices.iter().any(|one| one.result == result);
     let (exit, what) = if has(MatchResult::Refused) {
         (Exit::Partial, "the servers refused some merges: see the column \"result\"")
+    } else if has(MatchResult::Pending) {
+        (Exit::Pending, "some merges wait for a second administrator: see the column \"result\"")
     } else if has(MatchResult::Merged) {
         return Ok(Exit::Ok);
     } else if has(MatchResult::Listed) {
@@ -189,6 +198,7 @@ async fn merge_match(
     let (old, new) = (response_id(&found.imported_id)?, response_id(&found.device_id)?);
     match client.merge_match(old, new).await {
         Ok(()) => Ok((MatchResult::Merged, "merged; no group gains access".to_owned())),
+        Err(error) if error.is_pending() => Ok((MatchResult::Pending, error.to_string())),
         Err(error @ ClientError::Refused(_)) => Ok((MatchResult::Refused, error.to_string())),
         Err(error) => Err(error),
     }

@@ -22,6 +22,7 @@ use nodes::MemberSealStatus;
 
 pub use given::combine_shares;
 pub use rekey::is_in_memory;
+pub(crate) use rekey::load as load_root_key;
 
 /// A server whose state is this many milliseconds old may have missed a change.
 const OUTDATED_AFTER_MS: u64 = 2000;

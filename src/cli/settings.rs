@@ -21,9 +21,8 @@ pub enum SettingsCommand {
     Show,
     /// Change settings on all servers, without a restart
     ///
-    /// The values are validated first, and are changed all or none. A change that loosens a control
-    /// waits for a second administrator or for 24 hours. Only a second administrator can enable or
-    /// shorten retention.retired_device_days.
+    /// The values are validated first, and are changed all or none. A shorter retention period
+    /// waits for 7 days. In two-person mode, most settings need a second administrator.
     ///
     /// Example: `holdfast settings set device.retire_after_days 180`
     Set(SettingsArgs),
@@ -97,7 +96,11 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
         SettingsCommand::Set(args) => {
             let changes = args.changes()?;
             let done = client.set_settings(&changes, false).await?;
-            context.printer.print(&SetView { changed: done.changed, changes: done.differences })?;
+            context.printer.print(&SetView {
+                changed: done.changed,
+                changes: done.differences,
+                replaced_changes: done.replaced_changes,
+            })?;
             let mut problems = client.wait_for_settings(done.revision, APPLY_TIMEOUT).await;
             if changes.iter().any(|(key, _)| key.split('.').next() == Some("backup")) {
                 let faults = client.backup_location_faults().await;
@@ -113,9 +116,11 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
         }
         SettingsCommand::Diff(args) => {
             let found = client.set_settings(&args.changes()?, true).await?;
-            context
-                .printer
-                .print(&SetView { changed: found.changed, changes: found.differences })?;
+            context.printer.print(&SetView {
+                changed: found.changed,
+                changes: found.differences,
+                replaced_changes: Vec::new(),
+            })?;
         }
         SettingsCommand::History => {
             let changes = client.setting_history().await?.into_iter().map(|entry| EntryView {
@@ -189,14 +194,20 @@ struct SetView {
     changed: bool,
     /// One line for each value that differs.
     changes: Vec<String>,
+    /// The pending changes that the command has replaced.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    replaced_changes: Vec<u64>,
 }
 
 impl Show for SetView {
     fn text_output(&self) -> TextOutput {
-        match self.changes.as_slice() {
+        let output = match self.changes.as_slice() {
             [] => TextOutput::new().line("no change: the settings already have these values"),
             lines => TextOutput::new().lines(lines.to_vec()),
-        }
+        };
+        output.lines(
+            self.replaced_changes.iter().map(|id| format!("this replaces pending change {id}")),
+        )
     }
 }
 

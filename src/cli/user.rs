@@ -30,10 +30,10 @@ pub enum UserCommand {
     Portal(portal::PortalCommand),
     /// Erase the personal data of a user who has left
     ///
-    /// The request needs the approval of a second administrator. The user is then removed from
-    /// devices and from the audit log, except under a legal hold and as the caller or approver of a
-    /// recent privileged action. This cannot be undone. Backups, exports and forwarded audit records
-    /// are not changed.
+    /// The erasure begins after 7 days unless it is cancelled, in two-person mode counted from a
+    /// second administrator's approval. The user is then removed from devices and from the audit
+    /// log, except under a legal hold and as the caller or approver of a recent privileged action.
+    /// This cannot be undone. Backups, exports and forwarded audit records are not changed.
     ///
     /// Example: `holdfast user erase ivan@corp.example --reason DSR-17`
     Erase {

@@ -8,10 +8,10 @@ use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id};
 
 impl Client {
-    /// Proposes to accept the servers' clocks as correct. Returns false if they are not in doubt.
+    /// Accepts the servers' clocks as correct. Returns false if they are not in doubt.
     ///
     /// # Errors
-    /// Otherwise fails with `CHANGE_PENDING`, because a second administrator must approve.
+    /// In two-person mode, [`ClientError::is_pending`] is true.
     pub async fn accept_clock(&self) -> Result<bool, ClientError> {
         let message = v1::AcceptClockRequest { request_id: new_request_id() };
         Ok(self.call(message).await?.changed)

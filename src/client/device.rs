@@ -45,7 +45,7 @@ impl Client {
     /// Proposes to remove the lost mark of a device, and to rotate its keys.
     ///
     /// # Errors
-    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
+    /// In two-person mode, [`ClientError::is_pending`] is true.
     pub async fn mark_device_found(
         &self,
         device: DeviceId,
@@ -72,7 +72,7 @@ impl Client {
     /// Proposes to lift the legal hold of a device.
     ///
     /// # Errors
-    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
+    /// In two-person mode, [`ClientError::is_pending`] is true.
     pub async fn lift_hold(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::LiftHoldRequest {
             request_id: new_request_id(),

@@ -98,32 +98,21 @@ impl Client {
         Ok(self.call(message).await?.changed)
     }
 
-    /// Proposes a mass recovery, which lifts the disclosure quotas for `duration`. Returns the
-    /// proposal number, which a second administrator confirms.
-    pub async fn propose_mass_recovery(
+    /// Starts a mass recovery, which lifts the disclosure quotas for `duration`.
+    pub async fn start_mass_recovery(
         &self,
         duration: Duration,
         reason: &str,
-    ) -> Result<u64, ClientError> {
-        let message = v1::ProposeMassRecoveryRequest {
+    ) -> Result<(), ClientError> {
+        let message = v1::StartMassRecoveryRequest {
             request_id: new_request_id(),
             duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             reason: reason.to_owned(),
         };
-        Ok(self.call(message).await?.number)
+        self.call(message).await.map(drop)
     }
 
-    /// Confirms another administrator's mass recovery proposal. Returns the time until which the
-    /// disclosure quotas are lifted, in milliseconds since the Unix epoch.
-    ///
-    /// # Errors
-    /// Fails if the caller is the proposer.
-    pub async fn confirm_mass_recovery(&self, number: u64) -> Result<u64, ClientError> {
-        let message = v1::ConfirmMassRecoveryRequest { request_id: new_request_id(), number };
-        Ok(self.call(message).await?.until_ms)
-    }
-
-    /// Ends a mass recovery early, or withdraws a proposal.
+    /// Ends a mass recovery early.
     pub async fn end_mass_recovery(&self, number: u64) -> Result<(), ClientError> {
         let message = v1::EndMassRecoveryRequest { request_id: new_request_id(), number };
         self.call(message).await.map(drop)

@@ -42,7 +42,7 @@ impl Client {
     /// Proposes to undo the merge of the device record `old`.
     ///
     /// # Errors
-    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
+    /// In two-person mode, [`ClientError::is_pending`] is true.
     pub async fn unmerge_device(&self, old: DeviceId) -> Result<(), ClientError> {
         let old_device_id = old.to_string();
         let message = v1::UnmergeDeviceRequest { request_id: new_request_id(), old_device_id };
@@ -53,7 +53,7 @@ impl Client {
     /// no device inherits through the volume any more.
     ///
     /// # Errors
-    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
+    /// In two-person mode, [`ClientError::is_pending`] is true.
     pub async fn end_inheritance(
         &self,
         volume: VolumeId,

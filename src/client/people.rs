@@ -110,17 +110,21 @@ impl Client {
         self.call(message).await
     }
 
-    /// Revokes a role. Returns whether the grantee had the role.
+    /// Revokes a role.
     ///
     /// # Errors
     /// Fails if the grant is the last administrator's.
-    pub async fn revoke(&self, grantee: &Grantee, role: Role) -> Result<bool, ClientError> {
+    pub async fn revoke(
+        &self,
+        grantee: &Grantee,
+        role: Role,
+    ) -> Result<v1::RevokeRoleResponse, ClientError> {
         let message = v1::RevokeRoleRequest {
             request_id: new_request_id(),
             grantee: grantee.to_string(),
             role: wire::role(role).into(),
         };
-        Ok(self.call(message).await?.changed)
+        self.call(message).await
     }
 
     /// Returns all role grants, following pagination.
@@ -154,13 +158,12 @@ impl Client {
         Ok(name.selected(self.read(name.request()).await?)?)
     }
 
-    /// Declares that these identities are all credentials of one person.
+    /// Declares that these identities are all credentials of one person. Returns whether that is new.
     ///
     /// # Errors
-    /// Succeeds only if this is the case already. An accepted change fails with
-    /// [`ClientError::is_pending`], because it always becomes a pending change.
-    pub async fn link_credentials(&self, credentials: Vec<String>) -> Result<(), ClientError> {
+    /// In two-person mode, [`ClientError::is_pending`] is true.
+    pub async fn link_credentials(&self, credentials: Vec<String>) -> Result<bool, ClientError> {
         let message = v1::LinkCredentialsRequest { request_id: new_request_id(), credentials };
-        self.call(message).await.map(drop)
+        Ok(self.call(message).await?.changed)
     }
 }

@@ -11,7 +11,7 @@ impl Client {
     /// Proposes to delete a retired device and all its keys.
     ///
     /// # Errors
-    /// An accepted request becomes a pending change: [`ClientError::is_pending`] is true.
+    /// In two-person mode, [`ClientError::is_pending`] is true.
     pub async fn delete_device(&self, device: DeviceId, reason: &str) -> Result<(), ClientError> {
         let message = v1::DeleteDeviceRequest {
             request_id: new_request_id(),

@@ -22,7 +22,7 @@ impl Client {
     /// Each change is a name and a value; an empty value removes a setting.
     ///
     /// # Errors
-    /// If the change loosens a control, [`ClientError::is_pending`] is true.
+    /// If the change has to wait, [`ClientError::is_pending`] is true.
     pub async fn set_settings(
         &self,
         changes: &[(String, String)],

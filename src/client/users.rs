@@ -19,7 +19,7 @@ impl Client {
     /// Proposes to assign a user to an installation. Returns false if the user is assigned already.
     ///
     /// # Errors
-    /// A new assignment becomes a pending change: [`ClientError::is_pending`] is true.
+    /// In two-person mode, [`ClientError::is_pending`] is true.
     pub async fn assign_user(
         &self,
         device: DeviceId,

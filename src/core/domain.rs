@@ -48,7 +48,7 @@ pub use compliance::{
 pub use denial::{
     DenialSubject, Fingerprint, PresentedCertificate, ca_withdrawn_message, denied_message,
 };
-pub use disclosure::{ApprovalId, DisclosurePolicy, PolicyParts, QuotaScope};
+pub use disclosure::{ApprovalId, DisclosurePolicy, Mode, PolicyParts, QuotaScope};
 pub use enrolment::{CertificateKey, TokenBinding};
 pub use error::FieldError;
 pub use exemption::ExemptionSubject;
@@ -69,8 +69,8 @@ pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
 pub use search::{MatchKind, SearchTerm, host_name_matches};
 pub use serial_number::is_firmware_placeholder;
 pub use settings::{
-    SETTINGS, SettingDefinition, SettingEdit, SettingEdits, SettingGroup, SettingKind, Settings,
-    SettingsVersion,
+    SETTINGS, SettingClass, SettingDefinition, SettingEdit, SettingEdits, SettingGroup,
+    SettingKind, Settings, SettingsVersion,
 };
 pub use shares::{ShareSet, ShareSetId};
 pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};

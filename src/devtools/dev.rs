@@ -283,7 +283,6 @@ impl Identities {
         let auditor: OperatorName = "auditor".parse()?;
         cluster.grant(&help_desk, &[Role::HelpDesk, Role::ReportReader]).await?;
         cluster.grant(&auditor, &[Role::Auditor]).await?;
-        // After the first key, these grants would count for approvals only after 24 hours.
         DevPortal::grant_groups(cluster).await?;
         let second: OperatorName = crate::local_cluster::SECOND_ADMINISTRATOR.parse()?;
         cluster.grant(&second, &[Role::Administrator]).await?;

@@ -12,7 +12,7 @@ use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{BackupKey, RootKey, RootKeyId, system_rng};
 use holdfast_core::domain::{
-    Actor, AuditCode, AuditDetails, Detail, NodeId, PresentedCertificate, RequestId, Text,
+    Actor, AuditCode, AuditDetails, Detail, Mode, NodeId, PresentedCertificate, RequestId, Text,
 };
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
@@ -210,6 +210,7 @@ pub(crate) fn complete(
         unconfirmed_since_ms: meta.unconfirmed_restore().map(|last| last.state_time.as_millis()),
         signed_by: Some(file.header.manifest().node_id).filter(|node| *node != 0),
         suite,
+        mode: meta.mode,
         root_key_split: keyring.shares.is_some(),
         devices,
         keys,
@@ -324,6 +325,7 @@ pub(crate) struct RestoredState {
     signed_by: Option<u64>,
     /// The cipher suite to which new keys are encrypted.
     suite: &'static str,
+    mode: Mode,
     root_key_split: bool,
     pub(crate) devices: u64,
     pub(crate) keys: u64,
@@ -378,6 +380,7 @@ impl Show for RestoredView {
                 state.log_index
             ))
             .line(format!("It has {} devices and {} recovery keys. New keys are encrypted with {}.", state.devices, state.keys, state.suite))
+            .line(format!("The backup, and so the restored cluster, is in {} mode.", state.mode))
             .line(origin)
             .lines(unconfirmed)
             .line("All enrolment tokens are revoked. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.")
@@ -400,7 +403,7 @@ impl Show for RestoredView {
         output
             .line("The cluster is sealed: it stores keys, and discloses none. Next:")
             .line(start)
-            .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, dual control and lost marks (see \"After a restore\" in the manual). Then")
+            .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, the mode, dual control and lost marks (see \"After a restore\" in the manual). Then")
             .line("     confirm that: holdfast cluster confirm-restore")
             .line(if state.root_key_split {
                 "  3. Unseal with enough shares: holdfast root-key unseal"

@@ -82,8 +82,7 @@ pub struct Status {
     pub restored: Option<holdfast_state::RestoreStatus>,
     /// The statuses of the sync services.
     pub syncs: Vec<holdfast_state::SyncStatus>,
-    /// Whether any group is under dual control.
-    pub dual_control: bool,
+    pub mode: holdfast_core::domain::Mode,
     /// Whether the root key is split into key shares.
     pub root_key_split: bool,
     /// The time at which the status was taken.
@@ -334,7 +333,6 @@ impl ClusterService {
         let restored = meta.restored;
         let store = self.context.consensus().state_store();
         let syncs = holdfast_state::query::syncs(store)?;
-        let policy = holdfast_state::query::disclosure_policy(store)?;
         let keyring = holdfast_state::query::keyring(store)?;
         let is_member = view.members.iter().any(|status| status.member.id == node);
         let joining = (!is_member).then(|| self.context.consensus().report());
@@ -348,7 +346,7 @@ impl ClusterService {
             mass_recovery_until: lifted,
             restored,
             syncs,
-            dual_control: policy.is_some_and(|one| !one.policy.parts().dual_control.is_empty()),
+            mode: meta.mode,
             root_key_split: keyring.is_some_and(|keyring| keyring.shares.is_some()),
             now,
         })

@@ -2,7 +2,7 @@
 //! The state machine enforces the rules; this module decides nothing.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{ApprovalId, DeviceScope, RequestId, Text, Timestamp, limits};
+use holdfast_core::domain::{ApprovalId, DeviceScope, Mode, RequestId, Text, Timestamp, limits};
 use holdfast_state::{
     Approval, CommandBody, DecideApproval, Mark, MassRecovery, NamedKey, PolicyRecord, Position,
     Store, StoreError, query,
@@ -16,11 +16,14 @@ use super::{Context, ServiceError};
 pub struct DisclosureStatus {
     /// The disclosure policy in force.
     pub policy: PolicyRecord,
-    /// The most recently proposed mass recovery, if there is one.
+    /// The most recent mass recovery, if there is one.
     pub mass_recovery: Option<MassRecovery>,
     /// The current time: the later of the state's time and this node's clock. The state's time does
     /// not advance while nothing is written.
     pub time: Timestamp,
+    pub mode: Mode,
+    /// Whether there are two administrators who can approve each other's changes.
+    pub has_two_administrators: bool,
 }
 
 /// An approval request, with the facts that an approver needs.
@@ -67,7 +70,7 @@ impl Context {
         self.scan(move |view| approvals_in_scope(view, after, limit, &scope)).await
     }
 
-    /// Returns the disclosure policy in force and the most recently proposed mass recovery.
+    /// Returns the disclosure policy in force and the most recent mass recovery.
     pub async fn disclosure_status(
         &self,
         permit: &Permit,
@@ -79,25 +82,12 @@ impl Context {
             policy: record,
             mass_recovery: query::mass_recovery(view)?,
             time: self.cluster_time(),
+            mode: self.state_meta()?.mode,
+            has_two_administrators: self.scan(query::has_two_administrators).await?,
         })
     }
 
-    /// Confirms a mass recovery, and returns the time until which quotas are lifted.
-    pub async fn confirm_mass_recovery(
-        &self,
-        permit: &Permit,
-        request_id: RequestId,
-        number: u64,
-    ) -> Result<(Timestamp, Position), ServiceError> {
-        let body = CommandBody::ConfirmMassRecovery(number);
-        let done = self.change(permit, request_id, body).await?;
-        self.wait_applied(done.position).await?;
-        let until = self.state_meta()?.mass_recovery_until;
-        tracing::warn!(number, event = "disclosure.quotas_lifted", "disclosure quotas are lifted");
-        Ok((until, done.position))
-    }
-
-    /// Proposes to apply the pending changes whose delay has passed, if there are any and this node
+    /// Proposes to apply or discard the pending changes that are due, if there are any and this node
     /// is the leader.
     ///
     /// # Errors
@@ -106,8 +96,9 @@ impl Context {
         if !self.consensus().is_leader() {
             return Ok(());
         }
-        let oldest = query::pending_changes(self.consensus().state_store(), 0, 1)?.pop();
-        if oldest.is_some_and(|change| change.is_due(&self.consensus().current_meta())) {
+        let (store, meta) = (self.consensus().state_store(), self.consensus().current_meta());
+        let pending = query::pending_changes(store, 0, limits::MAX_PENDING_CHANGES)?;
+        if pending.iter().any(|change| change.is_due(&meta)) {
             self.propose_as(self.node_proposer(), new_request_id(), CommandBody::ApplyDueChanges)
                 .await?;
         }

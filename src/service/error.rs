@@ -30,7 +30,7 @@ pub enum ServiceError {
     /// The state machine rejected the command. Nothing changed except the audit log.
     #[error("refused")]
     Rejected(#[from] Rejection),
-    /// The command loosens a control, so it was stored as a pending change instead of being
+    /// The command has to wait, so it was stored as a pending change instead of being
     /// applied. This is an error so that no client can take it for success.
     #[error("{}", pending_message(.0))]
     ChangePending(Held),
@@ -139,19 +139,21 @@ impl From<StoreError> for ServiceError {
 
 fn pending_message(held: &Held) -> String {
     let (id, at) = (held.id, utc(held.effective_at));
-    let (why, otherwise) = match held.needs_approval {
-        true => ("needs two administrators", format!("and expires at {at} otherwise")),
-        false => (
-            "loosens a control",
-            format!(
-                "or at {at} unless an administrator runs `holdfast approval change cancel {id}`"
-            ),
+    let message = match held.needs_approval {
+        true => format!(
+            "NOT APPLIED YET: this needs two administrators, so it is pending as change {id}. It \
+             expires at {at} unless another administrator reviews it and runs `holdfast approval \
+             change approve {id}`"
+        ),
+        false => format!(
+            "NOT APPLIED YET: this destroys data, so the whole command is pending as change {id}. \
+             It takes effect at {at} unless an administrator runs `holdfast approval change cancel \
+             {id}`"
         ),
     };
-    format!(
-        "NOT APPLIED YET: this {why}, so it is pending as change {id}. It takes effect when another administrator runs \
-         `holdfast approval change approve {id}`, {otherwise}"
-    )
+    held.replaced
+        .iter()
+        .fold(message, |text, old| format!("{text}. It replaces pending change {old}"))
 }
 
 impl ServiceError {

@@ -89,7 +89,6 @@ pub use links::{DeviceLinks, InheritedRestrictions, LinkedDevice};
 pub use login_attempts::{FailureReservation, PausedPorts};
 pub use operator_certificates::{OperatorCertificates, SeenCertificate, Usage};
 pub use peer_unseal::{PeerUnsealOutcome, PeerUnsealing};
-pub use people::Confirmation;
 pub use proposing::{Changed, ProposalResult};
 pub use rate_limit::TOO_MANY_RECORDS;
 pub use refusals::{MAX_REFUSAL_KINDS, Refusals};

@@ -1,21 +1,13 @@
-//! Use cases that concern people: their groups at a login, and their grants.
+//! Use cases that concern people: their groups at a login, and their names.
 
-use holdfast_auth::{Caller, Permit};
-use holdfast_core::domain::{Actor, LoginClaims, ProviderGroup, RequestId, Timestamp, limits};
+use holdfast_auth::Caller;
+use holdfast_core::domain::{Actor, LoginClaims, ProviderGroup};
 use holdfast_state::{CommandBody, query};
 
 use super::context::new_request_id;
 use super::proposing::Proposer;
 use super::sessions::LOGIN_OPERATION;
-use super::{Changed, Context, ServiceError};
-
-/// The pending change after which a new grant counts for approvals.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Confirmation {
-    pub change: u64,
-    /// When the change takes effect without an approval.
-    pub effective_at: Timestamp,
-}
+use super::{Context, ServiceError};
 
 impl Context {
     /// Completes the authentication of a person who has logged in: keeps only the groups that have
@@ -51,24 +43,6 @@ impl Context {
         self.refuse_denied(caller, LOGIN_OPERATION)?;
         let proposer = Proposer::for_caller(caller, LOGIN_OPERATION);
         self.propose_as(proposer, new_request_id(), CommandBody::RecordLogin).await.map(drop)
-    }
-
-    /// Proposes the command `grant`, and also returns the pending change that confirms the grant,
-    /// if it needs one.
-    pub async fn grant(
-        &self,
-        permit: &Permit,
-        request_id: RequestId,
-        grant: CommandBody,
-    ) -> Result<(Changed, Option<Confirmation>), ServiceError> {
-        let changed = self.change(permit, request_id, grant.clone()).await?;
-        self.wait_applied(changed.position).await?;
-        let store = self.consensus().state_store();
-        let pending = query::pending_changes(store, 0, limits::MAX_PENDING_CHANGES)?;
-        let own = pending.into_iter().find(|change| change.command.body == grant);
-        let confirmation =
-            own.map(|own| Confirmation { change: own.id, effective_at: own.effective_at() });
-        Ok((changed, confirmation))
     }
 
     /// Returns the display name with which a login was last used, from the local state. The name is

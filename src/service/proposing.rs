@@ -183,13 +183,23 @@ impl Context {
         request_id: RequestId,
         body: CommandBody,
     ) -> Result<Changed, ServiceError> {
-        let answer = self.propose(permit, request_id, body).await?;
-        if let Accepted::Held(held) = answer.accepted {
-            return Err(ServiceError::ChangePending(held));
+        Ok(self.replacing_change(permit, request_id, body).await?.0)
+    }
+
+    /// Like [`Self::change`], but also returns the pending changes that the command has replaced.
+    pub async fn replacing_change(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        body: CommandBody,
+    ) -> Result<(Changed, Vec<u64>), ServiceError> {
+        let ProposalResult { position, accepted, .. } =
+            self.propose(permit, request_id, body).await?;
+        match accepted {
+            Accepted::Done { changed } => Ok((Changed { changed, position }, Vec::new())),
+            Accepted::Replaced { changed, changes } => Ok((Changed { changed, position }, changes)),
+            Accepted::Held(held) => Err(ServiceError::ChangePending(held)),
+            _ => Err(ServiceError::Unexpected("wrong result type for a change command")),
         }
-        let Accepted::Done { changed } = answer.accepted else {
-            return Err(ServiceError::Unexpected("wrong result type for a change command"));
-        };
-        Ok(Changed { changed, position: answer.position })
     }
 }

@@ -36,9 +36,9 @@ mod installation;
 mod keyring;
 mod listed_keys;
 mod login_link;
-mod loosening;
 mod mass_recovery;
 mod merge;
+mod mode;
 mod pending;
 mod people;
 mod placement;
@@ -51,7 +51,6 @@ mod retention;
 mod rotation;
 mod seal;
 mod search;
-mod second_person;
 mod self_service;
 mod session;
 mod settings;
@@ -115,9 +114,11 @@ struct Context<'a> {
     position: Position,
     command: &'a Command,
     body_digest: [u8; 32],
-    /// Whether the command is a pending change that now takes effect.
+    /// Whether the command is a pending change that is now approved or due.
     is_released: bool,
-    /// The second administrator, if the command is a pending change that is now approved.
+    /// Whether the command is a destructive change whose waiting time has passed.
+    has_waited: bool,
+    /// The second administrator, if the command is a pending change that was approved.
     approver: Option<&'a Actor>,
 }
 
@@ -222,8 +223,14 @@ impl<'a, S: Store> Batch<'a, S> {
         reading: Option<ClockReading>,
     ) -> Result<Outcome, StoreError> {
         self.auditing.salt = command.salt;
-        let context =
-            Context { position, command, body_digest, is_released: false, approver: None };
+        let context = Context {
+            position,
+            command,
+            body_digest,
+            is_released: false,
+            has_waited: false,
+            approver: None,
+        };
         self.advance_clock(&context, reading)?;
         match self.run_rule(&context) {
             Ok(accepted) => Ok(Ok(accepted)),
@@ -264,7 +271,14 @@ impl<'a, S: Store> Batch<'a, S> {
         if !uses_only_device_cache(&command.body) {
             self.flush_devices()?;
         }
-        let accepted = self.dispatch(context)?;
+        let audited = self.meta.audit.sequence;
+        let mut accepted = self.dispatch(context)?;
+        // The response to a retry has no audit record, and must have no consequences either.
+        if let Accepted::Done { changed } = accepted
+            && self.meta.audit.sequence != audited
+        {
+            accepted = self.void_outdated_changes(context, changed)?;
+        }
         self.record_login(context)?;
         self.cancel_interrupted_deletions(context, &accepted)?;
         Ok(accepted)
@@ -346,10 +360,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::SetDisclosurePolicy(set) => self.set_policy(context, set),
             CommandBody::RequestApproval(wanted) => self.request_approval(context, wanted),
             CommandBody::DecideApproval(decide) => self.decide_approval(context, decide),
-            CommandBody::ProposeMassRecovery(wanted) => self.propose_mass_recovery(context, wanted),
-            CommandBody::ConfirmMassRecovery(number) => {
-                self.confirm_mass_recovery(context, *number)
-            }
+            CommandBody::StartMassRecovery(wanted) => self.start_mass_recovery(context, wanted),
+            CommandBody::SetMode(mode) => self.set_mode(context, *mode),
+            CommandBody::AppointAdministrator(appointment) => self.appoint(context, appointment),
             CommandBody::EndMassRecovery(number) => self.end_mass_recovery(context, *number),
             CommandBody::ApproveChange(id) => self.approve_change(context, *id),
             CommandBody::CancelChange(id) => self.cancel_change(context, *id),

@@ -28,8 +28,8 @@ pub use answer::{
 pub use compliance::{DayTotal, DecideExemption, RequestExemption, SetCompliancePolicy};
 pub use device_state::{StateChange, Transition};
 pub use disclosure::{
-    DecideApproval, Disclose, DisclosureFailed, ProposeMassRecovery, RequestApproval,
-    SetDisclosurePolicy,
+    Appointment, DecideApproval, Disclose, DisclosureFailed, RequestApproval, SetDisclosurePolicy,
+    StartMassRecovery,
 };
 pub use enrolment::{AgentCa, DeviceCertificate, Enrol, IssueToken, NewAgentCa, Renew};
 pub use erasure::{DataSubject, EraseUser};
@@ -37,10 +37,10 @@ pub(crate) use erasure::{has_login, has_login_in_details};
 pub use holdfast_core::domain::AuditPosition;
 use holdfast_core::domain::{
     Actor, AuditDetails, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, Epoch,
-    Fingerprint, Grantee, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion, LoginClaims, NodeId,
-    OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt, Sealed,
-    SearchTerm, SettingEdits, ShareSet, Text, Timestamp, TokenId, User, VolumeCompliance, VolumeId,
-    VolumeKind,
+    Fingerprint, Grantee, GroupName, KemPublicKey, KeyIdPrefix, KeyVersion, LoginClaims, Mode,
+    NodeId, OperatorName, PresentedCertificate, ProtectorId, ProtectorKind, RequestId, Role, Salt,
+    Sealed, SearchTerm, SettingEdits, ShareSet, Text, Timestamp, TokenId, User, VolumeCompliance,
+    VolumeId, VolumeKind,
 };
 pub use import::ImportedKey;
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
@@ -107,7 +107,7 @@ pub enum CommandBody {
     /// Records that a key was not delivered although its disclosure was audited. The actor is the
     /// node that could not decrypt the key.
     DisclosureFailed(DisclosureFailed),
-    /// Grants a role. As a released pending change, it confirms the grant.
+    /// Grants a role.
     Grant {
         grantee: Grantee,
         role: Role,
@@ -186,8 +186,7 @@ pub enum CommandBody {
     },
     /// Confirms that the changes undone by the restore have been repeated.
     ConfirmRestore,
-    /// Accepts the servers' wall clock as correct while it is in doubt. It needs the approval of a
-    /// second administrator.
+    /// Accepts the servers' wall clock as correct while it is in doubt.
     AcceptClock,
     /// Records that an administrator has rehearsed the restore of the backup with this name.
     RecordRehearsal(Text),
@@ -269,18 +268,21 @@ pub enum CommandBody {
     RequestApproval(RequestApproval),
     /// Approves or denies a request to disclose a key under dual control.
     DecideApproval(DecideApproval),
-    /// Proposes to suspend the disclosure quotas for a limited time.
-    ProposeMassRecovery(ProposeMassRecovery),
-    /// Confirms the mass recovery proposal with this number.
-    ConfirmMassRecovery(u64),
-    /// Ends the mass recovery with this number, or withdraws its proposal.
+    /// Suspends the disclosure quotas for a limited time.
+    StartMassRecovery(StartMassRecovery),
+    /// Ends the mass recovery with this number.
     EndMassRecovery(u64),
+    /// Switches between standard mode and two-person mode.
+    SetMode(Mode),
+    /// Grants the administrator role with the approval of the root key.
+    AppointAdministrator(Appointment),
     /// Approves the pending change with this number as a second administrator, which applies it
-    /// now.
+    /// or begins its waiting time.
     ApproveChange(u64),
     /// Discards the pending change with this number.
     CancelChange(u64),
-    /// Applies the pending changes whose delay has passed. The actor is the leader.
+    /// Applies the changes whose waiting time has passed, and discards the expired proposals. The
+    /// actor is the leader.
     ApplyDueChanges,
     /// Begins the erasure of a user's personal data. It always becomes a pending change first.
     EraseUser(EraseUser),
@@ -291,8 +293,7 @@ pub enum CommandBody {
     },
     /// Changes replicated settings, all or none.
     EditSettings(SettingEdits),
-    /// Schedules the deletion of a retired device and its keys, once a second administrator has
-    /// approved it.
+    /// Schedules the deletion of a retired device and its keys.
     DeleteDevice {
         device: DeviceId,
         reason: Text,

@@ -34,12 +34,12 @@ pub use command::{
     CommandBody, DayTotal, DecideApproval, DecideExemption, Destination, DeviceCertificate,
     DeviceMatch, Disclose, DiscloseOwn, DisclosureFailed, Enrol, Enrolled, EpochRecord, Escrow,
     FindQuery, Forwarded, Held, ImportedKey, IssueToken, KeepSession, KeySummary, LoginAttempt,
-    NewAgentCa, Outcome, Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew,
-    RenewSigner, ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey,
-    RetentionStep, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
+    NewAgentCa, Outcome, Position, ReceiptBody, RefusalCount, Rekey, Renew, RenewSigner,
+    ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey, RetentionStep,
+    Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StartMassRecovery, StateChange,
     StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
-pub use command::{CreateLoginLink, NamedKey, UseLoginLink};
+pub use command::{Appointment, CreateLoginLink, NamedKey, UseLoginLink};
 pub use command::{DataSubject, EraseUser, UserRemoval};
 pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;

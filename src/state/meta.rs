@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use holdfast_core::domain::{ClusterId, NodeId, Timestamp};
+use holdfast_core::domain::{ClusterId, Mode, NodeId, Timestamp};
 use sha2::{Digest as _, Sha256};
 
 use super::records::keys;
@@ -66,16 +66,15 @@ pub struct StateMeta {
     pub approvals: u64,
     /// The number of stored approval requests.
     pub approvals_kept: u64,
-    /// Number of the last mass recovery that was proposed.
+    /// Number of the last mass recovery.
     pub mass_recoveries: u64,
     /// The time until which a mass recovery suspends the disclosure quotas. It is zero if they are
     /// not suspended, or in the past once the suspension has expired.
     pub mass_recovery_until: Timestamp,
     /// Number of the last pending change that was proposed.
     pub changes_proposed: u64,
-    /// When a link, a change of the login settings or the end of a denial last took effect without
-    /// two established administrators; zero if never.
-    pub identities_changed_at: Timestamp,
+    /// How many administrators the sensitive changes need.
+    pub mode: Mode,
     /// The last restore from a backup or rollback to disk copies, if there was one.
     pub restored: Option<RestoreStatus>,
     /// When a restore was last rehearsed successfully; zero if never.

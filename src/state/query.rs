@@ -25,6 +25,7 @@ mod key_evidence;
 mod keyring;
 mod links;
 mod merged;
+mod mode;
 mod ownership;
 mod people;
 mod person_names;
@@ -70,7 +71,7 @@ pub(super) use controls::{
 };
 pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
 pub use credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
-pub(super) use decisions::has_confirmed_right;
+pub(super) use decisions::has_right;
 pub use decisions::{
     Decider, Request, RequestKind, administrators, deciders, numbered_requests, request_of_record,
 };
@@ -99,10 +100,8 @@ pub use evidence::{DeviceEvidence, device_evidence};
 pub use export::{ExportedKey, ExportedRecord, exported};
 pub(super) use fence::former_servers_from;
 pub use fence::{NewerKey, former_servers, keys_after_backup};
-pub(super) use grants::{
-    applicable_grants, granted_from, grants_from, is_still_administrator, last_known_grants,
-};
 pub use grants::{granted, granted_groups, grants, roles_of};
+pub(super) use grants::{granted_from, grants_from, is_still_administrator, last_known_grants};
 pub(super) use groups::{
     assigned_groups_from, created_groups_from, device_groups_from, groups_from,
 };
@@ -116,6 +115,8 @@ pub use links::{Link, merge_targets};
 pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holders, with_merged};
 pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
+pub use mode::has_two_administrators;
+pub(super) use mode::{approval_refusal, has_two_administrators_from, is_restricted};
 pub use ownership::covers_key;
 pub(super) use ownership::{
     device_ids_of, installation_from, installation_records, is_in_scope, key_scope,
@@ -150,7 +151,6 @@ pub use settings::{
     feeds, setting_days, setting_history, settings, settings_revision, settings_version,
 };
 pub(crate) use settings::{setting_days_from, setting_from, setting_history_from, settings_from};
-pub(super) use setup::is_before_first_key;
 pub use setup::{SetupProgress, SetupStep, setup_progress};
 pub use users::{
     InstallationSummary, PrimaryUserChange, UserSummary, installation_users, installations,

@@ -464,9 +464,9 @@ pub(super) struct RequestRecord {
 
 impl RequestRecord {
     /// Returns the response to a repeated change request.
-    pub(super) const fn repeated_change_response(&self) -> Accepted {
-        if let RememberedResponse::Held(held) = self.answer {
-            return Accepted::Held(held);
+    pub(super) fn repeated_change_response(&self) -> Accepted {
+        if let RememberedResponse::Held(held) = &self.answer {
+            return Accepted::Held(held.clone());
         }
         Accepted::Done { changed: matches!(self.answer, RememberedResponse::GrantedChanged(true)) }
     }
@@ -487,8 +487,6 @@ pub(super) enum RememberedResponse {
     Resealed(u32),
     /// The id of the approval request that the remembered request created.
     Approval(ApprovalId),
-    /// The number of the mass recovery that the remembered request proposed.
-    MassRecovery(u64),
     /// The pending change that the request was stored as.
     Held(Held),
 }

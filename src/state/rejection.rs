@@ -370,9 +370,28 @@ rejections! {
     /// request, nor remove their own administrator access.
     #[error("a second person has to do this, not the requester with the same or another credential")]
     SecondPersonRequired => "SECOND_PERSON_REQUIRED", Permission;
-    /// One of the two people of an approval has a role that is too new to count for approvals.
-    #[error("the role of {0} is new, and does not count for approvals or restricted keys until its pending change is approved or 24 hours old (`holdfast approval change list`); if no such change is pending, grant the role again")]
-    GrantNotConfirmed(actor: Actor) => "GRANT_NOT_CONFIRMED", Permission;
+    /// Dual control and the approval of the root key exist only in two-person mode.
+    #[error("this needs two-person mode, which two administrators switch on (`holdfast cluster mode two-person`)")]
+    TwoPersonModeRequired => "TWO_PERSON_MODE_REQUIRED", Precondition("mode");
+    /// Two-person mode cannot end while a group has dual control.
+    #[error("a group has dual control, which needs two-person mode: end that first (`holdfast key controls set --no-dual-control`)")]
+    DualControlInUse => "DUAL_CONTROL_IN_USE", Precondition("mode");
+    /// Nobody could approve the switch to two-person mode.
+    #[error("two-person mode needs two administrators who can approve each other's changes: grant the role to a second person (`holdfast user grant`), and link certificates to their holders' logins (`holdfast user link`); a member of a group counts after their first login")]
+    TooFewAdministrators => "TOO_FEW_ADMINISTRATORS", Precondition("mode");
+    /// The root key approves nothing while two administrators remain.
+    #[error("two administrators remain, so the root key approves nothing: propose the grant (`holdfast user grant`), or revoke the role of an administrator who has left")]
+    AdministratorsRemain => "ADMINISTRATORS_REMAIN", Precondition("root_key");
+    /// The supplied key is not the current root key.
+    #[error("this is not the current root key, which `holdfast root-key status` names")]
+    WrongRootKey => "WRONG_ROOT_KEY", Permission;
+    /// An appointment would not add a new person, or would change another person's link.
+    #[error("{0} cannot be appointed: name a person who is not denied and not an administrator, and include all credentials that are linked to them")]
+    NotAppointable(credential: Actor) => "NOT_APPOINTABLE", Precondition("administrator");
+    /// No approval shortens the waiting time of a destructive change.
+    #[error("this change needs no further approval, and nothing shortens its waiting time (`holdfast approval change list`)")]
+    ChangeWaiting(until: Timestamp) => "CHANGE_WAITING", Precondition("change_id"),
+        "until_ms": until;
     /// A certificate and a login may belong to the same person.
     #[error("{0} and a login do not count as two people until the certificate is linked to its holder's login or marked as having none (`holdfast user link`); until then, use two certificates or two logins")]
     CertificateNotLinked(certificate: Actor) => "CERTIFICATE_NOT_LINKED", Permission;
@@ -393,15 +412,15 @@ rejections! {
     /// A group of settings no longer has the version that the command expects.
     #[error("these settings were changed at the same time; check them, and set them again")]
     SettingsChanged => "SETTINGS_CHANGED", Precondition("based_on");
-    /// No mass recovery with this number exists, or it can no longer be confirmed or ended.
-    #[error("there is no such mass recovery to confirm or end (`holdfast key controls show`)")]
+    /// No mass recovery with this number exists, or it can no longer be ended.
+    #[error("there is no such mass recovery to end (`holdfast key controls show`)")]
     NoMassRecovery => "NO_MASS_RECOVERY", Precondition("mass_recovery");
-    /// A mass recovery cannot be proposed, because an active one already suspends the quotas.
+    /// A mass recovery cannot start, because an active one already suspends the quotas.
     #[error("a mass recovery is active already; end it first")]
     MassRecoveryOn(until: Timestamp) => "MASS_RECOVERY_ON", Precondition("mass_recovery"),
         "until_ms": until;
     /// No pending change has this number.
-    #[error("there is no pending change {0}: it may have been applied or cancelled (`holdfast approval change list`)")]
+    #[error("there is no pending change {0}: it may have been applied or cancelled, or have expired (`holdfast approval change list`)")]
     UnknownChange(id: u64) => "UNKNOWN_CHANGE", NotFound;
     /// The command cannot be held as a pending change, because the maximum number of changes is
     /// pending.
@@ -506,13 +525,6 @@ rejections! {
     /// The maximum number of deletions is scheduled.
     #[error("{0} deletions are scheduled, the maximum: wait until some are done, or cancel some")]
     TooManyDeletions(count: u64) => "TOO_MANY_DELETIONS", Limit("deletions");
-    /// One of the two administrators of a change that only an approval applies may be a second identity of the other.
-    #[error("{0} has been an administrator for less than 7 days, and cannot take part in a change that needs an approval yet: ask another administrator")]
-    AdministratorTooNew(actor: Actor) => "ADMINISTRATOR_TOO_NEW", Permission;
-    /// One administrator may recently have gained a second identity that has an old grant.
-    #[error("a link, a change of the login settings or the end of a denial recently took effect without the approval of two established administrators, so changes that need an approval cannot be approved until 7 days after it")]
-    IdentitiesChanged(until: Timestamp) => "IDENTITIES_CHANGED", Permission,
-        "until_ms": until;
     /// The key was deleted deliberately, together with its device.
     #[error("the key was deleted deliberately with its retired device (audit record {0})")]
     KeyDeleted(record: u64) => "KEY_DELETED", NotFound;

@@ -1,5 +1,4 @@
-//! `holdfast approval change`: pending changes, which wait for a second administrator or for 24
-//! hours.
+//! `holdfast approval change`: proposals, and destructive changes during their waiting time.
 
 use holdfast_client::Client;
 use holdfast_client::console::{CliError, CommandResult};
@@ -15,7 +14,10 @@ use crate::Context;
 pub enum ChangeCommand {
     /// List the changes that have not taken effect yet
     List,
-    /// Apply another administrator's pending changes without the delay
+    /// Approve another administrator's proposals
+    ///
+    /// Read them first with `holdfast approval change list`. A destructive change then begins its
+    /// waiting time, and any other applies at once.
     Approve(ChangeArgs),
     /// Cancel pending changes, so that they never take effect
     Cancel(ChangeArgs),
@@ -60,8 +62,8 @@ async fn with_preview(client: &Client, mut change: v1::PendingChange) -> v1::Pen
             )
         };
         match client.preview_erasure(change.change_id).await {
-            Ok(counts) => change.details.extend(counts.into_iter().map(line)),
-            Err(error) => change.details.push(format!("THE RECORDS COULD NOT BE COUNTED: {error}")),
+            Ok(counts) => change.notes.extend(counts.into_iter().map(line)),
+            Err(error) => change.notes.push(format!("THE RECORDS COULD NOT BE COUNTED: {error}")),
         }
     }
     change
@@ -80,13 +82,13 @@ async fn decide(
     for (done, number) in numbers.iter().enumerate() {
         let answer = match approve {
             true => client.approve_change(*number).await,
-            false => client.cancel_change(*number).await,
+            false => client.cancel_change(*number).await.map(|()| None),
         };
-        answer.map_err(|error| {
+        let waits_until = answer.map_err(|error| {
             let mut error = CliError::from(error).about(&format!("change {number}"));
             if numbers.len() > 1 {
                 error.add_advice(format!(
-                    "the first {done} of {} changes are {state}",
+                    "the first {done} of {} changes are decided",
                     numbers.len()
                 ));
             }
@@ -94,7 +96,15 @@ async fn decide(
         })?;
         let change = pending.iter().find(|change| change.change_id == *number).cloned();
         let unlisted = || v1::PendingChange { change_id: *number, ..Default::default() };
-        decided.push(ChangeView::new(change.unwrap_or_else(unlisted), state));
+        let change = change.unwrap_or_else(unlisted);
+        decided.push(match waits_until {
+            Some(effective_at_ms) => {
+                let waiting =
+                    v1::PendingChange { effective_at_ms, needs_approval: false, ..change };
+                ChangeView::new(waiting, ChangeState::Pending)
+            }
+            None => ChangeView::new(change, state),
+        });
     }
     Ok(decided)
 }
@@ -105,7 +115,7 @@ struct ChangesView {
 }
 
 named_enum! {
-    /// The state of a change that needed a second administrator.
+    /// The state of a change that was pending.
     enum ChangeState {
         Pending = "pending",
         Applied = "applied",
@@ -122,6 +132,8 @@ struct ChangeView {
     /// change concerns, and the audit records that an erasure changes.
     details: Vec<String>,
     proposed_by: String,
+    /// The second administrator of a destructive change that waits; empty if there is none.
+    approved_by: String,
     proposed_at_ms: u64,
     /// When the change takes effect, in milliseconds since the Unix epoch; `None` unless it is
     /// pending.
@@ -132,11 +144,16 @@ struct ChangeView {
 
 impl ChangeView {
     fn new(change: v1::PendingChange, state: ChangeState) -> Self {
+        let setting = |one: &v1::ProposedSetting| match &one.proposed {
+            Some(new) => format!("{} from \"{}\" to \"{new}\"", one.key, one.value),
+            None => format!("{} stays \"{}\"", one.key, one.value),
+        };
         Self {
             change_id: change.change_id,
             state,
-            summary: change.summary,
-            details: change.details,
+            summary: change.title,
+            details: change.notes.into_iter().chain(change.settings.iter().map(setting)).collect(),
+            approved_by: change.approved_by,
             proposed_by: change.proposed_by,
             proposed_at_ms: change.proposed_at_ms,
             effective_at_ms: (state == ChangeState::Pending).then_some(change.effective_at_ms),

@@ -22,6 +22,7 @@ pub enum ControlsCommand {
     /// Set disclosure quotas and dual control
     ///
     /// Settings that you do not give stay unchanged.
+    /// In two-person mode, this needs a second administrator.
     // clap does not wrap the generated usage, which lists every setting.
     #[command(override_usage = "holdfast key controls set <OPTIONS>")]
     Set(PolicyArgs),
@@ -45,7 +46,7 @@ pub struct PolicyArgs {
     approval_ttl: Option<Duration>,
     /// Device groups whose keys need a second person's approval
     ///
-    /// Replaces the previous list of groups.
+    /// Replaces the previous list of groups. Needs two-person mode (`holdfast cluster mode`).
     #[arg(long, value_name = "GROUP,...", value_delimiter = ',')]
     dual_control: Option<Vec<GroupName>>,
     /// Turn off dual control for all devices
@@ -75,23 +76,18 @@ impl PolicyArgs {
 /// Subcommands of `holdfast key mass-recovery`.
 #[derive(Debug, clap::Subcommand)]
 pub enum MassRecoveryCommand {
-    /// Propose to lift the quotas
+    /// Lift the quotas for a limited time
     ///
-    /// Another administrator must confirm the proposal within an hour.
-    Propose {
-        /// Duration from the confirmation, such as 30m or 4h (5m to 24h)
+    /// In two-person mode, this needs a second administrator.
+    Start {
+        /// Duration, such as 30m or 4h (5m to 24h)
         #[arg(long = "for", value_name = "TIME", default_value = "4h", value_parser = ttl)]
         duration: Duration,
         /// Reason for the mass recovery; shown in the status and the audit log
         #[arg(long)]
         reason: String,
     },
-    /// Confirm another administrator's proposal and lift the quotas now
-    Confirm {
-        /// Number of the proposal, as shown by `holdfast key controls show`
-        number: u64,
-    },
-    /// End the mass recovery early, or withdraw the proposal
+    /// End the mass recovery early
     End,
 }
 
@@ -120,54 +116,20 @@ pub(super) async fn mass_recovery(
 ) -> Result<(), CliError> {
     let client = context.connection.client()?;
     match command {
-        MassRecoveryCommand::Propose { duration, reason } => {
-            let number = client.propose_mass_recovery(duration, &reason).await?;
-            context.printer.print(&ProposedView { number })
-        }
-        MassRecoveryCommand::Confirm { number } => {
-            let until_ms = client.confirm_mass_recovery(number).await?;
-            context.printer.print(&LiftedView { number, until_ms })
+        MassRecoveryCommand::Start { duration, reason } => {
+            client.start_mass_recovery(duration, &reason).await?;
+            context.printer.print(&StatusView::new(client.disclosure_status().await?)?)
         }
         MassRecoveryCommand::End => {
             let last = client.disclosure_status().await?.mass_recovery;
             let number = last.map_or(0, |last| last.number);
             if number == 0 {
-                return Err(CliError::new(Exit::Conflict, "no mass recovery has been proposed"));
+                return Err(CliError::new(Exit::Conflict, "no mass recovery has been started"));
             }
             client.end_mass_recovery(number).await?;
             let what = format!("mass recovery {number} has ended: quotas apply again");
             context.printer.print(&ChangedView { what, changed: true })
         }
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct ProposedView {
-    number: u64,
-}
-
-impl Show for ProposedView {
-    fn text_output(&self) -> TextOutput {
-        let number = self.number;
-        TextOutput::new()
-            .line(format!("mass recovery {number} is proposed; quotas still apply"))
-            .line(format!(
-                "Another administrator confirms it within the hour: holdfast key mass-recovery confirm {number}"
-            ))
-    }
-}
-
-#[derive(Debug, Serialize)]
-struct LiftedView {
-    number: u64,
-    until_ms: u64,
-}
-
-impl Show for LiftedView {
-    fn text_output(&self) -> TextOutput {
-        let (number, until) = (self.number, time(self.until_ms));
-        TextOutput::new()
-            .line(format!("mass recovery {number} is active: quotas are lifted until {until}"))
     }
 }
 
@@ -178,7 +140,7 @@ struct StatusView {
     revision: u64,
     set_by: String,
     set_at_ms: u64,
-    /// The most recent mass recovery or proposal for one; `None` if there has never been any.
+    /// The most recent mass recovery; `None` if there has never been any.
     mass_recovery: Option<MassRecoveryView>,
 }
 
@@ -194,9 +156,6 @@ struct PolicyView {
 named_enum! {
     /// The state of a mass recovery.
     enum MassRecoveryState {
-        Proposed = "proposed",
-        /// The proposal was not confirmed in time.
-        Lapsed = "lapsed",
         On = "on",
         /// The mass recovery has expired.
         Over = "over",
@@ -210,12 +169,9 @@ struct MassRecoveryView {
     number: u64,
     state: MassRecoveryState,
     reason: String,
-    duration_ms: u64,
-    proposed_by: String,
-    proposed_at_ms: u64,
-    proposal_expires_at_ms: u64,
-    confirmed_by: String,
-    confirmed_at_ms: u64,
+    started_by: String,
+    started_at_ms: u64,
+    approved_by: String,
     until_ms: u64,
     ended_by: String,
     ended_at_ms: u64,
@@ -249,12 +205,6 @@ impl MassRecoveryView {
     fn new(last: v1::MassRecovery, now_ms: u64) -> Self {
         let state = if last.ended_at_ms > 0 {
             MassRecoveryState::Ended
-        } else if last.confirmed_at_ms == 0 {
-            if now_ms < last.proposal_expires_at_ms {
-                MassRecoveryState::Proposed
-            } else {
-                MassRecoveryState::Lapsed
-            }
         } else if now_ms < last.until_ms {
             MassRecoveryState::On
         } else {
@@ -264,12 +214,9 @@ impl MassRecoveryView {
             number: last.number,
             state,
             reason: last.reason,
-            duration_ms: last.duration_ms,
-            proposed_by: last.proposed_by,
-            proposed_at_ms: last.proposed_at_ms,
-            proposal_expires_at_ms: last.proposal_expires_at_ms,
-            confirmed_by: last.confirmed_by,
-            confirmed_at_ms: last.confirmed_at_ms,
+            started_by: last.started_by,
+            started_at_ms: last.started_at_ms,
+            approved_by: last.approved_by,
             until_ms: last.until_ms,
             ended_by: last.ended_by,
             ended_at_ms: last.ended_at_ms,
@@ -277,16 +224,12 @@ impl MassRecoveryView {
     }
 
     fn describe(&self) -> String {
-        let Self { number, reason, proposed_by, confirmed_by, ended_by, .. } = self;
-        let minutes = self.duration_ms / 60_000;
+        let Self { number, reason, started_by, approved_by, ended_by, .. } = self;
+        let and = if approved_by.is_empty() { "" } else { " and " };
         match self.state {
             MassRecoveryState::On => format!(
-                "ON UNTIL {}: number {number}, proposed by {proposed_by}, confirmed by {confirmed_by}: {reason}",
+                "ON UNTIL {}: number {number}, started by {started_by}{and}{approved_by}: {reason}",
                 time(self.until_ms)
-            ),
-            MassRecoveryState::Proposed => format!(
-                "number {number} proposed by {proposed_by} for {minutes} min, waits for another administrator until {}: {reason}",
-                time(self.proposal_expires_at_ms)
             ),
             MassRecoveryState::Ended => format!(
                 "off; number {number} was ended by {ended_by} at {}",
@@ -295,16 +238,13 @@ impl MassRecoveryView {
             MassRecoveryState::Over => {
                 format!("off; number {number} expired at {}", time(self.until_ms))
             }
-            MassRecoveryState::Lapsed => {
-                format!("off; number {number} was proposed and not confirmed")
-            }
         }
     }
 }
 
 impl Show for StatusView {
     fn text_output(&self) -> TextOutput {
-        let off = || "off; never proposed".to_owned();
+        let off = || "off; never started".to_owned();
         let mass_recovery =
             self.mass_recovery.as_ref().map_or_else(off, MassRecoveryView::describe);
         let policy = &self.policy;
@@ -353,17 +293,9 @@ mod tests {
 
     #[test]
     fn mass_recovery_is_described_in_each_state() {
-        let proposed = v1::MassRecovery {
-            number: 3,
-            proposed_at_ms: 100,
-            proposal_expires_at_ms: 200,
-            ..Default::default()
-        };
-        let on = v1::MassRecovery { confirmed_at_ms: 150, until_ms: 300, ..proposed.clone() };
+        let on = v1::MassRecovery { number: 3, until_ms: 300, ..Default::default() };
         let ended = v1::MassRecovery { ended_at_ms: 250, until_ms: 0, ..on.clone() };
         for (last, now, state, said) in [
-            (&proposed, 199, MassRecoveryState::Proposed, "waits for another administrator"),
-            (&proposed, 200, MassRecoveryState::Lapsed, "not confirmed"),
             (&on, 299, MassRecoveryState::On, "ON UNTIL"),
             (&on, 300, MassRecoveryState::Over, "off"),
             (&ended, 260, MassRecoveryState::Ended, "was ended by"),

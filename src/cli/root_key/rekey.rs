@@ -75,7 +75,7 @@ pub(super) async fn run(context: &Context, args: RekeyArgs) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-fn load(path: &Path) -> Result<RootKey, CliError> {
+pub(crate) fn load(path: &Path) -> Result<RootKey, CliError> {
     RootKey::load_without_data_dir(path).map_err(|error| CliError::usage(error.to_string()))
 }
 

@@ -1,7 +1,9 @@
 //! The subcommands of `holdfast user` that manage roles and link credentials.
 
+use std::path::PathBuf;
+
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
 use holdfast_client::people::{PersonName, credential_text, sources_of_role};
 use holdfast_client::views::{ChangedView, PeopleView};
 use holdfast_client::{Client, wire};
@@ -9,14 +11,14 @@ use holdfast_core::domain::{Actor, DeviceScope, Grantee, GroupName, Role};
 use serde::Serialize;
 
 use crate::Context;
+use crate::root_key::{combine_shares, load_root_key};
 
 /// The subcommands of `holdfast user` that manage roles and link credentials.
 #[derive(Debug, clap::Subcommand)]
 pub enum GrantCommand {
     /// Grant a role to a person or to a group of the identity provider
     ///
-    /// The role applies at once. It counts for approvals, and for keys that need one, after a second
-    /// administrator has approved the grant, or after 24 hours.
+    /// In two-person mode, this needs a second administrator.
     ///
     /// Example: `holdfast user grant helen help-desk --group finance`
     Grant(AddArgs),
@@ -26,10 +28,10 @@ pub enum GrantCommand {
     Revoke(GrantArgs),
     /// Declare which certificates and logins belong to one person
     ///
-    /// A certificate and a login count as two people only after the certificate is linked to its
-    /// holder's logins, or marked with --no-login. Name all credentials of the person: their earlier
-    /// links end. The credentials then share their roles, their quota and any denial. The change
-    /// waits for a second administrator or for 24 hours.
+    /// Name all credentials of the person: their earlier links end. The credentials then share their
+    /// roles, their quota and any denial. In two-person mode, this needs a second administrator, and
+    /// a certificate and a login count as two people only after the certificate is linked to its
+    /// holder's logins, or marked with --no-login.
     ///
     /// Example: `holdfast user link operator/helen login/helen`
     Link {
@@ -40,12 +42,40 @@ pub enum GrantCommand {
         #[arg(long)]
         no_login: bool,
     },
+    /// Appoint a second administrator with the root key
+    ///
+    /// This works only in two-person mode while fewer than two administrators remain, also while
+    /// the cluster is sealed. The root key approves this one grant and its link, and nothing else.
+    ///
+    /// Example: `holdfast user appoint operator/ruth --key-file root.key`
+    Appoint(AppointArgs),
     /// List the grants and the people who have roles, or find a person
     List {
         /// Show the people whose name or identity contains this text, with or without a role
         #[arg(value_name = "TEXT")]
         search: Option<String>,
     },
+}
+
+/// Arguments of `holdfast user appoint`.
+#[derive(Debug, clap::Args)]
+pub struct AppointArgs {
+    /// New administrator, named as for `holdfast user grant`
+    name: String,
+    /// Another credential of the same person (repeatable)
+    #[arg(long, value_name = "NAME")]
+    link: Vec<String>,
+    /// State that the person has no login
+    #[arg(long)]
+    no_login: bool,
+    /// File with the current root key
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// File with a share of the root key, instead of --key-file (repeat for each share)
+    ///
+    /// Without either option, the shares are prompted for without echo.
+    #[arg(long = "share-file", value_name = "FILE", conflicts_with = "key_file")]
+    share_files: Vec<PathBuf>,
 }
 
 /// A grantee and a role.
@@ -80,10 +110,7 @@ pub struct AddArgs {
 struct RoleChangeView {
     #[serde(flatten)]
     changed: ChangedView,
-    /// The pending change after which the grant counts for approvals.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    change_id: Option<u64>,
-    /// What limits the effect of the command.
+    /// What limits the effect of the command, and the pending changes that it has replaced.
     notes: Vec<String>,
 }
 
@@ -132,16 +159,22 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
     match command {
         GrantCommand::Grant(args) => context.printer.print(&grant(&client, args).await?)?,
         GrantCommand::Revoke(args) => {
-            let Target { shown, grantees, notes } = args.target(&client).await?;
+            let Target { shown, grantees, mut notes } = args.target(&client).await?;
+            // A script that removes a person must not see success while the role remains.
+            let keeps_role = !notes.is_empty();
             let mut changed = false;
             for grantee in &grantees {
-                changed |= client.revoke(grantee, args.role).await?;
+                let done = client.revoke(grantee, args.role).await?;
+                changed |= done.changed;
+                notes.extend(
+                    done.replaced_changes
+                        .iter()
+                        .map(|id| format!("this replaces pending change {id}")),
+                );
             }
             let what = format!("role {} revoked from {shown}", args.role);
             let changed = ChangedView { what, changed };
-            // A script that removes a person must not see success while the role remains.
-            let keeps_role = !notes.is_empty();
-            context.printer.print(&RoleChangeView { changed, change_id: None, notes })?;
+            context.printer.print(&RoleChangeView { changed, notes })?;
             if keeps_role {
                 let what = format!(
                     "{shown} keeps the role through a group: remove them from the group at the \
@@ -152,6 +185,9 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
         }
         GrantCommand::Link { names, no_login } => {
             context.printer.print(&link(&client, &names, no_login).await?)?;
+        }
+        GrantCommand::Appoint(args) => {
+            context.printer.print(&appoint(context, &client, args).await?)?
         }
         GrantCommand::List { search } => {
             let search = search.unwrap_or_default();
@@ -165,26 +201,21 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
 async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliError> {
     let (role, reach) = (args.grant.role, DeviceScope::of(args.groups)?);
     reach.check(role)?;
-    let Target { shown, grantees, mut notes } = args.grant.target(client).await?;
-    let (mut changed, mut change_id) = (false, None);
+    let Target { shown, grantees, notes } = args.grant.target(client).await?;
+    let mut changed = false;
     for grantee in &grantees {
-        let granted = client.grant_for(grantee, role, &reach).await?;
-        changed |= granted.changed;
-        if granted.change_id != 0 {
-            change_id = Some(granted.change_id);
-            notes.push(format!(
-                "it counts for approvals and restricted keys when another administrator runs \
-                 `holdfast approval change approve {}`, or at {}",
-                granted.change_id,
-                time(granted.effective_at_ms)
-            ));
-        }
+        changed |= client.grant_for(grantee, role, &reach).await?.changed;
     }
     let what = format!("{shown} has the role {role} for {reach}");
-    Ok(RoleChangeView { changed: ChangedView { what, changed }, change_id, notes })
+    Ok(RoleChangeView { changed: ChangedView { what, changed }, notes })
 }
 
-async fn link(client: &Client, names: &[String], no_login: bool) -> Result<ChangedView, CliError> {
+/// Returns the identities of all credentials of one person.
+async fn person(
+    client: &Client,
+    names: &[String],
+    no_login: bool,
+) -> Result<Vec<String>, CliError> {
     let mut identities = Vec::new();
     for name in names {
         identities.push(client.credential(PersonName(name)).await?.identity);
@@ -197,7 +228,30 @@ async fn link(client: &Client, names: &[String], no_login: bool) -> Result<Chang
             false => "name the person's login too, as login/NAME, or give --no-login",
         }));
     }
+    Ok(identities)
+}
+
+async fn link(client: &Client, names: &[String], no_login: bool) -> Result<ChangedView, CliError> {
+    let identities = person(client, names, no_login).await?;
     let what = format!("one person has exactly {}", identities.join(", "));
-    client.link_credentials(identities).await?;
-    Ok(ChangedView { what, changed: false })
+    Ok(ChangedView { what, changed: client.link_credentials(identities).await? })
+}
+
+async fn appoint(
+    context: &Context,
+    client: &Client,
+    args: AppointArgs,
+) -> Result<ChangedView, CliError> {
+    let identity = client.credential(PersonName(&args.name)).await?.identity;
+    let link = match args.link.is_empty() && !args.no_login {
+        true => Vec::new(),
+        false => person(client, &[args.link, vec![args.name]].concat(), args.no_login).await?,
+    };
+    let root = match &args.key_file {
+        Some(path) => load_root_key(path)?,
+        None => combine_shares(context, &args.share_files, "the root key")?.0,
+    };
+    let what = format!("{identity} has the role administrator, approved with the root key");
+    client.appoint_administrator(identity, link, &root).await?;
+    Ok(ChangedView { what, changed: true })
 }

@@ -10,7 +10,7 @@ use crate::console::time;
 pub struct DeletionView {
     pub device_id: String,
     pub host_name: String,
-    /// The administrator who proposed the deletion and the one who approved it; empty if the
+    /// The administrator who requested the deletion, and its approver if any; empty if the
     /// retention period scheduled it.
     pub administrators: Vec<String>,
     pub reason: String,
@@ -44,9 +44,10 @@ impl DeletionView {
     /// Returns the warning that is shown with the device.
     pub fn warning(&self) -> String {
         format!(
-            "WARNING: this device and all its keys will be deleted on {}, as scheduled by {}: {}",
+            "WARNING: this device and all its keys will be deleted on {}, as scheduled by {}{}{}",
             time(self.due_at_ms),
             self.scheduled_by(),
+            if self.reason.is_empty() { "" } else { ": " },
             self.reason
         )
     }

@@ -27,8 +27,6 @@ pub struct GrantView {
     pub granted_at_ms: u64,
     /// The device groups that the role grant is limited to; empty if it covers all devices.
     pub groups: Vec<String>,
-    /// Whether the whole grant counts for approvals.
-    pub confirmed: bool,
 }
 
 /// A certificate name or a login.
@@ -57,7 +55,6 @@ impl From<v1::Grant> for GrantView {
             granted_by: grant.granted_by,
             granted_at_ms: grant.granted_at_ms,
             groups: grant.groups,
-            confirmed: grant.confirmed,
         }
     }
 }
@@ -97,7 +94,6 @@ impl Show for PeopleView {
                 named_identity(&grant.grantee_name, &grant.grantee),
                 grant.role.to_owned(),
                 if grant.groups.is_empty() { "all".to_owned() } else { grant.groups.join(", ") },
-                if grant.confirmed { "yes" } else { "NOT YET" }.to_owned(),
                 dash(&grant.granted_by),
                 time(grant.granted_at_ms),
             ]
@@ -118,14 +114,11 @@ impl Show for PeopleView {
         });
         let mut output = TextOutput::new();
         if !self.grants.is_empty() {
-            let columns = ["grantee", "role", "devices", "confirmed", "granted by", "granted"];
+            let columns = ["grantee", "role", "devices", "granted by", "granted"];
             output = output.table(columns, grants).line("");
         }
         output =
             output.table(["name", "roles", "credential", "same person as", "last login"], people);
-        if self.grants.iter().any(|grant| !grant.confirmed) {
-            output = output.line("a grant counts for approvals once it is confirmed: see `holdfast approval change list`, or repeat the grant");
-        }
         if self.credentials.iter().any(|one| one.needs_link) {
             output = output.line("a certificate that is not linked and a login cannot approve each other's requests: see `holdfast user link --help`");
         }

@@ -4,6 +4,7 @@ mod custody;
 mod fault;
 mod member;
 
+use holdfast_core::domain::Mode;
 use holdfast_core::faults::FaultKind;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -33,6 +34,7 @@ pub struct StatusView {
     pub faults: Vec<FaultView>,
     /// The cluster's state version. It increases by one once all members support the next version.
     state_version: u32,
+    mode: Mode,
     pub members: Vec<MemberView>,
     /// The time until which a mass recovery lifts the disclosure quotas, in milliseconds since the
     /// Unix epoch; 0 if they are not lifted.
@@ -79,6 +81,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             safe_to_stop: status.safe_to_stop,
             faults,
             state_version: status.state_version,
+            mode: Mode::from_flag(status.two_person_mode),
             members,
             notices,
             mass_recovery_until_ms: status.mass_recovery_until_ms,
@@ -180,6 +183,7 @@ impl Show for StatusView {
             ("majority", if self.quorum { "answers" } else { "DOES NOT ANSWER" }.to_owned()),
             ("safe to stop a server", if self.safe_to_stop { "yes" } else { "NO" }.to_owned()),
             ("state version", self.state_version.to_string()),
+            ("mode", self.mode.to_string()),
             ("disclosure quotas", lifted),
         ];
         let restored = self.restored.as_ref().map(|last| {

@@ -209,15 +209,6 @@ impl Right {
     }
 }
 
-impl Role {
-    /// Returns whether the role lets a person be one of the two people of an approval. A new grant
-    /// of such a role counts for approvals only after it is confirmed.
-    pub fn takes_part_in_approvals(self) -> bool {
-        let rights = [Right::DiscloseKeys, Right::ApproveDisclosures, Right::DecidePendingChanges];
-        rights.iter().any(|right| right.roles().contains(&self))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

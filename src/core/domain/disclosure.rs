@@ -7,6 +7,30 @@ use std::str::FromStr;
 
 use super::{FieldError, GroupName, limits};
 
+crate::named_enum! {
+    /// How many administrators the sensitive changes of a cluster need.
+    #[derive(Default)]
+    pub enum Mode {
+        /// One administrator can change everything, and only destruction waits.
+        #[default]
+        Standard = "standard",
+        /// Sensitive changes need two administrators, and time never replaces the second.
+        TwoPerson = "two-person",
+    }
+}
+
+impl Mode {
+    /// Converts the flag by which messages and records state the mode.
+    pub const fn from_flag(is_two_person: bool) -> Self {
+        if is_two_person { Self::TwoPerson } else { Self::Standard }
+    }
+
+    /// Returns true for [`Self::TwoPerson`].
+    pub const fn is_two_person(self) -> bool {
+        matches!(self, Self::TwoPerson)
+    }
+}
+
 /// The number of an approval request, counted from 1 over the lifetime of the cluster. It is short
 /// so that it can be read out on the phone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -155,28 +179,6 @@ impl DisclosurePolicy {
     /// Returns true if keys of devices in `group` require approval by a second person.
     pub fn requires_dual_control(&self, group: &GroupName) -> bool {
         self.dual_control.contains(group)
-    }
-
-    /// Returns one phrase for each way in which `new` is less strict than this policy.
-    pub fn loosened_by(&self, new: &Self) -> Vec<String> {
-        let mut loosened = Vec::new();
-        let dropped: Vec<_> =
-            self.dual_control.difference(&new.dual_control).map(GroupName::as_str).collect();
-        if !dropped.is_empty() {
-            loosened.push(format!("end dual control for {}", dropped.join(", ")));
-        }
-        for scope in [QuotaScope::RequesterHour, QuotaScope::RequesterDay, QuotaScope::ClusterHour]
-        {
-            let (from, to) = (self.quota(scope), new.quota(scope));
-            if to > from {
-                loosened.push(format!("raise quota {} from {from} to {to}", scope.as_str()));
-            }
-        }
-        if new.approval_ms > self.approval_ms {
-            let (from, to) = (self.approval_ms / 60_000, new.approval_ms / 60_000);
-            loosened.push(format!("extend approvals from {from} to {to} min"));
-        }
-        loosened
     }
 
     /// Returns true if any group is under dual control.

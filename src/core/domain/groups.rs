@@ -88,15 +88,6 @@ impl DeviceScope {
         !self.is_limited() || other.is_limited() && other.groups().all(|group| self.includes(group))
     }
 
-    /// Returns the scope of the groups that both scopes include, or `None` if there are none.
-    pub fn intersection(&self, other: &Self) -> Option<Self> {
-        let (Some(own), Some(others)) = (&self.0, &other.0) else {
-            return Some(if self.is_limited() { self } else { other }.clone());
-        };
-        let common: BTreeSet<_> = own.intersection(others).cloned().collect();
-        (!common.is_empty()).then_some(Self(Some(common)))
-    }
-
     /// Returns the union of both scopes.
     pub fn union(self, other: &Self) -> Self {
         let (Some(mut own), Some(others)) = (self.0, &other.0) else { return Self::ALL };

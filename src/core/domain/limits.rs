@@ -215,10 +215,13 @@ pub const MAX_REQUESTER_APPROVALS: usize = 20;
 pub const MAX_DUAL_CONTROL_GROUPS: usize = 12;
 /// Allowed duration of a mass recovery, in milliseconds: five minutes to 24 hours.
 pub const MASS_RECOVERY_MS: std::ops::RangeInclusive<u64> = 300_000..=24 * 3_600_000;
-/// How long a proposed mass recovery waits for a second administrator, in milliseconds.
-pub const MASS_RECOVERY_PROPOSAL_TTL_MS: u64 = 3_600_000;
-/// How long a pending change waits if no second administrator approves it, in milliseconds.
-pub const CHANGE_DELAY_MS: u64 = 24 * 3_600_000;
+/// Time after which a proposal expires without a second administrator's approval, in days.
+pub const PROPOSAL_TTL_DAYS: u32 = 7;
+/// Waiting time of an erasure and of a shorter retention period, in days.
+pub const DESTRUCTION_WAIT_DAYS: u32 = 7;
+/// Maximum number of volumes, and of imported keys, that are examined to decide whether a device
+/// has a restricted key. A device with more counts as restricted.
+pub const MAX_EXAMINED_KEYS: usize = 1000;
 /// Maximum number of pending changes. Every change of a role, a group or a denial scans them all.
 pub const MAX_PENDING_CHANGES: usize = 250;
 /// Maximum size of a file among the settings, such as a bundle of CA certificates, in bytes.
@@ -256,13 +259,10 @@ pub const DEFAULT_EXEMPTION_DAYS: u32 = 7;
 pub const MAX_EXEMPTION_DAYS: u32 = 3650;
 /// Minimum of the setting `retention.audit_days`.
 pub const MIN_AUDIT_RETENTION_DAYS: u32 = 90;
-/// Waiting period between the approval of a device's deletion and the deletion, in days.
+/// Waiting period between the scheduling of a device's deletion and the deletion, in days.
 pub const DELETION_WAIT_DAYS: u32 = 30;
 /// Maximum number of certificate names and logins that can be linked as one person.
 pub const MAX_PERSON_CREDENTIALS: usize = 8;
-/// Time for which an administrator must have held the role to take part in a change that only an
-/// approval applies, such as a deletion or an erasure, in days.
-pub const MIN_ADMINISTRATOR_DAYS: u32 = 7;
 /// Maximum number of scheduled deletions. A restore cancels them all in one Raft log entry.
 pub const MAX_SCHEDULED_DELETIONS: u64 = 10_000;
 /// Maximum number of keys and installations that one Raft log entry deletes.

@@ -6,7 +6,7 @@
 //! change, and again when it applies one.
 
 mod catalogue;
-mod loosening;
+mod classes;
 mod secrets;
 #[cfg(test)]
 mod tests;
@@ -19,9 +19,8 @@ use base64::engine::general_purpose::STANDARD;
 use sha2::{Digest as _, Sha256};
 
 use super::{AuditDetails, Detail, FieldError, UserDomains, limits};
-use catalogue::Loosening;
 
-pub use catalogue::{SETTINGS, SettingDefinition, SettingGroup, SettingKind};
+pub use catalogue::{SETTINGS, SettingClass, SettingDefinition, SettingGroup, SettingKind};
 pub use version::{SettingEdits, SettingsVersion};
 
 /// The text of a period that is disabled.
@@ -68,7 +67,7 @@ impl SettingEdit {
     /// The second factor and the exclusions from self-service are removed only by their own names.
     pub fn unset_section(section: &str) -> Vec<Self> {
         let all = SETTINGS.iter().filter(|one| one.section() == section);
-        all.filter(|one| one.loosening != Loosening::Lifted)
+        all.filter(|one| !one.outlasts_section())
             .map(|definition| Self {
                 definition,
                 key: definition.name.into(),
@@ -174,7 +173,7 @@ impl Settings {
     pub fn has_section(&self, section: &str) -> bool {
         self.entries()
             .map(SettingEdit::definition)
-            .any(|one| one.section() == section && one.loosening != Loosening::Lifted)
+            .any(|one| one.section() == section && !one.outlasts_section())
     }
 
     /// Returns the value of a setting or a table entry, or `None` if it is not set.

@@ -181,6 +181,10 @@ kinds! {
     UnplacedDevices = "unplaced_devices", Warning, Cluster, Allows,
         "A restore has lost the groups of some devices, so their new keys need an approval.",
         "Add each of these devices to a group.", "holdfast device list --state unplaced";
+    TooFewAdministrators = "too_few_administrators", Warning, Cluster, Allows,
+        "Two-person mode lacks two administrators who can approve each other's changes.",
+        "Find out who removed an administrator, and appoint one with the root key.",
+        "holdfast user appoint";
     CertificateDue = "certificate_due", Warning, Server, Allows,
         "The certificate of {servers} expires soon, and was not renewed automatically.",
         "Follow \"Renew a server certificate\" in the manual.";

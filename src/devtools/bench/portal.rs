@@ -112,16 +112,13 @@ async fn measure(
     Ok(Report::new(args, &measured, usage, leadership))
 }
 
-/// Lifts the quotas with a mass recovery, which needs two administrators. Returns a client with the
-/// auditor role.
+/// Lifts the quotas with a mass recovery. Returns a client with the auditor role.
 async fn lift_quotas(identities: &Identities<'_>) -> Result<Client, CliError> {
-    let administrators = identities.operators(2, &[Role::Administrator, Role::Auditor]).await?;
-    let [first, second] = &administrators[..] else {
-        return Err(CliError::failed("there are no two administrators"));
-    };
-    let number = first.propose_mass_recovery(MASS_RECOVERY_WINDOW, "a measurement").await?;
-    second.confirm_mass_recovery(number).await?;
-    Ok(first.clone())
+    let mut administrators = identities.operators(1, &[Role::Administrator, Role::Auditor]).await?;
+    let client =
+        administrators.pop().ok_or_else(|| CliError::failed("there is no administrator"))?;
+    client.start_mass_recovery(MASS_RECOVERY_WINDOW, "a measurement").await?;
+    Ok(client)
 }
 
 /// Checks that the audit log has a successful disclosure at each of these sequence numbers.

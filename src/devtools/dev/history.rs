@@ -18,7 +18,7 @@ use holdfast_proto::v1::report_cell::Value;
 
 use super::Identities;
 use super::fleet::{Device, POLICY, STEP_AGES_H};
-use crate::local_cluster::{LocalCluster, SECOND_ADMINISTRATOR, ago, wait_for};
+use crate::local_cluster::{LocalCluster, ago, wait_for};
 
 const HOUR_MS: u64 = 3_600_000;
 /// The length of the history, in milliseconds.
@@ -52,7 +52,6 @@ pub(super) async fn create(cluster: &mut LocalCluster, count: u16) -> Result<(),
 async fn run_steps(cluster: &LocalCluster, clock: &PastClock, count: u16) -> Result<(), CliError> {
     let administrator = &cluster.administrator()?;
     let help_desk = &cluster.client(&Identities::create(cluster).await?.help_desk)?;
-    mark_help_desk_without_login(cluster).await?;
     // Without this CA, no device could enrol with a set-up file from the console.
     administrator.create_agent_ca(1).await?;
     administrator.set_compliance_policy(0, POLICY).await?;
@@ -76,20 +75,6 @@ async fn run_steps(cluster: &LocalCluster, clock: &PastClock, count: u16) -> Res
     all()
         .try_for_each_concurrent(CONCURRENT_DEVICES, |one| one.act_out(administrator, help_desk))
         .await
-}
-
-/// Records that the holder of the help desk's certificate has no login, so that a person who logs
-/// in can approve the example requests.
-async fn mark_help_desk_without_login(cluster: &LocalCluster) -> Result<(), CliError> {
-    match cluster.administrator()?.link_credentials(vec!["operator/helpdesk".to_owned()]).await {
-        Err(error) if error.is_pending() => {}
-        linked => linked?,
-    }
-    let second = cluster.client(&cluster.operator(&SECOND_ADMINISTRATOR.parse()?)?)?;
-    for change in second.pending_changes().await? {
-        second.approve_change(change.change_id).await?;
-    }
-    Ok(())
 }
 
 /// Waits until the leader has recorded the chart's point for the day before `now`.

@@ -94,8 +94,9 @@ impl<'a> Remedy<'a> {
                 .duration("--approval-ttl", Detail::ApprovalSeconds)
                 .options("--dual-control", details.all(Detail::DualControl))
                 .flag("--no-dual-control", !details.has(Detail::DualControl)),
-            MassRecoveryConfirm => {
-                run("key mass-recovery propose").duration("--for", Detail::Seconds).reason()
+            ModeChange => run("cluster mode").detail(Detail::Mode),
+            MassRecoveryStart | MassRecoveryConfirm => {
+                run("key mass-recovery start").duration("--for", Detail::Seconds).reason()
             }
             MassRecoveryEnd => run("key mass-recovery end"),
             CompliancePolicy => {

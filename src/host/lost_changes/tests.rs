@@ -223,7 +223,7 @@ fn accepted_records() -> Vec<AuditRecord> {
     rig.accept(operator(ROOT), issue_for(3, TokenBinding::Device(device(1))));
     rig.accept(node(1), enrol_of(3, 1, 3, 3));
     rig.accept(operator("mia"), CommandBody::Escrow(escrow_of(4, 4, 4, 0, 1)));
-    rig.accept(operator(ROOT), propose_mass_recovery(60));
+    rig.accept(operator(ROOT), start_mass_recovery(60));
     rig.accept(operator("ruth"), CommandBody::ConfirmMassRecovery(1));
     let mut records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
     let details = AuditDetails::of(Detail::Keys, 3);

@@ -36,6 +36,7 @@ pub(crate) fn assess(
     let mut list = FaultList::of_members(&members, view.leader.is_some());
     list.add_backups(context)?;
     list.add_syncs(context)?;
+    list.add_administrators(context)?;
     list.add_certificates(context, trusted, &view.members)?;
     Ok(list)
 }

@@ -52,6 +52,15 @@ impl FaultList {
         Ok(())
     }
 
+    pub(super) fn add_administrators(&mut self, context: &Context) -> Result<(), ServiceError> {
+        if context.state_meta()?.mode.is_two_person()
+            && !query::has_two_administrators(context.consensus().state_store())?
+        {
+            self.add_for_cluster(FaultKind::TooFewAdministrators, "");
+        }
+        Ok(())
+    }
+
     pub(super) fn add_syncs(&mut self, context: &Context) -> Result<(), ServiceError> {
         let now = context.cluster_time();
         for sync in query::syncs(context.consensus().state_store())? {

@@ -1,24 +1,25 @@
-//! `holdfast.v1.ChangeService`: pending changes.
-
-use std::collections::BTreeSet;
+//! `holdfast.v1.ChangeService`: the mode and pending changes.
 
 use holdfast_auth::Permit;
+use holdfast_core::crypto::RootKey;
 use holdfast_core::domain::{
-    Actor, AuditDetails, DenialSubject, Detail, DeviceId, FieldError, SettingGroup, Settings,
+    Actor, AuditDetails, Detail, DeviceId, FieldError, Mode, RequestId, SettingGroup, Settings,
 };
 use holdfast_proto::v1;
-use holdfast_state::{CommandBody, PendingChange, query};
+use holdfast_state::{Accepted, Appointment, CommandBody, PendingChange, query};
 
 use super::api::{Api, handlers};
 use super::authorizer::{ChangeRequest, parser};
-use super::decode;
 use super::page::Page;
+use super::{decode, encode};
 use holdfast_service::ServiceError;
 
 handlers! {
     ListChanges(ListChangesRequest) => changes;
-    ApproveChange(ApproveChangeRequest);
+    ApproveChange(ApproveChangeRequest) => approve_change;
     CancelChange(CancelChangeRequest);
+    SetMode(SetModeRequest);
+    AppointAdministrator(AppointAdministratorRequest) => appoint_administrator;
 }
 
 impl Api {
@@ -37,46 +38,46 @@ impl Api {
             Ok((found, settings))
         });
         let (found, settings) = read.await?;
+        let own =
+            query::credentials_of(self.context.consensus().state_store(), permit.caller().actor())?;
         let mut named = Vec::new();
         for (description, change) in found {
             let proposer = self.context.display_name(&change.command.actor, change.proposed_at)?;
             let mut encoded = encode_change(&change, &settings, proposer, description);
-            encoded.details.extend(self.describe_people(&change.command.body)?);
+            encoded.own = own.contains(&change.command.actor);
             named.push(encoded);
         }
         let (changes, next_page_token) = page.cut(&named, Clone::clone, |change| change.change_id);
         Ok(v1::ListChangesResponse { changes, next_page_token })
     }
 
-    /// Describes the logins that a pending change concerns by their names, and the links that it
-    /// ends. An identity alone tells the approver nothing.
-    fn describe_people(&self, body: &CommandBody) -> Result<Vec<String>, ServiceError> {
-        let named: BTreeSet<Actor> = match body {
-            CommandBody::Grant { grantee, .. } => grantee.credential().into_iter().collect(),
-            CommandBody::Allow { subject: DenialSubject::Identity(actor) } => {
-                [actor.clone()].into()
-            }
-            CommandBody::LinkCredentials { credentials } => credentials.clone(),
-            CommandBody::EraseUser(erase) => erase.person.logins.clone(),
-            _ => BTreeSet::new(),
+    async fn approve_change(
+        &self,
+        permit: Permit,
+        (id, approve): ChangeRequest,
+    ) -> Result<v1::ApproveChangeResponse, ServiceError> {
+        let answer = self.context.propose(&permit, id, approve).await?;
+        let effective_at_ms = match answer.accepted {
+            Accepted::Held(held) => held.effective_at.as_millis(),
+            _ => 0,
         };
-        let (mut lines, mut linked) = (Vec::new(), BTreeSet::new());
-        for actor in &named {
-            linked.extend(query::credentials_of(self.context.consensus().state_store(), actor)?);
-            match (actor, self.context.login_name(actor)?.as_str()) {
-                (Actor::Oidc(_), "") => lines.push(format!("{actor} has no known name")),
-                (Actor::Oidc(_), name) => lines.push(format!("{actor} has the name {name}")),
-                // The summary of a link may be too short for all of its credentials.
-                (Actor::Operator(_), _) => lines.push(format!("{actor} is a certificate")),
-                _ => {}
-            }
-        }
-        let effect = match body {
-            CommandBody::LinkCredentials { .. } => "no longer counts as this person",
-            _ => "is the same person",
-        };
-        lines.extend(linked.difference(&named).map(|other| format!("{other} {effect}")));
-        Ok(lines)
+        let position = Some(encode::position(answer.position));
+        Ok(v1::ApproveChangeResponse { changed: true, position, effective_at_ms })
+    }
+
+    async fn appoint_administrator(
+        &self,
+        permit: Permit,
+        (id, appointment, root): (RequestId, Appointment, RootKey),
+    ) -> Result<v1::AppointAdministratorResponse, ServiceError> {
+        // The check value is public, so the server must derive it from the key itself.
+        let root_check = root.check_value(self.context.cluster());
+        let root_check =
+            root_check.map_err(|_| ServiceError::Unexpected("a root key has no check value"))?;
+        let body = CommandBody::AppointAdministrator(Appointment { root_check, ..appointment });
+        let done = self.context.change(&permit, id, body).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::AppointAdministratorResponse { changed: done.changed, position })
     }
 }
 
@@ -92,6 +93,24 @@ parser!(v1::ApproveChangeRequest, ChangeRequest, |request| {
 parser!(v1::CancelChangeRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     Ok((id, CommandBody::CancelChange(change_id(request.change_id)?)))
+});
+
+parser!(v1::SetModeRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::SetMode(Mode::from_flag(request.two_person))))
+});
+
+parser!(v1::AppointAdministratorRequest, (RequestId, Appointment, RootKey), |request| {
+    let root = RootKey::from_slice(&request.root_key)
+        .ok_or_else(|| FieldError::new("root_key", "must have 32 bytes"))?;
+    let id = decode::request_id(&request.request_id)?;
+    let appointment = Appointment {
+        administrator: decode::id("administrator", &request.administrator)?,
+        link: request.link.iter().map(|one| decode::id("link", one)).collect::<Result<_, _>>()?,
+        root_check: [0; 32],
+    };
+    appointment.check()?;
+    Ok((id, appointment, root))
 });
 
 pub(super) fn change_id(id: u64) -> Result<u64, FieldError> {
@@ -123,7 +142,8 @@ fn encode_change(
         CommandBody::EditSettings(edits) => {
             settings.describe_proposal(&settings.clone().with(edits))
         }
-        _ => Vec::new(),
+CommandBody::SetMode(Mode::TwoPerson) => settings.describe_for_review(),
+_ => Vec::new(),
     };
     let proposed = |one: &AuditDetails| v1::ProposedSetting {
         key: one.get(Detail::Setting).unwrap_or_default().to_owned(),
@@ -137,12 +157,12 @@ fn encode_change(
     v1::PendingChange {
         title,
         notes,
-        settings: details.iter().map(proposed).collect(),
-        details: details.iter().map(ToString::to_string).collect(),
+settings: details.iter().map(proposed).collect(),
+own: false,
         proposer_name,
         device_ids: devices_of(&change.command.body).iter().map(ToString::to_string).collect(),
         change_id: change.id,
-        summary: change.summary.to_string(),
+        approved_by: change.approver.as_ref().map(Actor::to_string).unwrap_or_default(),
         proposed_by: change.command.actor.to_string(),
         proposed_at_ms: change.proposed_at.as_millis(),
         effective_at_ms: change.effective_at().as_millis(),

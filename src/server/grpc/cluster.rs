@@ -262,7 +262,7 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
         leader_id: status.view.leader.map_or(0, NodeId::get),
         members: status.view.members.iter().map(encode_member).collect(),
         mass_recovery_until_ms: encode::millis(status.mass_recovery_until),
-        dual_control: status.dual_control,
+        two_person_mode: status.mode.is_two_person(),
         root_key_split: status.root_key_split,
         state_version: status.view.state_version.get(),
         syncs: status.syncs.iter().map(|one| super::sync::encode_status(one, status.now)).collect(),
@@ -299,5 +299,5 @@ fn health_only(mut status: v1::GetStatusResponse) -> v1::GetStatusResponse {
     for text in texts.into_iter().filter(|text| !text.is_empty()) {
         "(hidden)".clone_into(text);
     }
-    v1::GetStatusResponse { dual_control: false, root_key_split: false, ..status }
+    v1::GetStatusResponse { root_key_split: false, ..status }
 }

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
     Actor, ApprovalId, DisclosurePolicy, FieldError, GroupName, KeyVersion, PolicyParts,
-    ProtectorId, RequestId, Timestamp, limits,
+    ProtectorId, RequestId, limits,
 };
 use holdfast_proto::v1;
 use holdfast_state::{
-    Accepted, ApprovalState, CommandBody, DecideApproval, MassRecovery, ProposeMassRecovery,
-    RequestApproval, SetDisclosurePolicy,
+    Accepted, ApprovalState, CommandBody, DecideApproval, MassRecovery, RequestApproval,
+    SetDisclosurePolicy, StartMassRecovery,
 };
 
 use super::api::{Api, handlers};
@@ -25,8 +25,7 @@ handlers! {
     ListApprovals(ListApprovalsRequest) => approvals;
     GetDisclosureStatus(GetDisclosureStatusRequest) => disclosure_status;
     SetDisclosurePolicy(SetDisclosurePolicyRequest);
-    ProposeMassRecovery(ProposeMassRecoveryRequest) => propose_mass_recovery;
-    ConfirmMassRecovery(ConfirmMassRecoveryRequest) => confirm_mass_recovery;
+    StartMassRecovery(StartMassRecoveryRequest);
     EndMassRecovery(EndMassRecoveryRequest) => end_mass_recovery;
 }
 
@@ -83,29 +82,6 @@ impl Api {
         (): (),
     ) -> Result<v1::GetDisclosureStatusResponse, ServiceError> {
         Ok(encode_status(&self.context.disclosure_status(&permit).await?))
-    }
-
-    async fn propose_mass_recovery(
-        &self,
-        permit: Permit,
-        (id, propose): ChangeRequest,
-    ) -> Result<v1::ProposeMassRecoveryResponse, ServiceError> {
-        let answer = self.context.propose(&permit, id, propose).await?;
-        let Accepted::MassRecoveryProposed { number } = answer.accepted else {
-            return Err(ServiceError::Unexpected("a proposal has another answer"));
-        };
-        let position = Some(encode::position(answer.position));
-        Ok(v1::ProposeMassRecoveryResponse { number, position })
-    }
-
-    async fn confirm_mass_recovery(
-        &self,
-        permit: Permit,
-        (id, number): (RequestId, u64),
-    ) -> Result<v1::ConfirmMassRecoveryResponse, ServiceError> {
-        let (until, position) = self.context.confirm_mass_recovery(&permit, id, number).await?;
-        let (until_ms, position) = (until.as_millis(), Some(encode::position(position)));
-        Ok(v1::ConfirmMassRecoveryResponse { until_ms, position })
     }
 
     async fn end_mass_recovery(
@@ -178,19 +154,14 @@ parser!(v1::SetDisclosurePolicyRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::SetDisclosurePolicy(set)))
 });
 
-parser!(v1::ProposeMassRecoveryRequest, ChangeRequest, |request| {
+parser!(v1::StartMassRecoveryRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let duration_ms = request.duration_ms;
     if !limits::MASS_RECOVERY_MS.contains(&duration_ms) {
         return Err(FieldError::new("duration_ms", "must be from five minutes to 24 hours").into());
     }
-    let propose =
-        ProposeMassRecovery { duration_ms, reason: decode::required_reason(request.reason)? };
-    Ok((id, CommandBody::ProposeMassRecovery(propose)))
-});
-
-parser!(v1::ConfirmMassRecoveryRequest, (RequestId, u64), |request| {
-    Ok((decode::request_id(&request.request_id)?, number(request.number)?))
+    let start = StartMassRecovery { duration_ms, reason: decode::required_reason(request.reason)? };
+    Ok((id, CommandBody::StartMassRecovery(start)))
 });
 
 parser!(v1::EndMassRecoveryRequest, ChangeRequest, |request| {
@@ -255,6 +226,8 @@ fn encode_status(status: &DisclosureStatus) -> v1::GetDisclosureStatusResponse {
         set_at_ms: status.policy.set_at.as_millis(),
         mass_recovery: status.mass_recovery.as_ref().map(encode_mass_recovery),
         time_ms: status.time.as_millis(),
+        two_person_mode: status.mode.is_two_person(),
+        has_two_administrators: status.has_two_administrators,
     }
 }
 
@@ -270,23 +243,15 @@ fn encode_policy(policy: &DisclosurePolicy) -> v1::DisclosurePolicy {
 }
 
 fn encode_mass_recovery(recovery: &MassRecovery) -> v1::MassRecovery {
-    let who = |done: &Option<(Actor, Timestamp)>| {
-        done.as_ref().map(|(by, _)| by.to_string()).unwrap_or_default()
-    };
-    let when = |done: &Option<(Actor, Timestamp)>| encode::millis(done.as_ref().map(|(_, at)| *at));
-    let proposed_at_ms = recovery.proposed_at.as_millis();
+    let (ended_by, ended_at) = recovery.ended.clone().unzip();
     v1::MassRecovery {
         number: recovery.number,
-        duration_ms: recovery.duration_ms,
         reason: recovery.reason.to_string(),
-        proposed_by: recovery.proposed_by.to_string(),
-        proposed_at_ms,
-        proposal_expires_at_ms: proposed_at_ms
-            .saturating_add(limits::MASS_RECOVERY_PROPOSAL_TTL_MS),
-        confirmed_by: who(&recovery.confirmed),
-        confirmed_at_ms: when(&recovery.confirmed),
+        started_by: recovery.started_by.to_string(),
+        started_at_ms: recovery.started_at.as_millis(),
+        approved_by: recovery.approved_by.as_ref().map(Actor::to_string).unwrap_or_default(),
         until_ms: encode::millis(recovery.until()),
-        ended_by: who(&recovery.ended),
-        ended_at_ms: when(&recovery.ended),
+        ended_by: ended_by.as_ref().map(Actor::to_string).unwrap_or_default(),
+        ended_at_ms: encode::millis(ended_at),
     }
 }

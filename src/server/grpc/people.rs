@@ -15,8 +15,8 @@ use super::page::Page;
 use super::{decode, encode};
 
 handlers! {
-    GrantRole(GrantRoleRequest) => grant;
-    RevokeRole(RevokeRoleRequest);
+    GrantRole(GrantRoleRequest);
+    RevokeRole(RevokeRoleRequest) => revoke;
     ListGrants(ListGrantsRequest) => grants;
     ListCredentials(ListCredentialsRequest) => credentials;
     GetSetupProgress(GetSetupProgressRequest) => setup_progress;
@@ -31,18 +31,15 @@ pub(crate) enum CredentialSearch {
 }
 
 impl Api {
-    async fn grant(
+    async fn revoke(
         &self,
         permit: Permit,
-        (request_id, grant): ChangeRequest,
-    ) -> Result<v1::GrantRoleResponse, ServiceError> {
-        let (done, confirmation) = self.context.grant(&permit, request_id, grant).await?;
-        Ok(v1::GrantRoleResponse {
-            changed: done.changed,
-            position: Some(encode::position(done.position)),
-            change_id: confirmation.map_or(0, |pending| pending.change),
-            effective_at_ms: encode::millis(confirmation.map(|pending| pending.effective_at)),
-        })
+        (request_id, revoke): ChangeRequest,
+    ) -> Result<v1::RevokeRoleResponse, ServiceError> {
+        let (done, replaced_changes) =
+            self.context.replacing_change(&permit, request_id, revoke).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::RevokeRoleResponse { changed: done.changed, position, replaced_changes })
     }
 
     async fn grants(
@@ -103,7 +100,6 @@ impl Api {
         let step = |step: query::SetupStep| v1::SetupStep {
             configured: step.is_configured,
             done: step.is_done,
-            pending_until_ms: encode::millis(step.pending_until),
         };
         Ok(v1::GetSetupProgressResponse {
             certificate: Some(step(progress.certificate)),
@@ -170,7 +166,6 @@ fn encode_grant(grant: &Grant) -> v1::Grant {
         granted_by: grant.granted_by.to_string(),
         granted_at_ms: grant.granted_at.as_millis(),
         groups: encode::names(grant.reach.groups()),
-        confirmed: grant.is_confirmed(),
     }
 }
 

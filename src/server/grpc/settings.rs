@@ -69,10 +69,17 @@ impl Api {
             return Ok(v1::SetSettingsResponse { changed, differences, ..Default::default() });
         }
         let edits = SettingEdits { values: edits, based_on: change.based_on };
-        let done = self.context.change(&permit, id, CommandBody::EditSettings(edits)).await?;
+        let (done, replaced_changes) =
+            self.context.replacing_change(&permit, id, CommandBody::EditSettings(edits)).await?;
         let revision = self.context.settings_revision().await?;
         let position = Some(encode::position(done.position));
-        Ok(v1::SetSettingsResponse { changed: done.changed, position, differences, revision })
+        Ok(v1::SetSettingsResponse {
+            changed: done.changed,
+            position,
+            differences,
+            revision,
+            replaced_changes,
+        })
     }
 
     async fn test_settings(

@@ -154,6 +154,7 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         ServiceError::Rejected(rejection) => map_rejection(rejection, now),
         ServiceError::ChangePending(held) => StatusBuilder::precondition("CHANGE_PENDING", "change", error)
             .with("change_id", held.id)
+            .with("replaced", held.replaced.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
             .with(if held.needs_approval { "expires_ms" } else { "effective_ms" }, held.effective_at),
         ServiceError::Directory(_) => StatusBuilder::new(Code::Unavailable, "DIRECTORY_UNAVAILABLE", error).retry(SHORT_RETRY_DELAY),
         ServiceError::DeletedMeanwhile => {

@@ -83,14 +83,9 @@ fn text(request: &Request, record: &AuditRecord, portal: Option<&str>) -> (&'sta
             "A request for an exemption waits for your decision",
             "The exemption applies while the request waits.",
         ),
-        RequestKind::Change => (
-            "A change waits for your decision",
-            "Most changes take effect after 24 hours unless they are discarded.",
-        ),
-        RequestKind::MassRecovery => (
-            "A proposed mass recovery waits for your decision",
-            "The disclosure quotas apply until it is confirmed.",
-        ),
+        RequestKind::Change => {
+            ("A change waits for your decision", "The proposal expires after 7 days.")
+        }
     };
     let who = match &request.requester {
         Actor::Operator(name) => name.as_str(),

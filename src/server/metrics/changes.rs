@@ -15,12 +15,12 @@ impl Sources {
         let (Ok(meta), Ok(pending)) = (StateMeta::load(view), pending) else { return Ok(()) };
         out.gauge(
             "changes_pending",
-            "Changes that loosen a control and wait for a second administrator or for their delay",
+            "Changes that wait for a second administrator or for the end of their waiting time",
             u64::try_from(pending.len()).unwrap_or(u64::MAX),
         )?;
         out.gauge(
             "changes_proposed",
-            "Total number of changes proposed in the cluster that loosen a control",
+            "Total number of changes that have become pending in the cluster",
             meta.changes_proposed,
         )
     }

@@ -202,7 +202,7 @@ impl<'a> Request<'a> {
             Operation::ApproveChange | Operation::CancelChange => {
                 self.describe_change(page, number).await?;
             }
-            Operation::ConfirmMassRecovery | Operation::EndMassRecovery => {
+            Operation::EndMassRecovery => {
                 let status = portal.named_disclosure_status(person, &mut page.frame).await?;
                 match status.mass_recovery.filter(|recovery| recovery.number.to_string() == number)
                 {

@@ -344,19 +344,15 @@ actions! {
             "Beyond a quota, a key needs a second person's approval. Under dual control, a change \
              that loosens a limit waits for a second administrator.",
             "The limits are in force.";
-        MASS_RECOVERY "mass-recovery" ProposeMassRecovery propose_mass_recovery dangerous,
-            "Propose mass recovery" / "Propose a mass recovery",
-            [number("hours", "Hours").hint("1 to 24, counted from the confirmation.").initially("4"), REASON],
-            "Once a second administrator confirms, the quotas are lifted. Every disclosure is \
-             still recorded, and dual control still applies.",
-            "The mass recovery is proposed. A second administrator has to confirm it.";
-        MASS_RECOVERY_CONFIRM "mass-recovery-confirm" ConfirmMassRecovery confirm_mass_recovery dangerous,
-            "Confirm" / "Confirm the mass recovery", [NUMBER],
-            "The quotas are lifted from now on. The administrator who proposed it cannot confirm it.",
+        MASS_RECOVERY "mass-recovery" StartMassRecovery start_mass_recovery dangerous,
+            "Start mass recovery" / "Start a mass recovery",
+            [number("hours", "Hours").hint("1 to 24.").initially("4"), REASON],
+            "The quotas are lifted. Every disclosure is still recorded, and dual control still \
+             applies.",
             "The quotas are lifted.";
         MASS_RECOVERY_END "mass-recovery-end" EndMassRecovery end_mass_recovery,
             "End" / "End the mass recovery", [NUMBER],
-            "The quotas apply again at once, and a proposal is withdrawn.",
+            "The quotas apply again at once.",
             "The quotas apply.";
     }
     "/inbox" => {

@@ -92,10 +92,6 @@ impl Step {
         };
         if step.done {
             line("", "Done", Tone::Good)
-        } else if step.pending_until_ms != 0 {
-            let hint = "Without a second administrator's approval, the change takes effect";
-            let due = Some(frame.ago(step.pending_until_ms));
-            Self { href: "/inbox", due, ..line(hint, "Waiting for approval", Tone::Warning) }
         } else if step.configured {
             line(evidence, "Started", Tone::Warning)
         } else {
@@ -139,7 +135,7 @@ impl Portal {
         let has_stored_key = progress.has_stored_key;
         // Behind a reverse proxy, browsers receive the certificate of the proxy.
         let done = via_proxy || presents_certificate(status, frame.now_ms);
-        let step = |configured, done| Some(v1::SetupStep { configured, done, pending_until_ms: 0 });
+        let step = |configured, done| Some(v1::SetupStep { configured, done });
         let steps = [
             (CERTIFICATE, progress.certificate.map(|own| v1::SetupStep { done, ..own })),
             (ADMINISTRATOR, progress.second_administrator),

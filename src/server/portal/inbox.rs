@@ -13,7 +13,6 @@ use holdfast_state::query::RequestKind;
 
 use super::catalogue::Action;
 use super::cell::{Cell, Link, Tone, reason_title, sentence};
-use super::controls::{awaits_confirmation, mass_recovery_facts};
 use super::frame::Frame;
 use super::params::Params;
 use super::person::PortalUser;
@@ -72,24 +71,6 @@ fn key_item(one: &ApprovalView, frame: &Frame) -> Item {
     }
 }
 
-fn mass_recovery_item(one: &v1::MassRecovery, frame: &Frame) -> Item {
-    let number = one.number.to_string();
-    let values = [("number", number.as_str()), ("back", PATH)];
-    let is_decidable = frame.decidable.contains(RequestKind::MassRecovery, one.number);
-    let confirm = frame.action(Action::MASS_RECOVERY_CONFIRM, values).filter(|_| is_decidable);
-    Item {
-        kind: "Mass recovery",
-        title: Cell::text("Lift the disclosure quotas"),
-        facts: mass_recovery_facts(one, frame),
-        actions: confirm
-            .into_iter()
-            .chain(frame.action(Action::MASS_RECOVERY_END, values))
-            .collect(),
-        is_decidable,
-        ..Item::default()
-    }
-}
-
 fn change_item(one: &v1::PendingChange, frame: &Frame) -> Item {
     let number = one.change_id.to_string();
     let values = [("number", number.as_str())];
@@ -126,21 +107,6 @@ fn exemption_item(one: &v1::Exemption, is_lost: bool, frame: &Frame) -> Item {
     }
 }
 
-impl Portal {
-    /// Returns the proposed mass recovery and the pending changes.
-    async fn proposals(
-        &self,
-        person: &PortalUser,
-        frame: &mut Frame,
-    ) -> Result<Vec<Item>, Failure> {
-        let status = self.named_disclosure_status(person, frame).await?;
-        let changes = self.pending_changes(person).await?;
-        let proposal = status.mass_recovery.filter(|one| awaits_confirmation(one, status.time_ms));
-        let proposal = proposal.map(|one| mass_recovery_item(&one, frame));
-        Ok(proposal.into_iter().chain(changes.iter().map(|one| change_item(one, frame))).collect())
-    }
-}
-
 /// Shows the requests that the user can decide, and then the others that the user may see.
 pub(super) async fn show(
     State(portal): State<Arc<Portal>>,
@@ -152,7 +118,9 @@ pub(super) async fn show(
     let (mut frame, mut more) = (portal.frame(&person)?, Vec::new());
     let mut items: Vec<_> = approvals.iter().map(|one| key_item(one, &frame)).collect();
     if frame.may(Operation::ListChanges) {
-        items.extend(portal.proposals(&person, &mut frame).await?);
+        items.extend(
+            portal.pending_changes(&person).await?.iter().map(|one| change_item(one, &frame)),
+        );
     }
     if frame.may(Operation::ListExemptions) {
         // Half a page, so that the requests of devices cannot displace all others.

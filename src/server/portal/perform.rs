@@ -190,15 +190,9 @@ impl Call<'_> {
         Ok(send!(self, SetDisclosurePolicyRequest { revision, policy }).changed)
     }
 
-    pub(super) async fn propose_mass_recovery(&self) -> Result<bool, Failure> {
+    pub(super) async fn start_mass_recovery(&self) -> Result<bool, Failure> {
         let duration_ms = self.form.number::<u64>("hours")?.saturating_mul(60 * MINUTE_MS);
-        send!(self, ProposeMassRecoveryRequest { duration_ms, reason: self.form.text("reason") });
-        Ok(true)
-    }
-
-    pub(super) async fn confirm_mass_recovery(&self) -> Result<bool, Failure> {
-        let number = self.form.number("number")?;
-        send!(self, ConfirmMassRecoveryRequest { number });
+        send!(self, StartMassRecoveryRequest { duration_ms, reason: self.form.text("reason") });
         Ok(true)
     }
 

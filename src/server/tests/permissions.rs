@@ -102,7 +102,7 @@ DisclosureControlService/DecideApproval . A . . X . . . .
 DisclosureControlService/EndMassRecovery . . . . X . . . .
 DisclosureControlService/GetDisclosureStatus . . . U X . . . .
 DisclosureControlService/ListApprovals H A . U X . . . .
-DisclosureControlService/ProposeMassRecovery . . . . X . . . .
+DisclosureControlService/StartMassRecovery . . . . X . . . .
 DisclosureControlService/RequestApproval H A . . . . . . .
 DisclosureControlService/SetDisclosurePolicy . . . . X . . . .
 EnrolmentService/Enrol                - - - - - - - - -

@@ -77,7 +77,6 @@ impl<S: Store> Batch<'_, S> {
         self.record(context, context.command.body.audit_action(), AuditOutcome::Ok, fields);
         if !context.is_released {
             self.remember(context, RememberedResponse::GrantedChanged(changed))?;
-            self.void_outdated_changes(context)?;
         }
         Ok(Accepted::Done { changed })
     }

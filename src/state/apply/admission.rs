@@ -36,7 +36,7 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Returns whether lifting `denial` is the last step of the actor's own invitation. That step
-    /// is not delayed by the loosening rule: the certificate was valid until this actor had it
+    /// needs no second administrator: the certificate was valid until this actor had it
     /// denied, so lifting the denial overrules no other administrator.
     pub(super) fn completes_admission(&self, context: &Context<'_>, denial: &Denial) -> bool {
         denial.denied_by == context.command.actor

@@ -3,21 +3,21 @@
 //! check applies to each of them.
 //!
 //! People are distinguished by their authenticated credentials and the links between them
-//! (`second_person.rs`), never by a name that a caller supplies.
+//! (`query/people.rs`), never by a name that a caller supplies.
 
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, Detail, GroupName,
-    PresentedCertificate, Right, Text, Timestamp, limits,
+    PresentedCertificate, Right, Role, Text, Timestamp, limits,
 };
 
 use super::audit_fields::AuditFields;
 use super::disclosure::check_user_named;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    BootLayout, all_approvals, approval_from, has_confirmed_right, key_scope, last_known_grants,
-    latest_lost_mark, referenced_key,
+    BootLayout, all_approvals, approval_from, approval_refusal, credentials_from, has_right,
+    is_still_administrator, key_scope, last_known_grants, latest_lost_mark, referenced_key,
 };
 use crate::records::{
     Approval, ApprovalState, Decision, KeyRecord, KeyRef, RememberedResponse, keys,
@@ -53,13 +53,6 @@ impl<S: Store> Batch<'_, S> {
         let (key, device) = self.disclosable_key(&permitted, user, at)?;
         let others = BootLayout::of(&self.txn, &key, &device)?.other_keys(&self.txn)?;
         let keys = self.with_disclosable_keys(&permitted, user, key.clone(), &others)?;
-        for key in &keys {
-            self.check_confirmed(
-                context.command,
-                Right::DiscloseKeys,
-                &key_scope(&self.txn, key)?,
-            )?;
-        }
         self.ensure_approval_capacity(&context.command.actor)?;
         let id = ApprovalId::after(self.meta.approvals);
         let now = self.meta.time;
@@ -96,9 +89,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::ApprovalRequested { id, expires_at: approval.expires_at })
     }
 
-    /// Approves or denies a request to disclose a key. Only a second person can approve. An
-    /// approval can be withdrawn until it is used, and requesters who may approve disclosures can
-    /// deny their own requests.
+    /// Approves or denies a request to disclose a key. An approval can be withdrawn until it is
+    /// used, and requesters who may approve disclosures can deny their own requests.
     pub(super) fn decide_approval(
         &mut self,
         context: &Context<'_>,
@@ -117,11 +109,8 @@ impl<S: Store> Batch<'_, S> {
         keys.iter().try_for_each(|key| self.check_key_scope(&permitted, key))?;
         let actor = &context.command.actor;
         if decide.approve {
-            self.check_two_people(&approval.requester, actor)?;
-            for key in &keys {
-                let groups = key_scope(&self.txn, key)?;
-                self.check_confirmed(context.command, Right::ApproveDisclosures, &groups)?;
-            }
+            let is_administrator = permitted.grants.roles().contains(&Role::Administrator);
+            self.check_may_approve(&approval.requester, actor, is_administrator)?;
         }
         let now = self.meta.time;
         let open = match approval.state {
@@ -152,8 +141,10 @@ impl<S: Store> Batch<'_, S> {
         let approval = Approval { state, expires_at, decision: Some(decision), ..approval };
         self.put_approval(&approval)?;
         let action = context.command.body.audit_action();
+        let is_own = decide.approve && self.is_self_approved(&approval)?;
         for key in &keys {
-            let audit_fields = approval_audit_fields(&approval, key, &decide.reason);
+            let mut audit_fields = approval_audit_fields(&approval, key, &decide.reason);
+            audit_fields.details = audit_fields.details.with_flag(Detail::SelfApproved, is_own);
             self.record(context, action, AuditOutcome::Ok, audit_fields);
         }
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
@@ -193,15 +184,31 @@ impl<S: Store> Batch<'_, S> {
         }
         self.check_loss_known(&approval)?;
         // Grants and links may have changed since the request and the decision.
-        for key in self.keys_of(&approval)? {
-            let groups = key_scope(&self.txn, &key)?;
-            self.check_confirmed(context.command, Right::DiscloseKeys, &groups)?;
-            if let Some(decision) = &approval.decision {
-                self.check_approver(decision, &groups)?;
-                self.check_two_people(&approval.requester, &decision.by)?;
+        if let Some(decision) = &approval.decision {
+            for key in self.keys_of(&approval)? {
+                self.check_approver(decision, &key_scope(&self.txn, &key)?)?;
             }
+            let is_administrator = is_still_administrator(&self.txn, &decision.by)?;
+            self.check_may_approve(&approval.requester, &decision.by, is_administrator)?;
         }
         Ok(Approval { state: ApprovalState::Used { at: now }, ..approval })
+    }
+
+    fn check_may_approve(
+        &self,
+        requester: &Actor,
+        approver: &Actor,
+        is_administrator: bool,
+    ) -> RuleResult<()> {
+        let refusal =
+            approval_refusal(&self.txn, self.meta.mode, requester, approver, is_administrator)?;
+        refusal.map_or(Ok(()), |why| Err(why.into()))
+    }
+
+    /// Returns whether the requester has decided the request, with any linked credential.
+    pub(super) fn is_self_approved(&self, approval: &Approval) -> Result<bool, StoreError> {
+        let own = credentials_from(&self.txn, &approval.requester)?;
+        Ok(approval.decision.as_ref().is_some_and(|decision| own.contains(&decision.by)))
     }
 
     /// Returns the records of the keys to which an approval applies.
@@ -225,7 +232,7 @@ impl<S: Store> Batch<'_, S> {
     fn check_approver(&self, decision: &Decision, groups: &BTreeSet<GroupName>) -> RuleResult<()> {
         let approver = &decision.by;
         let grants = last_known_grants(&self.txn, approver)?;
-        let may = has_confirmed_right(&grants, Right::ApproveDisclosures, groups);
+        let may = has_right(&grants, Right::ApproveDisclosures, groups);
         let shown = decision.certificate.map(PresentedCertificate::from);
         if may && self.denial_of(approver, shown)?.is_none() {
             Ok(())

@@ -25,6 +25,9 @@ const DECRYPTION_FAILED_REASON: &str = "INTEGRITY_CHECK_FAILED";
 pub(super) struct AuditState {
     /// The salt of the entry's command. A pending change that the entry releases uses it too.
     pub(super) salt: Salt,
+    /// Whether the entry's command needs two administrators in two-person mode; `None` until its
+    /// rule has asked.
+    pub(super) needs_two: Option<bool>,
     /// The devices that the entry has taken out of the batch's cache. Until a rule returns such a
     /// device, the transaction may have an older record of it, depending on the batching.
     pub(super) taken: Vec<DeviceName>,
@@ -83,8 +86,16 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         action: AuditAction,
         outcome: AuditOutcome,
-        audit_fields: AuditFields,
+        mut audit_fields: AuditFields,
     ) {
+        if self.auditing.needs_two == Some(true)
+            && context.approver.is_none()
+            && outcome == AuditOutcome::Ok
+            && context.command.body.can_wait()
+            && action == context.command.body.audit_action()
+        {
+            audit_fields.details = audit_fields.details.with_flag(Detail::Sensitive, true);
+        }
         let kind = match matches!(context.command.body, CommandBody::DiscloseOwn(_)) {
             true => CallerKind::SelfService,
             false => CallerKind::of(&context.command.actor),

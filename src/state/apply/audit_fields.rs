@@ -77,6 +77,12 @@ pub(super) fn grant(grantee: &Grantee, role: Role) -> AuditDetails {
     details.with(Detail::Role, role)
 }
 
+pub(super) fn appointment(appointment: &crate::Appointment) -> AuditDetails {
+    let grantee = Grantee::of(&appointment.administrator);
+    let details = grantee.map(|grantee| grant(&grantee, Role::Administrator));
+    details.unwrap_or_default().with_flag(Detail::RootKey, true)
+}
+
 pub(super) fn denial(subject: &DenialSubject) -> AuditDetails {
     match subject {
         DenialSubject::Identity(actor) => AuditDetails::of(Detail::Identity, actor),

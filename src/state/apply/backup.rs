@@ -1,7 +1,9 @@
 //! Scheduled backups and restore tracking. Only one node creates a backup at a time, and every node
 //! knows which files are expected at the backup location.
 
-use holdfast_core::domain::{AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits};
+use holdfast_core::domain::{
+    AuditCode, AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits,
+};
 
 use super::{Batch, Context, RuleResult, generated_text, require_node};
 use crate::query::{backups_from, key_record};
@@ -159,7 +161,9 @@ impl<S: Store> Batch<'_, S> {
         if matches!(self.meta.clock_status(), crate::ClockStatus::Ahead(_)) {
             self.meta.accept_clock();
         }
-        self.void_all_changes(context)?;
+        // They may have been cancelled since the backup, and holds may have been placed.
+        self.void_changes(context, AuditCode::Restore, |_| true)?;
+        self.cancel_all_deletions(context, AuditCode::Restore)?;
         self.revoke_all_tokens(context)?;
         // A scheduled backup records itself as running, on a node that no longer exists. The
         // original cluster may have deleted the earlier backups since, so they are not expected.

@@ -63,11 +63,9 @@ impl<S: Store> Batch<'_, S> {
         let steps_before = self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms);
         if self.meta.advance_clock(reading) {
             // The second administrator must approve the clock that the first one has seen.
-            for change in self.pending_changes()? {
-                if change.command.body == CommandBody::AcceptClock {
-                    self.void_change(context, &change, AuditCode::Superseded)?;
-                }
-            }
+            self.void_changes(context, AuditCode::Superseded, |old| {
+                old.body == CommandBody::AcceptClock
+            })?;
         }
         if self.meta.clock.as_ref().map(ClusterClock::accepted_steps_ms) < steps_before {
             // The wrong time had been accepted, so every expiry is final, and all records move.
@@ -76,36 +74,21 @@ impl<S: Store> Batch<'_, S> {
         self.correct_dates(before, trusted_until.min(self.meta.time))
     }
 
-    /// Accepts the servers' wall clock as correct, once a second administrator has approved that.
+    /// Accepts the servers' wall clock as correct.
     pub(super) fn accept_clock(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
-            return Ok(held);
-        }
         let (before, changed) = (self.meta.time, self.meta.clock_status() != ClockStatus::Trusted);
         if changed {
+            if let Some(held) = self.hold_if_required(context)? {
+                return Ok(held);
+            }
             self.meta.accept_clock();
             // The wrong time had been accepted, so every expiry is final, and all records move.
             self.correct_dates(before, Timestamp::default())?;
         }
         self.finish_change(context, changed)
-    }
-
-    /// Returns the summary of a pending acceptance, or `None` if the clock is not in doubt.
-    pub(super) fn clock_summary(&self) -> Option<String> {
-        let (by, direction) = match self.meta.clock_status() {
-            ClockStatus::Trusted => return None,
-            ClockStatus::Ahead(by) => (by, "ahead of"),
-            ClockStatus::Behind(by) => (by, "behind"),
-        };
-        let minutes = by.as_secs() / 60;
-        let (days, hours, minutes) = (minutes / 1440, minutes / 60 % 24, minutes % 60);
-        Some(format!(
-            "accept the servers' clocks, which are {days}d {hours}h {minutes}m {direction} the \
-             counted time"
-        ))
     }
 
     /// Returns the time of the next audit record, and its details with the marks of a wrong clock.
@@ -182,10 +165,7 @@ impl<S: Store> Batch<'_, S> {
         })?;
         let mut until = self.meta.mass_recovery_until;
         self.update_all(Table::Controls, keys::MASS_RECOVERY, |recovery: &mut MassRecovery| {
-            step.shift([&mut recovery.proposed_at]);
-            if let Some((_, confirmed_at)) = &mut recovery.confirmed {
-                step.shift([confirmed_at]);
-            }
+            step.shift([&mut recovery.started_at]);
             until = recovery.until().unwrap_or_default();
         })?;
         self.meta.mass_recovery_until = until;
@@ -223,9 +203,9 @@ impl<S: Store> Batch<'_, S> {
     fn correct_starts(&mut self, step: Correction) -> Result<(), StoreError> {
         step.clamp(&mut self.meta.waiting_day_began);
         step.clamp(&mut self.meta.rehearsed_at);
-        step.clamp(&mut self.meta.identities_changed_at);
         self.update_all(Table::Controls, keys::CHANGE_PREFIX, |change: &mut PendingChange| {
             step.clamp(&mut change.proposed_at);
+            change.waiting_since.iter_mut().for_each(|since| step.clamp(since));
         })?;
         self.update_all(Table::Grants, &[], |grant: &mut Grant| step.clamp(&mut grant.granted_at))?;
         self.update_all(Table::Deletions, keys::DELETION_PREFIX, |deletion: &mut Deletion| {

@@ -9,17 +9,16 @@ use holdfast_core::domain::{
 };
 
 use super::audit_fields::cause;
-use super::loosening::Setting;
-use super::{Batch, Context, RuleResult, generated_text};
+use super::{Batch, Context, RuleResult};
 use crate::query::{
     cancellation_cause_from, deletion_blocker, deletion_from, deletions_from, device_from,
-    is_deletion_wanted_from, setting_days_from, with_merged,
+    is_deletion_wanted_from, setting_days_from,
 };
 use crate::records::{CancelledDeletion, Deletion, RememberedResponse, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Holds the deletion of a device for a second administrator, and schedules it on approval.
+    /// Schedules the deletion of a device.
     pub(super) fn delete_device(
         &mut self,
         context: &Context<'_>,
@@ -38,27 +37,19 @@ impl<S: Store> Batch<'_, S> {
         if self.meta.deletions >= limits::MAX_SCHEDULED_DELETIONS {
             return Err(Rejection::TooManyDeletions(self.meta.deletions).into());
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
-        let approver = context.approver.ok_or(Rejection::SecondPersonRequired)?;
-        let administrators = vec![context.command.actor.clone(), approver.clone()];
-        let details = AuditDetails::of(Detail::Approver, approver).with_reason(reason);
+        let administrators =
+            [&context.command.actor].into_iter().chain(context.approver).cloned().collect();
+        let details = AuditDetails::default()
+            .with_all(Detail::Approver, context.approver)
+            .with_reason(reason);
         self.schedule(context, device, administrators, reason.clone(), details)?;
+        if !context.is_released {
+            self.remember(context, RememberedResponse::GrantedChanged(true))?;
+        }
         Ok(Accepted::Done { changed: true })
-    }
-
-    /// Returns the summary of a proposed deletion, from which the second administrator decides.
-    pub(super) fn deletion_summary(&self, id: DeviceId) -> Result<String, StoreError> {
-        let records = device_from(&self.txn, id)?.map(|device| with_merged(&self.txn, device));
-        let records = records.transpose()?.unwrap_or_default();
-        let lost = if records.iter().any(|record| record.lost.is_some()) { "LOST " } else { "" };
-        Ok(match records.len().saturating_sub(1) {
-            0 => format!("delete {lost}device {id} and all its keys"),
-            count => {
-                format!("delete {lost}device {id}, {count} merged into it, and all their keys")
-            }
-        })
     }
 
     /// Schedules the deletion of a device if its retention period has ended. Returns true if so.
@@ -75,10 +66,8 @@ impl<S: Store> Batch<'_, S> {
         let is_wanted = self.meta.deletions < limits::MAX_SCHEDULED_DELETIONS
             && is_deletion_wanted_from(&self.txn, days, &device, now)?;
         if is_wanted {
-            let reason =
-                generated_text(format!("retired for {days} days (retention.retired_device_days)"));
             let details = cause(AuditCode::RetentionEnded).with(Detail::Days, days);
-            self.schedule(context, id, Vec::new(), reason, details)?;
+            self.schedule(context, id, Vec::new(), Text::default(), details)?;
         }
         Ok(is_wanted)
     }
@@ -149,7 +138,7 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Cancels the deletions that an accepted command interrupts: any sign that a device or one of
-    /// its keys is in use, and any change to what the two administrators approved.
+    /// its keys is in use, and any change to what the administrators decided on.
     pub(super) fn cancel_interrupted_deletions(
         &mut self,
         context: &Context<'_>,
@@ -176,12 +165,6 @@ impl<S: Store> Batch<'_, S> {
             (CommandBody::MergeDevice { old, new, .. }, _) => {
                 (vec![*old, *new], AuditCode::DeviceMerged)
             }
-            (CommandBody::Restore { .. } | CommandBody::Rollback { .. }, _) => {
-                // They may have been cancelled since the backup, and holds may have been placed.
-                let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
-                let all = deletions_from(&self.txn, None, limit)?.into_iter();
-                (all.map(|one| one.device).collect(), AuditCode::Restore)
-            }
             _ => return Ok(()),
         };
         for id in devices {
@@ -206,12 +189,22 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         id: DeviceId,
     ) -> Result<(), StoreError> {
-        for change in self.pending_changes()? {
-            if change.command.body.setting() == Some(Setting::Deletion(id)) {
-                self.void_change(context, &change, AuditCode::DeviceMerged)?;
-            }
-        }
+        self.void_changes(
+            context,
+            AuditCode::DeviceMerged,
+            |old| matches!(old.body, CommandBody::DeleteDevice { device, .. } if device == id),
+        )?;
         Ok(())
+    }
+
+    pub(super) fn cancel_all_deletions(
+        &mut self,
+        context: &Context<'_>,
+        code: AuditCode,
+    ) -> Result<(), StoreError> {
+        let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
+        let all = deletions_from(&self.txn, None, limit)?;
+        all.iter().try_for_each(|one| self.cancel(context, one.device, cause(code)))
     }
 
     /// Cancels a scheduled deletion and restarts the device's retention period, so that the leader

@@ -142,9 +142,9 @@ impl<S: Store> Batch<'_, S> {
         let changed = denial.is_some();
         if let Some(denial) = denial {
             self.refuse_if_lost(subject)?;
-            if !self.completes_admission(context, &denial)
-                && let Some(held) = self.hold_if_loosening(context)?
-            {
+            if self.completes_admission(context, &denial) {
+                self.auditing.needs_two = Some(false);
+            } else if let Some(held) = self.hold_if_required(context)? {
                 return Ok(held);
             }
             self.remove_denial(subject)?;

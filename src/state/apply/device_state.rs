@@ -30,7 +30,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let known = self.real_device(change.device)?;
         check_transition(&known, change.transition)?;
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
         let mark = Some(self.new_mark(context, change.reason.clone()));

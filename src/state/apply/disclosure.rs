@@ -64,7 +64,14 @@ impl<S: Store> Batch<'_, S> {
             Clearance::Approval(used) => used.decision.as_ref().map(|decision| &decision.by),
             Clearance::MassRecovery | Clearance::Quota(_) => None,
         };
-        let keys = self.with_audit_fields(keys, disclose, approver);
+        let mut keys = self.with_audit_fields(keys, disclose, approver);
+        if let Clearance::Approval(used) = &clearance
+            && self.is_self_approved(used)?
+        {
+            for (_, AuditFields { details, .. }) in &mut keys {
+                *details = std::mem::take(details).with_flag(Detail::SelfApproved, true);
+            }
+        }
         match clearance {
             Clearance::Approval(used) => self.put_approval(&used)?,
             Clearance::MassRecovery => {}

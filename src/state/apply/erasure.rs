@@ -22,7 +22,7 @@ use crate::{
 };
 
 impl<S: Store> Batch<'_, S> {
-    /// Begins an erasure, once a second administrator who is not its subject has approved it.
+    /// Begins an erasure, once its waiting time has passed.
     pub(super) fn erase_user(
         &mut self,
         context: &Context<'_>,
@@ -48,11 +48,12 @@ impl<S: Store> Batch<'_, S> {
         if displaced.is_some_and(|oldest| oldest.stage != ErasureStage::Finished) {
             return Err(Rejection::TooManyErasures(stored.len()).into());
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(approver) = context.approver {
+            self.check_not_subject(approver, &erase.person)?;
+        }
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
-        let approver = context.approver.ok_or(Rejection::SecondPersonRequired)?;
-        self.check_not_subject(approver, &erase.person)?;
         if let Some(oldest) = displaced {
             self.txn.remove(Table::Controls, &keys::erasure(oldest.number))?;
         }

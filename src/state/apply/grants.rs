@@ -1,22 +1,14 @@
-//! Role grants. A grant applies at once, and counts for approvals after it is confirmed.
+//! Role grants.
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, Detail, DeviceScope, Grantee, Right, Role,
-};
+use holdfast_core::domain::{Actor, Detail, DeviceScope, Grantee, Right, Role};
 
 use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult};
 use crate::query::{credentials_from, grants_from};
-use crate::records::{Grant, RememberedResponse};
-use crate::txn::Txn;
+use crate::records::Grant;
 use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
-
-pub(super) fn put_grant<S: Store>(txn: &mut Txn<'_, S>, grant: &Grant) -> Result<(), StoreError> {
-    let key = codec::grant_key(&grant.grantee, grant.role);
-    txn.put(Table::Grants, &key, codec::encode(grant))
-}
 
 /// Returns the audit fields of a grant or a revocation, with the scope of the grant that it ends.
 fn audit_fields(context: &Context<'_>, old: Option<&Grant>) -> AuditFields {
@@ -27,10 +19,7 @@ fn audit_fields(context: &Context<'_>, old: Option<&Grant>) -> AuditFields {
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// Grants a role, or changes the device scope of an existing grant. What the grant adds to a
-    /// role that takes part in approvals is confirmed by a pending change, because the grantee may
-    /// be a second credential of the administrator. Repeating an identical grant changes nothing,
-    /// except that it proposes the confirmation again if none is pending.
+    /// Grants a role, or changes the device scope of an existing grant.
     pub(super) fn grant(
         &mut self,
         context: &Context<'_>,
@@ -43,45 +32,32 @@ impl<S: Store> Batch<'_, S> {
         }
         let key = codec::grant_key(grantee, role);
         let known: Option<Grant> = self.txn.record(Table::Grants, &key)?;
-        let before_first_key = self.is_before_first_key()?;
-        let confirmed = match &known {
-            _ if context.is_released || before_first_key || !role.takes_part_in_approvals() => {
-                Some(scope.clone())
+        let changed = known.as_ref().is_none_or(|known| known.reach != *scope);
+        if changed {
+            if let Some(held) = self.hold_if_required(context)? {
+                return Ok(held);
             }
-            Some(Grant { confirmed: Some(earlier), .. }) => earlier.intersection(scope),
-            _ => None,
-        };
-        let fields = audit_fields(context, known.as_ref().filter(|_| !context.is_released));
-        let unchanged = known.filter(|known| known.reach == *scope);
-        let changed = unchanged.is_none();
+            self.put_grant(context, grantee, role, scope)?;
+        }
+        self.finish_change_with(context, changed, audit_fields(context, known.as_ref()))
+    }
+
+    /// Writes a grant in the name of the command's actor, without any check.
+    pub(super) fn put_grant(
+        &mut self,
+        context: &Context<'_>,
+        grantee: &Grantee,
+        role: Role,
+        scope: &DeviceScope,
+    ) -> Result<(), StoreError> {
         let grant = Grant {
-            confirmed,
-            ..unchanged.unwrap_or_else(|| Grant {
-                grantee: grantee.clone(),
-                role,
-                reach: scope.clone(),
-                confirmed: None,
-                granted_by: context.command.actor.clone(),
-                granted_at: self.meta.time,
-                before_first_key,
-            })
+            grantee: grantee.clone(),
+            role,
+            reach: scope.clone(),
+            granted_by: context.command.actor.clone(),
+            granted_at: self.meta.time,
         };
-        if !grant.is_confirmed() {
-            self.check_change_capacity(&context.command.body)?;
-        }
-        put_grant(&mut self.txn, &grant)?;
-        if context.is_released {
-            self.record(context, AuditAction::GrantConfirm, AuditOutcome::Ok, fields);
-        } else if grant.is_confirmed() {
-            return self.finish_change_with(context, changed, fields);
-        } else {
-            self.record(context, AuditAction::Grant, AuditOutcome::Ok, fields);
-            self.remember(context, RememberedResponse::GrantedChanged(changed))?;
-            let summary =
-                format!("let the role {role} of {grantee} count for approvals, for {scope}");
-            self.propose_change(context, summary)?;
-        }
-        Ok(Accepted::Done { changed })
+        self.txn.put(Table::Grants, &codec::grant_key(grantee, role), codec::encode(&grant))
     }
 
     /// Revokes a role. The administrator role cannot be revoked from the last certificate that has

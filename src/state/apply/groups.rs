@@ -86,7 +86,7 @@ impl<S: Store> Batch<'_, S> {
             || self.changes_adoption(device, installation)?;
         if changed {
             check_group_limit(&groups_from(&self.txn, device)?, group)?;
-            if let Some(held) = self.hold_if_loosening(context)? {
+            if let Some(held) = self.hold_if_required(context)? {
                 return Ok(held);
             }
             self.put_groups(device, &new)?;
@@ -106,7 +106,7 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
         let mut changed = self.edit_groups(device, |groups| groups.remove(group))?;

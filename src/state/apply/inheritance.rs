@@ -228,7 +228,7 @@ impl<S: Store> Batch<'_, S> {
         if !inherits || is_cloned(&self.txn, volume)? {
             return Err(Rejection::NothingInherited.into());
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
         match device {

@@ -4,10 +4,9 @@ use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, ClusterId, DeviceScope, Fingerprint, Right, Role, Sealed,
 };
 
-use super::grants::put_grant;
 use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::keyring_from;
-use crate::records::{Grant, PolicyRecord, RememberedResponse, keys};
+use crate::records::{PolicyRecord, RememberedResponse, keys};
 use crate::{
     Accepted, AgentCa, Bootstrap, EpochRecord, Rejection, Rekey, RenewSigner, Rotate, Signer,
     Store, StoreError, Table, codec,
@@ -54,16 +53,8 @@ impl<S: Store> Batch<'_, S> {
             set_by: actor.clone(),
             set_at: self.meta.time,
         })?;
-        let grant = Grant {
-            grantee: bootstrap.administrator.clone().into(),
-            confirmed: Some(DeviceScope::ALL),
-            role: Role::Administrator,
-            reach: DeviceScope::ALL,
-            granted_by: actor.clone(),
-            granted_at: self.meta.time,
-            before_first_key: true,
-        };
-        put_grant(&mut self.txn, &grant)?;
+        let administrator = bootstrap.administrator.clone().into();
+        self.put_grant(context, &administrator, Role::Administrator, &DeviceScope::ALL)?;
         self.meta.cluster = Some(bootstrap.cluster);
         let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::Bootstrap, AuditOutcome::Ok, audit_fields);

@@ -1,21 +1,17 @@
 //! The disclosure policy, and mass recovery, which temporarily suspends its quotas.
 //!
-//! One administrator sets the policy, within bounds and subject to the loosening rule
-//! (`loosening.rs`). Suspending the quotas requires two administrators and is limited in time. Dual
-//! control of marked devices stays in force: there are few such devices, they are the likely target
-//! of an attacker who hides among the many disclosures of a mass recovery, and an approved
-//! disclosure is not charged to any quota.
+//! Dual control stays in force during a mass recovery: there are few such devices, they are the
+//! likely target of an attacker who hides among the many disclosures, and an approved disclosure is
+//! not charged to any quota.
 
-use std::collections::BTreeSet;
-
-use holdfast_core::domain::{AuditAction, AuditOutcome, Detail, Right, Timestamp, limits};
+use holdfast_core::domain::{Detail, Right, Timestamp, limits};
 
 use super::audit_fields::{disclosure_policy, period};
 use super::{Batch, Context, RuleResult};
-use crate::query::{is_still_administrator, mass_recovery_from, policy_from};
-use crate::records::{MassRecovery, PolicyRecord, RememberedResponse, keys};
+use crate::query::{mass_recovery_from, policy_from};
+use crate::records::{MassRecovery, PolicyRecord, keys};
 use crate::{
-    Accepted, ProposeMassRecovery, Rejection, SetDisclosurePolicy, Store, StoreError, Table, codec,
+    Accepted, Rejection, SetDisclosurePolicy, StartMassRecovery, Store, StoreError, Table, codec,
 };
 
 impl<S: Store> Batch<'_, S> {
@@ -35,9 +31,12 @@ impl<S: Store> Batch<'_, S> {
         if set.revision != old.revision {
             return Err(Rejection::PolicyChanged(old.revision).into());
         }
+        if set.policy.has_dual_control() && !self.meta.mode.is_two_person() {
+            return Err(Rejection::TwoPersonModeRequired.into());
+        }
         let changed = old.policy != set.policy;
         if changed {
-            if let Some(held) = self.hold_if_loosening(context)? {
+            if let Some(held) = self.hold_if_required(context)? {
                 return Ok(held);
             }
             let record = PolicyRecord {
@@ -72,82 +71,42 @@ impl<S: Store> Batch<'_, S> {
         (self.meta.time < self.meta.mass_recovery_until).then_some(self.meta.mass_recoveries)
     }
 
-    /// Proposes a mass recovery, which temporarily suspends the disclosure quotas once it is
-    /// confirmed. The proposal replaces an earlier unconfirmed proposal.
-    pub(super) fn propose_mass_recovery(
+    /// Starts a mass recovery, which temporarily suspends all disclosure quotas.
+    pub(super) fn start_mass_recovery(
         &mut self,
         context: &Context<'_>,
-        propose: &ProposeMassRecovery,
-    ) -> RuleResult<Accepted> {
-        let recalled = self.earlier_request(context);
-        if !matches!(recalled, Ok(Some(_))) {
-            self.authorize(context, Right::ChangeDisclosureControls)?;
-        }
-        if let Some(request) = recalled? {
-            let RememberedResponse::MassRecovery(number) = request.answer else {
-                let what = "a remembered proposal has no number".to_owned();
-                return Err(StoreError::Corrupt { table: Table::Requests, what }.into());
-            };
-            return Ok(Accepted::MassRecoveryProposed { number });
-        }
-        self.check_confirmed(context.command, Right::ChangeDisclosureControls, &BTreeSet::new())?;
-        if self.active_mass_recovery().is_some() {
-            return Err(Rejection::MassRecoveryOn(self.meta.mass_recovery_until).into());
-        }
-        let number = self.meta.mass_recoveries.saturating_add(1);
-        let longest = *limits::MASS_RECOVERY_MS.end();
-        self.put_mass_recovery(&MassRecovery {
-            number,
-            duration_ms: propose.duration_ms.min(longest),
-            reason: propose.reason.clone(),
-            proposed_by: context.command.actor.clone(),
-            proposed_at: self.meta.time,
-            confirmed: None,
-            ended: None,
-        })?;
-        self.meta.mass_recoveries = number;
-        let details = period(propose.duration_ms)
-            .with(Detail::MassRecovery, number)
-            .with_reason(&propose.reason);
-        self.record(context, AuditAction::MassRecoveryPropose, AuditOutcome::Ok, details.into());
-        self.remember(context, RememberedResponse::MassRecovery(number))?;
-        Ok(Accepted::MassRecoveryProposed { number })
-    }
-
-    /// Confirms another administrator's mass recovery proposal, which suspends all disclosure
-    /// quotas for the proposed duration.
-    pub(super) fn confirm_mass_recovery(
-        &mut self,
-        context: &Context<'_>,
-        number: u64,
+        start: &StartMassRecovery,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) =
             self.replay_or_authorize(context, Right::ChangeDisclosureControls)?
         {
             return Ok(accepted);
         }
-        let proposal = self.mass_recovery(number)?;
-        let actor = &context.command.actor;
-        self.check_two_people(&proposal.proposed_by, actor)?;
-        self.check_confirmed(context.command, Right::ChangeDisclosureControls, &BTreeSet::new())?;
-        let now = self.meta.time;
-        let waited = now.as_millis().saturating_sub(proposal.proposed_at.as_millis());
-        if proposal.confirmed.is_some()
-            || waited >= limits::MASS_RECOVERY_PROPOSAL_TTL_MS
-            || !is_still_administrator(&self.txn, &proposal.proposed_by)?
-        {
-            return Err(Rejection::NoMassRecovery.into());
+        if self.active_mass_recovery().is_some() {
+            return Err(Rejection::MassRecoveryOn(self.meta.mass_recovery_until).into());
         }
-        let recovery = MassRecovery { confirmed: Some((actor.clone(), now)), ..proposal };
+        if let Some(held) = self.hold_if_required(context)? {
+            return Ok(held);
+        }
+        self.meta.mass_recoveries += 1;
+        let recovery = MassRecovery {
+            number: self.meta.mass_recoveries,
+            duration_ms: start.duration_ms.min(*limits::MASS_RECOVERY_MS.end()),
+            reason: start.reason.clone(),
+            started_by: context.command.actor.clone(),
+            started_at: self.meta.time,
+            approved_by: context.approver.cloned(),
+            ended: None,
+        };
         self.meta.mass_recovery_until = recovery.until().unwrap_or_default();
         self.put_mass_recovery(&recovery)?;
         let details = period(recovery.duration_ms)
-            .with(Detail::MassRecovery, number)
+            .with(Detail::MassRecovery, recovery.number)
             .with_reason(&recovery.reason);
         self.finish_change_with(context, true, details.into())
     }
 
-    /// Ends a mass recovery or withdraws its proposal. Any administrator may do this.
+    /// Ends a mass recovery. Any administrator may do this.
     pub(super) fn end_mass_recovery(
         &mut self,
         context: &Context<'_>,

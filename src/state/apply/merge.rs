@@ -37,7 +37,7 @@ impl<S: Store> Batch<'_, S> {
         if moves_imports(old, new) && !automatic {
             self.check_groups_for_imports(old, new)?;
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
         if confirms {
@@ -84,7 +84,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let new = self.managed_device(context, old)?.merged_into.ok_or(Rejection::NotMerged)?;
         self.managed_device(context, new)?;
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
         if moves_imports(old, new) {

@@ -1,4 +1,4 @@
-//! Pending changes: commands that wait for a second administrator or for a delay of 24 hours.
+//! Pending changes: proposals, and destructive changes during their waiting time.
 //!
 //! A pending change stores the command as it was proposed. Releasing it runs the command's
 //! ordinary rule again in the proposer's name, with all checks and with the usual audit record.
@@ -6,73 +6,71 @@
 use std::borrow::Cow;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, Right, Salt, SettingEdit,
-    limits,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, Mode, Right, Salt,
+    SettingEdit, limits,
 };
 
 use super::audit_fields::AuditFields;
-use super::{Batch, Context, RuleError, RuleResult, generated_text, require_node};
-use crate::query::pending_changes_from;
+use super::{Batch, Context, RuleError, RuleResult, require_node};
+use crate::query::{is_still_administrator, pending_changes_from, two_people_refusal};
 use crate::records::{PendingChange, RememberedResponse, keys};
 use crate::{Accepted, Command, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Stores the command as a pending change if it loosens a control, and returns the response
-    /// for its caller; `None` means that the command may be applied now. A rule calls this after
-    /// its checks and before its first write.
-    pub(super) fn hold_if_loosening(
-        &mut self,
-        context: &Context<'_>,
-    ) -> RuleResult<Option<Accepted>> {
-        if context.is_released {
-            return Ok(None);
-        }
-        let body = &context.command.body;
-        let Some(summary) = self.loosening(body)? else { return Ok(None) };
-        self.check_change_capacity(body)?;
-        let held = self.propose_change(context, summary)?;
-        self.remember(context, RememberedResponse::Held(held))?;
-        Ok(Some(Accepted::Held(held)))
-    }
-
-    /// Checks that the command can be stored as a pending change.
-    pub(super) fn check_change_capacity(&self, body: &CommandBody) -> RuleResult<()> {
-        let pending = self.pending_changes()?;
-        let staying = pending.iter().filter(|change| !supersedes(body, change)).count();
-        if staying >= limits::MAX_PENDING_CHANGES {
-            return Err(Rejection::TooManyChanges(staying).into());
-        }
-        Ok(())
-    }
-
-    /// Stores the command as a pending change, and audits the proposal. The caller has checked the
-    /// capacity.
-    pub(super) fn propose_change(
-        &mut self,
-        context: &Context<'_>,
-        summary: String,
-    ) -> Result<Held, StoreError> {
+    /// Stores the command as a proposal if it `needs_approval`, and else begins its waiting time.
+    pub(super) fn hold(&mut self, context: &Context<'_>, needs_approval: bool) -> RuleResult<Held> {
         let (body, pending) = (&context.command.body, self.pending_changes()?);
-        // A script that repeats its command must neither restart the delay nor fill the table.
-        let (change, outcome) = match pending.into_iter().find(|one| one.command.body == *body) {
-            Some(change) => (change, AuditOutcome::Repeated),
-            None => {
-                self.void_outdated_changes(context)?;
-                (self.add_change(context, summary)?, AuditOutcome::Ok)
+        // A script that repeats its command must neither restart the time nor fill the table.
+        let (held, outcome) = if let Some(same) =
+            pending.iter().find(|one| one.command.body == *body)
+        {
+            (same.response(Vec::new()), AuditOutcome::Repeated)
+        } else {
+            let staying = pending.iter().filter(|old| !replaces(body, &old.command.body)).count();
+            if staying >= limits::MAX_PENDING_CHANGES {
+                return Err(Rejection::TooManyChanges(staying).into());
             }
+            let replaced = self.void_replaced_changes(context)?;
+            self.meta.changes_proposed += 1;
+            let change = PendingChange {
+                id: self.meta.changes_proposed,
+                // The salt would outlast the erasure of the command's audit record.
+                command: Command { salt: Salt::default(), ..context.command.clone() },
+                proposed_at: self.meta.time,
+                waiting_since: (!needs_approval).then_some(self.meta.time),
+                approver: None,
+            };
+            self.put_change(&change)?;
+            (change.response(replaced), AuditOutcome::Ok)
         };
         let proposed = body.audit_fields();
         let details = proposed
             .details
-            .with(Detail::Change, change.id)
-            .with(Detail::ProposedAction, body.audit_action());
-        let audit_fields = AuditFields { details, ..proposed };
-        self.record(context, AuditAction::ChangePropose, outcome, audit_fields);
-        let (effective_at, needs_approval) = (change.effective_at(), change.needs_approval());
-        Ok(Held { id: change.id, effective_at, needs_approval })
+            .with(Detail::Change, held.id)
+            .with(Detail::ProposedAction, body.audit_action())
+            .with_flag(Detail::Sensitive, !needs_approval);
+        self.record(
+            context,
+            AuditAction::ChangePropose,
+            outcome,
+            AuditFields { details, ..proposed },
+        );
+        self.remember(context, RememberedResponse::Held(held.clone()))?;
+        Ok(held)
     }
 
-    /// Applies a pending change that a second administrator approves.
+    /// Begins the waiting time of the destructive proposal that is being approved.
+    pub(super) fn begin_waiting(&mut self, context: &Context<'_>) -> Result<Held, StoreError> {
+        let own = self.pending_changes()?.into_iter().find(|one| one.command == *context.command);
+        let what = "an approved proposal is missing".to_owned();
+        let mut change = own.ok_or(StoreError::Corrupt { table: Table::Controls, what })?;
+        (change.waiting_since, change.approver) = (Some(self.meta.time), context.approver.cloned());
+        self.put_change(&change)?;
+        Ok(change.response(Vec::new()))
+    }
+
+    /// Approves a proposal as its second administrator. The response is [`Accepted::Held`] if the
+    /// change is destructive and now waits.
     pub(super) fn approve_change(
         &mut self,
         context: &Context<'_>,
@@ -81,32 +79,29 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::DecidePendingChanges)? {
             return Ok(accepted);
         }
-        let change = self.pending_change(id)?;
-        self.check_two_administrators(&change.command, context.command)?;
-        if change.needs_approval() {
-            self.check_established([&change.command, context.command])?;
+        let (change, approver) = (self.pending_change(id)?, &context.command.actor);
+        if !change.needs_approval() {
+            return Err(Rejection::ChangeWaiting(change.effective_at()).into());
         }
-        self.release(context, &change, Some(context.command))?;
-        self.end_change(context, &change, (AuditAction::ChangeApprove, AuditOutcome::Ok), None)?;
+        if change.is_due(&self.meta) {
+            return Err(Rejection::UnknownChange(id).into());
+        }
+        self.check_two_people(&change.command.actor, approver)?;
+        let released = Context { approver: Some(approver), ..released_context(context, &change) };
+        let approved = (AuditAction::ChangeApprove, AuditOutcome::Ok);
+        if let Accepted::Held(held) = self.run_rule(&released)? {
+            self.record_step(context, &change, approved, None);
+            self.remember(context, RememberedResponse::Held(held.clone()))?;
+            return Ok(Accepted::Held(held));
+        }
+        self.end_change(context, &change, approved, None)?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Runs the rule of a pending change, after an approval or after its delay.
-    fn release(
-        &mut self,
-        context: &Context<'_>,
-        change: &PendingChange,
-        approval: Option<&Command>,
-    ) -> RuleResult<()> {
-        // This is decided first, because the change must not vouch for its own approver.
-        let changes_identities = self.changes_identities_alone(&change.command, approval)?;
-        let approver = approval.map(|approval| &approval.actor);
-        self.run_rule(&Context { approver, ..released_context(context, change) })?;
-        if changes_identities {
-            self.meta.identities_changed_at = self.meta.time;
-        }
-        Ok(())
+    /// Checks that two credentials are known to belong to different people.
+    pub(super) fn check_two_people(&self, first: &Actor, second: &Actor) -> RuleResult<()> {
+        two_people_refusal(&self.txn, first, second)?.map_or(Ok(()), |why| Err(why.into()))
     }
 
     /// Discards a pending change. Any administrator may do this, including the proposer.
@@ -120,8 +115,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed: true })
     }
 
-    /// Applies every pending change whose delay has passed. A change that needs an approval, or
-    /// that its rule now refuses, is discarded, and the audit record has the reason.
+    /// Applies every change whose waiting time has passed. An expired proposal, or a change that
+    /// its rule now refuses, is discarded, and the audit record has the reason.
     pub(super) fn apply_due_changes(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
         require_node(context)?;
         let mut due = self.pending_changes()?;
@@ -134,7 +129,7 @@ impl<S: Store> Batch<'_, S> {
             let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
             let applied = match change.needs_approval() {
                 true => Err(Rejection::SecondPersonRequired.into()),
-                false => self.release(context, change, None),
+                false => self.run_rule(&released_context(context, change)).map(drop),
             };
             let outcome = match applied {
                 Ok(()) => AuditOutcome::Ok,
@@ -147,59 +142,78 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed: !due.is_empty() })
     }
 
-    /// Discards the pending changes that an accepted command makes void: the one for the same
-    /// setting, and those whose proposer the command has revoked or denied.
+    /// Discards the pending changes that an applied command makes void, and returns its response.
     pub(super) fn void_outdated_changes(
         &mut self,
         context: &Context<'_>,
-    ) -> Result<(), StoreError> {
+        changed: bool,
+    ) -> Result<Accepted, StoreError> {
+        use CommandBody::{Allow, Deny, EditSettings, Grant, LinkCredentials, Revoke, SetMode};
         let body = &context.command.body;
-        if body.setting().is_none() {
-            return Ok(());
-        }
-        let removes_rights = matches!(body, CommandBody::Revoke { .. } | CommandBody::Deny { .. });
-        for change in self.pending_changes()? {
-            if supersedes(body, &change) {
-                self.void_change(context, &change, AuditCode::Superseded)?;
-            } else if removes_rights
-                && !self.is_administrator(&released_context(context, &change))?
-            {
-                self.void_change(context, &change, AuditCode::AdministratorRevoked)?;
+        debug_assert!(
+            !changed || !body.can_wait() || self.auditing.needs_two.is_some(),
+            "the rule of {} ignores its class",
+            body.audit_action()
+        );
+        let removes_rights = matches!(body, Revoke { .. } | Deny { .. });
+        if removes_rights {
+            for change in self.pending_changes()? {
+                if !self.has_its_administrators(&released_context(context, &change))? {
+                    self.void_change(context, &change, AuditCode::AdministratorRevoked)?;
+                }
             }
         }
-        Ok(())
-    }
-
-    /// Discards all pending changes after a restore. They may have been cancelled since the
-    /// backup, and their delay has run while no administrator could see them.
-    pub(super) fn void_all_changes(&mut self, context: &Context<'_>) -> Result<(), StoreError> {
-        for change in self.pending_changes()? {
-            self.void_change(context, &change, AuditCode::Restore)?;
+        // The approver of the switch vouches for what one administrator has set up until then.
+        let is_reviewed = removes_rights
+            || matches!(
+                body,
+                Grant { .. } | LinkCredentials { .. } | Allow { .. } | EditSettings(_)
+            ) && self.auditing.needs_two == Some(true);
+        if changed && is_reviewed {
+            self.void_changes(context, AuditCode::ReviewOutdated, |old| {
+                old.body == SetMode(Mode::TwoPerson)
+            })?;
         }
-        Ok(())
+        if matches!(body, Revoke { .. } | EditSettings(_)) {
+            let changes = self.void_replaced_changes(context)?;
+            if !changes.is_empty() {
+                return Ok(Accepted::Replaced { changed, changes });
+            }
+        }
+        Ok(Accepted::Done { changed })
     }
 
-    /// Discards the pending changes that refer to the identities of the previous identity provider:
-    /// the links, and the changes of logins, whose proposers could now approve them.
-    pub(super) fn void_changes_of_provider(
+    fn void_replaced_changes(&mut self, context: &Context<'_>) -> Result<Vec<u64>, StoreError> {
+        let new = &context.command.body;
+        self.void_changes(context, AuditCode::Superseded, |old| replaces(new, &old.body))
+    }
+
+    /// Discards the pending changes whose command `is_void` selects, except the one that is being
+    /// applied, and returns their numbers.
+    pub(super) fn void_changes(
         &mut self,
         context: &Context<'_>,
-    ) -> Result<(), StoreError> {
+        cause: AuditCode,
+        is_void: impl Fn(&Command) -> bool,
+    ) -> Result<Vec<u64>, StoreError> {
+        let mut voided = Vec::new();
         for change in self.pending_changes()? {
-            let Command { actor, body, request_id, .. } = &change.command;
-            let is_running =
-                (actor, request_id) == (&context.command.actor, &context.command.request_id);
-            let is_link = matches!(body, CommandBody::LinkCredentials { .. });
-            if !is_running && (is_link || matches!(actor, Actor::Oidc(_))) {
-                self.void_change(context, &change, AuditCode::ProviderChanged)?;
+            if is_void(&change.command) && change.command != *context.command {
+                self.void_change(context, &change, cause)?;
+                voided.push(change.id);
             }
         }
-        Ok(())
+        Ok(voided)
     }
 
-    /// Returns whether the command's actor is an administrator, and neither the actor nor the
-    /// command's certificate is denied.
-    fn is_administrator(&self, context: &Context<'_>) -> Result<bool, StoreError> {
+    /// Returns whether the proposer of a pending change and its approver, if any, are still
+    /// administrators and are not denied.
+    fn has_its_administrators(&self, context: &Context<'_>) -> Result<bool, StoreError> {
+        if let Some(approver) = context.approver
+            && !is_still_administrator(&self.txn, approver)?
+        {
+            return Ok(false);
+        }
         if self.denial_of(&context.command.actor, context.command.certificate)?.is_some() {
             return Ok(false);
         }
@@ -219,21 +233,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(change.ok_or(Rejection::UnknownChange(id))?)
     }
 
-    fn add_change(
-        &mut self,
-        context: &Context<'_>,
-        summary: String,
-    ) -> Result<PendingChange, StoreError> {
-        self.meta.changes_proposed += 1;
-        let change = PendingChange {
-            id: self.meta.changes_proposed,
-            // The salt would outlast the erasure of the command's audit record.
-            command: Command { salt: Salt::default(), ..context.command.clone() },
-            summary: generated_text(summary),
-            proposed_at: self.meta.time,
-        };
-        self.txn.put(Table::Controls, &keys::pending_change(change.id), codec::encode(&change))?;
-        Ok(change)
+    fn put_change(&mut self, change: &PendingChange) -> Result<(), StoreError> {
+        self.txn.put(Table::Controls, &keys::pending_change(change.id), codec::encode(change))
     }
 
     pub(super) fn void_change(
@@ -250,10 +251,20 @@ impl<S: Store> Batch<'_, S> {
         &mut self,
         context: &Context<'_>,
         change: &PendingChange,
-        (action, outcome): (AuditAction, AuditOutcome),
+        step: (AuditAction, AuditOutcome),
         cause: Option<AuditCode>,
     ) -> Result<(), StoreError> {
-        self.txn.remove(Table::Controls, &keys::pending_change(change.id))?;
+        self.record_step(context, change, step, cause);
+        self.txn.remove(Table::Controls, &keys::pending_change(change.id))
+    }
+
+    fn record_step(
+        &mut self,
+        context: &Context<'_>,
+        change: &PendingChange,
+        (action, outcome): (AuditAction, AuditOutcome),
+        cause: Option<AuditCode>,
+    ) {
         let details = AuditDetails::of(Detail::Change, change.id)
             .with(Detail::Proposer, &change.command.actor)
             .with_all(Detail::Cause, cause);
@@ -262,24 +273,41 @@ impl<S: Store> Batch<'_, S> {
         let fields =
             AuditFields { device: change.command.body.audit_fields().device, ..details.into() };
         self.record(context, action, outcome, fields);
-        Ok(())
     }
 }
 
 /// Returns the context in which a pending change's command runs within the current log entry.
 const fn released_context<'a>(context: &Context<'a>, change: &'a PendingChange) -> Context<'a> {
-    Context { command: &change.command, is_released: true, ..*context }
+    Context {
+        command: &change.command,
+        is_released: true,
+        has_waited: !change.needs_approval(),
+        approver: change.approver.as_ref(),
+        ..*context
+    }
 }
 
-fn supersedes(body: &CommandBody, change: &PendingChange) -> bool {
-    match (body, &change.command.body) {
-        (CommandBody::EditSettings(new), CommandBody::EditSettings(old)) => {
-            SettingEdit::overlap(new, old)
+/// Returns whether `new` decides the same matter as the pending command `old`. Any other two
+/// commands can be pending together, because each is checked again when it is applied.
+fn replaces(new: &CommandBody, old: &CommandBody) -> bool {
+    use CommandBody::*;
+    match (new, old) {
+        (EditSettings(new), EditSettings(old)) => SettingEdit::overlap(new, old),
+        (LinkCredentials { credentials: new }, LinkCredentials { credentials: old }) => {
+            !new.is_disjoint(old)
         }
         (
-            CommandBody::LinkCredentials { credentials: new },
-            CommandBody::LinkCredentials { credentials: old },
-        ) => !new.is_disjoint(old),
-        (new, old) => new.setting() == old.setting(),
+            Grant { grantee, role, .. } | Revoke { grantee, role },
+            Grant { grantee: old_grantee, role: old_role, .. },
+        ) => (grantee, role) == (old_grantee, old_role),
+        (ChangeDeviceState(new), ChangeDeviceState(old)) => {
+            (new.device, new.transition) == (old.device, old.transition)
+        }
+        (DeleteDevice { device: new, .. }, DeleteDevice { device: old, .. })
+        | (MergeDevice { old: new, .. }, MergeDevice { old, .. }) => new == old,
+        (EraseUser(new), EraseUser(old)) => new.person == old.person,
+        (SetDisclosurePolicy(_), SetDisclosurePolicy(_))
+        | (StartMassRecovery(_), StartMassRecovery(_)) => true,
+        _ => false,
     }
 }

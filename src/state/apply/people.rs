@@ -11,9 +11,8 @@ use crate::records::{KnownLogin, Person, keys};
 use crate::{Accepted, Command, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Declares that `credentials` are all credentials of one person, once a second administrator
-    /// has approved it or its delay has passed. The earlier links of these credentials end, so that
-    /// a certificate that is left over does not appear to have no login.
+    /// Declares that `credentials` are all credentials of one person. The earlier links of these
+    /// credentials end, so that a certificate that is left over does not appear to have no login.
     pub(super) fn link(
         &mut self,
         context: &Context<'_>,
@@ -41,17 +40,24 @@ impl<S: Store> Batch<'_, S> {
                 return Err(Rejection::LinkDenied(credential.clone()).into());
             }
         }
-        if let Some(held) = self.hold_if_loosening(context)? {
+        if let Some(held) = self.hold_if_required(context)? {
             return Ok(held);
         }
         for credential in earlier.difference(credentials) {
             self.txn.remove(Table::Controls, &keys::person(credential))?;
         }
+        self.put_link(credentials)?;
+        self.finish_change(context, true)
+    }
+
+    /// Writes the link of one person for the current identity provider, without any check.
+    pub(super) fn put_link(&mut self, credentials: &BTreeSet<Actor>) -> Result<(), StoreError> {
+        let provider = provider_digest_from(&self.txn)?;
         let person = codec::encode(&Person { credentials: credentials.clone(), provider });
         for credential in credentials {
             self.txn.put(Table::Controls, &keys::person(credential), person.clone())?;
         }
-        self.finish_change(context, true)
+        Ok(())
     }
 
     /// Stores the names, groups and accounts with which the login of an accepted command was used.
@@ -96,13 +102,4 @@ impl<S: Store> Batch<'_, S> {
         }
         Ok(())
     }
-}
-
-/// Returns the summary of a proposed link. The identities can exceed the length of a summary, so
-/// the API lists them with their names as details of the change.
-pub(super) fn link_summary(credentials: &BTreeSet<Actor>) -> String {
-    let has_login = credentials.iter().any(|one| matches!(one, Actor::Oidc(_)));
-    let listed: Vec<_> = credentials.iter().map(Actor::to_string).collect();
-    let person = if has_login { "one person" } else { "one person without a login" };
-    format!("count as {person}: {}", listed.join(", "))
 }

@@ -54,7 +54,7 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         if !edits.is_empty()
-            && let Some(held) = self.hold_if_loosening(context)?
+            && let Some(held) = self.hold_if_required(context)?
         {
             return Ok(held);
         }
@@ -303,10 +303,4 @@ impl<S: Store> Batch<'_, S> {
         }
         self.txn.put(Table::Controls, &keys::OBSERVED_DOMAINS.into(), codec::encode(&new))
     }
-}
-
-/// Returns the description of an assignment for the administrators who decide on it.
-pub(super) fn assignment_summary(change: &UserChange) -> String {
-    let UserChange { device, installation, user } = change;
-    format!("assign user {user} to device {device}, installation {installation}")
 }

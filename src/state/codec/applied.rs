@@ -31,7 +31,7 @@ message! {
         host_name, kind;
         device: device_id, first_seen: first_seen_ms, last_contact: last_contact_ms,
     };
-    Held = Held { id, needs_approval; effective_at: effective_at_ms };
+    Held = Held { id, needs_approval, replaced; effective_at: effective_at_ms };
     ReceiptBody = Receipt {
         version, sealed_digest, position, audit;
         device: device_id, volume: volume_id, protector: protector_id, escrowed_at: escrowed_at_ms,
@@ -89,7 +89,7 @@ choice! { Accepted = accepted::Answer in Accepted.answer {
     Enrolled(enrolled) = Enrolled,
     ApprovalRequested { id: approval, expires_at: expires_at_ms } as ApprovalRequested
         = ApprovalRequested,
-    MassRecoveryProposed[number] = MassRecoveryProposed,
+    Replaced { changed: changed, changes: changes } as ReplacedChanges = Replaced,
     Held(held) = Held,
     Recorded = Recorded,
     Nothing = Nothing,

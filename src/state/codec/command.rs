@@ -12,12 +12,13 @@ use super::CodecError;
 use super::fields::*;
 use crate::records::{Grant, Person};
 use crate::{
-    AgentCa, Bootstrap, CheckIn, ClockReading, Command, CommandBody, DayTotal, DecideApproval,
-    DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol,
-    EpochRecord, Escrow, FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, LoginAttempt,
-    NewAgentCa, ProposeMassRecovery, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
+    AgentCa, Appointment, Bootstrap, CheckIn, ClockReading, Command, CommandBody, DayTotal,
+    DecideApproval, DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed,
+    Enrol, EpochRecord, Escrow, FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession,
+    LoginAttempt, NewAgentCa, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
     RequestApproval, RequestExemption, Reseal, ResealedKey, Rotate, SetCompliancePolicy,
-    SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredFile, Unseal, UnsealedBy,
+    SetDisclosurePolicy, Signer, StartMassRecovery, StateChange, StateVersion, StoredFile, Unseal,
+    UnsealedBy,
 };
 use crate::{CreateLoginLink, UseLoginLink};
 
@@ -182,8 +183,9 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     SetDisclosurePolicy(set) = SetDisclosurePolicy,
     RequestApproval(request) = RequestApproval,
     DecideApproval(decide) = DecideApproval,
-    ProposeMassRecovery(propose) = ProposeMassRecovery,
-    ConfirmMassRecovery(number) = ConfirmMassRecovery,
+    StartMassRecovery(start) = StartMassRecovery,
+    SetMode(mode) = SetMode,
+    AppointAdministrator(appointment) = AppointAdministrator,
     EndMassRecovery(number) = EndMassRecovery,
     ApproveChange(id) = ApproveChange,
     CancelChange(id) = CancelChange,
@@ -330,7 +332,8 @@ message! {
     SetDisclosurePolicy = SetDisclosurePolicy { revision, policy };
     RequestApproval = RequestApproval { version, reason, user, ticket; protector: protector_id };
     DecideApproval = DecideApproval { approval, approve, reason, only_if_waiting };
-    ProposeMassRecovery = ProposeMassRecovery { duration_ms, reason };
+    StartMassRecovery = StartMassRecovery { duration_ms, reason };
+    Appointment = Appointment { administrator, link, root_check } check Appointment::check;
 }
 
 by_hand! {

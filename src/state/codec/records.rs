@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, Grantee, Role, Sealed,
-    ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
+    ApprovalId, AuditRecord, ClusterId, DenialSubject, DeviceId, FieldError, Grantee, Mode, Role,
+    Sealed, ShareSet, Text, Timestamp, TokenBinding, TokenId, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
@@ -76,8 +76,7 @@ keyed! {
         (log_term, log_index): position,
     };
     Grant[grantee, role: parse_grant_key] = Grant {
-        granted_by, before_first_key;
-        reach: groups, granted_at: granted_at_ms, confirmed: (is_confirmed, confirmed_groups),
+        granted_by; reach: groups, granted_at: granted_at_ms,
     } check |grant| Grant::check(&grant.grantee, grant.role, &grant.reach);
     Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
     Token[id: TokenId::from_slice] = Token {
@@ -93,10 +92,9 @@ keyed! {
         begun_at: begun_at_ms, renewed_at: renewed_at_ms,
     };
     PolicyVersion[version: sequence_from] = CompliancePolicy { text, set_by; set_at: set_at_ms };
-    PendingChange[id: change_id] = PendingChange { command; summary: detail, proposed_at: proposed_at_ms }
-        check |change| {
-            ensure(change.command.body.setting().is_some(), "command", "can't be a pending change")
-        };
+    PendingChange[id: change_id] = PendingChange {
+        command, approver; proposed_at: proposed_at_ms, waiting_since: waiting_since_ms,
+    } check |change| ensure(change.command.body.can_wait(), "command", "can't be a pending change");
     Approval[id: approval_id] = Approval {
         key, other_keys, requester, reason, user, ticket;
         device: device_id, volume: volume_id, requested_at: requested_at_ms,
@@ -114,7 +112,7 @@ message! {
         waiting_day_began: waiting_day_began_ms, rehearsed_at: rehearsed_at_ms,
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
         mass_recovery_until: mass_recovery_until_ms,
-        identities_changed_at: identities_changed_at_ms,
+        mode: two_person_mode,
     } check check_counter_bounds;
     ClusterClock = ClusterClock {
         elapsed_ms, steady_since, max_lag_ms, steps;
@@ -161,9 +159,8 @@ message! {
         ensure(record.revision < u64::MAX, "revision", "is more than any state comes to")
     };
     MassRecovery = MassRecovery {
-        number, duration_ms, reason, proposed_by;
-        proposed_at: proposed_at_ms, confirmed: (confirmed_by, confirmed_at_ms),
-        ended: (ended_by, ended_at_ms),
+        number, duration_ms, reason, started_by, approved_by;
+        started_at: started_at_ms, ended: (ended_by, ended_at_ms),
     };
     BackupRecord = BackupRecord { running, stored, failure; node: node_id, begun_at: begun_at_ms };
     BackupFailure = BackupFailure { ; node: node_id, at: at_ms, error: problem };
@@ -180,6 +177,10 @@ message! {
 }
 
 by_hand! {
+    Mode = bool {
+        to |mode| mode.is_two_person(),
+        from |is_two_person, _| Ok(Self::from_flag(is_two_person)),
+    }
     Vec<KeyRef> = pb::KeyRefs {
         to |list| pb::KeyRefs { keys: list.to_stored() },
         from |list, field| Self::from_stored(list.keys, field),
@@ -192,7 +193,6 @@ choice! { RememberedResponse = request::Answer {
     GrantedChanged(changed) = GrantedChanged,
     Resealed(count) = Resealed,
     Approval(approval) = Approval,
-    MassRecovery(number) = MassRecovery,
     Held(held) = Held,
 } else Body }
 

@@ -59,7 +59,7 @@ enums! {
     ErasureStage { Devices, AuditLog, Finished }
     AuditAction {
         Bootstrap, Escrow, Find, Disclose, Grant, Revoke, AuditRead, Refuse, Report, ClusterChange,
-        NodeAdmit, OperatorRenew, GrantConfirm, UserLink,
+        NodeAdmit, OperatorRenew, GrantConfirm, UserLink, MassRecoveryStart, ModeChange,
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
         TokenRevoke, Enrol, EnrolAgain, Renew, RenewExpired, IdConflict, IdConflictEnd, GroupAdd, GroupRemove,
         GroupCreate, GroupDelete,

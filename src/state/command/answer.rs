@@ -95,8 +95,13 @@ pub enum Accepted {
         /// The time at which the approval request expires unless it has been decided.
         expires_at: Timestamp,
     },
-    /// A mass recovery was proposed.
-    MassRecoveryProposed { number: u64 },
+    /// A revocation or a change of settings was applied, and has replaced pending changes.
+    Replaced {
+        /// Whether the command changed anything else.
+        changed: bool,
+        /// The numbers of the replaced changes.
+        changes: Vec<u64>,
+    },
     /// The command was not applied: it is stored as a pending change.
     Held(Held),
     /// The command was accepted and has no result to return; typically it only writes an audit
@@ -108,14 +113,16 @@ pub enum Accepted {
 
 /// The response to a command that was stored as a pending change instead of being applied: the
 /// change's number and when it takes effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Held {
     /// Number of the pending change.
     pub id: u64,
-    /// When the change takes effect unless it is approved or cancelled first.
+    /// When the change takes effect unless it is cancelled first.
     pub effective_at: Timestamp,
     /// Whether only an approval applies the change, so that it expires at `effective_at` instead.
     pub needs_approval: bool,
+    /// The numbers of the pending changes that this one has replaced.
+    pub replaced: Vec<u64>,
 }
 
 /// The result of a device's enrolment or certificate renewal: the issued certificate, its expiry

@@ -1,10 +1,13 @@
 //! Commands for disclosures and the controls that limit them.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::{
-    Actor, ApprovalId, DisclosurePolicy, KeyVersion, ProtectorId, Reason, RequestId, Text, User,
+    Actor, ApprovalId, DisclosurePolicy, FieldError, KeyVersion, ProtectorId, Reason, RequestId,
+    Text, User,
 };
 
-use crate::records::KeyRef;
+use crate::records::{KeyRef, Person};
 
 /// A command that requests the disclosure of a key, and of the other keys that the same boot needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -72,10 +75,37 @@ pub struct DecideApproval {
     pub reason: Text,
 }
 
-/// A command that proposes to suspend the disclosure quotas for a limited time.
+/// A command that suspends the disclosure quotas for a limited time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ProposeMassRecovery {
-    /// How long the mass recovery suspends the quotas, in milliseconds from its confirmation.
+pub struct StartMassRecovery {
+    /// How long the mass recovery suspends the quotas, in milliseconds.
     pub duration_ms: u64,
     pub reason: Text,
+}
+
+/// A command that grants the administrator role, with the root key as the second administrator.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Appointment {
+    /// The credential that receives the role.
+    pub administrator: Actor,
+    /// All credentials of that person; empty to create no link.
+    pub link: BTreeSet<Actor>,
+    /// The check value that the proposing node has derived from the key that the caller supplied.
+    pub root_check: [u8; 32],
+}
+
+impl Appointment {
+    /// Checks that the link, if there is one, is that of the new administrator.
+    ///
+    /// # Errors
+    /// Fails for a link of other credentials, and as [`Person::check`] does.
+    pub fn check(&self) -> Result<(), FieldError> {
+        if self.link.is_empty() {
+            return Ok(());
+        }
+        if !self.link.contains(&self.administrator) {
+            return Err(FieldError::new("link", "must include the new administrator"));
+        }
+        Person::check(&self.link).map_err(|error| FieldError::new("link", error.what))
+    }
 }

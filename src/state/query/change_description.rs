@@ -4,14 +4,17 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, DenialSubject, DeviceId, DisclosurePolicy, Grantee, GroupName, SettingEdit,
+    Actor, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, Grantee, GroupName, Mode, Right,
+    Role, SettingEdit,
 };
 
 use super::controls::{is_reported, policy_from};
-use super::people::{credentials_from, known_login_from};
-use super::{device_from, device_restrictions, with_merged};
-use crate::records::PendingChange;
-use crate::{CommandBody, Store, StoreError, Transition};
+use super::credentials::{CredentialFilter, credentials, has_login};
+use super::grants::{grants_from, last_known_grants};
+use super::people::{credentials_from, is_linked_from, known_login_from};
+use super::{device_from, device_restrictions, groups_from, with_merged};
+use crate::records::{PendingChange, moves_imports};
+use crate::{ClockStatus, CommandBody, StateMeta, Store, StoreError, Transition};
 
 /// What a pending change does, with the names of people and devices.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,8 +30,10 @@ pub fn describe_change(
     change: &PendingChange,
 ) -> Result<ChangeDescription, StoreError> {
     let mut writer = Writer { store, notes: Vec::new() };
-    // The summary of the remaining change, that of the clocks, names no person or device.
-    let title = writer.title(&change.command.body)?.unwrap_or_else(|| change.summary.to_string());
+    let body = &change.command.body;
+    let title = writer.title(body)?.unwrap_or_else(|| body.audit_action().to_string());
+    let mut seen = BTreeSet::new();
+    writer.notes.retain(|note| seen.insert(note.clone()));
     Ok(ChangeDescription { title, notes: writer.notes })
 }
 
@@ -43,26 +48,14 @@ impl<S: Store> Writer<'_, S> {
     fn title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
             CommandBody::Grant { grantee, role, reach } => {
-                let name = match grantee {
-                    Grantee::Group(group) => format!("the members of {group}"),
-                    person @ (Grantee::Operator(_) | Grantee::Login(_)) => {
-                        self.people(&person.credential().into_iter().collect(), SAME_PERSON)?
-                    }
-                };
-                self.notes.push(match reach.is_limited() {
-                    true => {
-                        format!("The role applies to the devices of {}.", listed(reach.groups()))
-                    }
-                    false => "The role applies to all devices.".to_owned(),
-                });
-                format!(
-                    "Let {name} take part in approvals as {}",
-                    role.to_string().replace('-', " ")
-                )
+                let name = self.grantee(grantee)?;
+                self.notes.push(format!("This lets {name} {}.", gain(*role)));
+                format!("Give {name} the role {}", scoped(*role, reach))
             }
             CommandBody::LinkCredentials { credentials } => {
                 let has_login = credentials.iter().any(|one| matches!(one, Actor::Oidc(_)));
                 let names = self.people(credentials, "No longer the same person")?;
+                self.note_roles("Each of them gains", credentials)?;
                 format!(
                     "Count {names} as one person{}",
                     if has_login { "" } else { " without a login" }
@@ -71,6 +64,7 @@ impl<S: Store> Writer<'_, S> {
             CommandBody::Allow { subject } => {
                 let name = match subject {
                     DenialSubject::Identity(actor) => {
+                        self.note_roles("This person regains", [actor])?;
                         self.people(&[actor.clone()].into(), SAME_PERSON)?
                     }
                     DenialSubject::Certificate(hash) => format!("the certificate {hash}"),
@@ -85,6 +79,43 @@ impl<S: Store> Writer<'_, S> {
                     self.notes.push(format!("The erasure includes {names}."));
                 }
                 format!("Erase the personal data of {}", erase.person.user)
+            }
+            _ => return self.cluster_title(body),
+        }))
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
+    fn cluster_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+        Ok(Some(match body {
+            CommandBody::SetMode(mode) => {
+                self.notes.push(SWITCH_ENDS.to_owned());
+                match mode {
+                    Mode::Standard => self.notes.push(STANDARD_MODE.to_owned()),
+                    Mode::TwoPerson => self.note_review()?,
+                }
+                format!("Switch to {mode} mode")
+            }
+            CommandBody::StartMassRecovery(start) => {
+                self.notes.push(format!("Reason: {}", start.reason));
+                self.notes.push(
+                    "The help desk gains any number of keys that need no approval.".to_owned(),
+                );
+                format!("Start a mass recovery of {} minutes", start.duration_ms / 60_000)
+            }
+            CommandBody::AcceptClock => {
+                let (by, direction) = match StateMeta::load(self.store)?.clock_status() {
+                    ClockStatus::Trusted => {
+                        return Ok(Some("Accept the servers' clocks".to_owned()));
+                    }
+                    ClockStatus::Ahead(by) => (by, "ahead of"),
+                    ClockStatus::Behind(by) => (by, "behind"),
+                };
+                let minutes = by.as_secs() / 60;
+                let (days, hours, minutes) = (minutes / 1440, minutes / 60 % 24, minutes % 60);
+                format!(
+                    "Accept the servers' clocks, which are {days}d {hours}h {minutes}m {direction} \
+                     the counted time"
+                )
             }
             CommandBody::SetDisclosurePolicy(set) => {
                 if let Some(old) = policy_from(self.store)? {
@@ -111,12 +142,22 @@ impl<S: Store> Writer<'_, S> {
             CommandBody::ChangeDeviceState(change) => {
                 self.notes.push(format!("Reason: {}", change.reason));
                 let is_hold = change.transition == Transition::LiftHold;
-                let what = if is_hold { "Lift the legal hold" } else { "Remove the lost mark" };
+                let (what, gain) = match is_hold {
+                    true => (
+                        "Lift the legal hold",
+                        "The hold no longer prevents self-service, deletion and erasure.",
+                    ),
+                    false => (
+                        "Remove the lost mark",
+                        "The mark no longer makes the help desk and the users ask for an approval.",
+                    ),
+                };
+                self.notes.push(gain.to_owned());
                 format!("{what} of {}", self.device(change.device)?)
             }
             CommandBody::AddToGroup { device, group, installation } => {
                 self.notes.extend(installation.map(|id| format!("Installation: {id}")));
-                self.notes.push(format!("The help desk of {group} gains access to the keys."));
+                self.note_key_readers(&[group.clone()].into())?;
                 let policy = policy_from(self.store)?;
                 if !policy.is_some_and(|one| one.policy.requires_dual_control(group)) {
                     self.notes.push(format!("The group {group} is not under dual control."));
@@ -124,13 +165,21 @@ impl<S: Store> Writer<'_, S> {
                 format!("Add {} to the group {group}", self.device(*device)?)
             }
             CommandBody::RemoveFromGroup { device, group } => {
-                format!("Remove {} from the dual-control group {group}", self.device(*device)?)
+                self.notes
+                    .push(format!("The restrictions of {group} no longer apply to the keys."));
+                format!("Remove {} from the group {group}", self.device(*device)?)
             }
-            CommandBody::MergeDevice { old, new, .. } => {
-                self.notes.push("The groups of each gain access to the other's keys.".to_owned());
+            CommandBody::MergeDevice { old, new, automatic } => {
+                self.notes.push("Each device gets the restrictions of the other.".to_owned());
+                if moves_imports(*old, *new) && !automatic {
+                    self.note_key_readers(
+                        &(&groups_from(self.store, *old)? ^ &groups_from(self.store, *new)?),
+                    )?;
+                }
                 format!("Merge {} into {}", self.device(*old)?, self.device(*new)?)
             }
             CommandBody::UnmergeDevice { old } => {
+                self.notes.push("Each device loses the restrictions of the other.".to_owned());
                 format!("Undo the merge of {}", self.device(*old)?)
             }
             CommandBody::EndInheritance { volume, device } => {
@@ -143,6 +192,7 @@ impl<S: Store> Writer<'_, S> {
                 if !is_reported(self.store, change)? {
                     self.notes.push("The device has not reported this user.".to_owned());
                 }
+                self.notes.push(format!("{} gains the keys through self-service.", change.user));
                 format!("Assign the user {} to {}", change.user, self.device(change.device)?)
             }
             CommandBody::DeleteDevice { device, reason } => {
@@ -158,12 +208,88 @@ impl<S: Store> Writer<'_, S> {
         }))
     }
 
+    /// Notes every grant and every link, for the approver of the switch to two-person mode.
+    fn note_review(&mut self) -> Result<(), StoreError> {
+        self.notes.extend([KEY_HOLDERS, REVIEW].map(str::to_owned));
+        for grant in grants_from(self.store, &[])? {
+            let name = match grant.grantee.credential() {
+                Some(credential) => self.credential(&credential)?,
+                None => self.grantee(&grant.grantee)?,
+            };
+            self.notes.push(format!("Role of {name}: {}", scoped(grant.role, &grant.reach)));
+        }
+        let has_login = has_login(self.store)?;
+        for one in credentials(self.store, &CredentialFilter::Staff, None, usize::MAX)? {
+            let name = self.credential(&one.identity)?;
+            let is_certificate = matches!(one.identity, Actor::Operator(_));
+            let is_linked = is_linked_from(self.store, &one.identity)?;
+            if one.person.len() > 1 {
+                let names = self.people(&one.person, SAME_PERSON)?;
+                self.notes.push(format!("One person: {names}"));
+            } else if is_certificate && is_linked {
+                self.notes.push(format!("One person without a login: {name}"));
+            }
+            if is_certificate && has_login && !is_linked {
+                self.notes.push(format!("Not linked, so no second person for a login: {name}"));
+            }
+            for group in one.login.iter().flat_map(|login| &login.groups) {
+                self.notes.push(format!("Member of {group} at the last login: {name}"));
+            }
+            self.notes.extend(one.is_denied.then(|| format!("Denied: {name}")));
+        }
+        Ok(())
+    }
+
+    /// Notes each role that one of these credentials has.
+    fn note_roles<'b>(
+        &mut self,
+        label: &str,
+        holders: impl IntoIterator<Item = &'b Actor>,
+    ) -> Result<(), StoreError> {
+        for holder in holders {
+            for grant in last_known_grants(self.store, holder)? {
+                // The role of a group stays with the login that is its member.
+                if grant.grantee.credential().is_some() {
+                    self.notes
+                        .push(format!("{label} the role {}.", scoped(grant.role, &grant.reach)));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes who gains access to the keys of a device that joins these groups.
+    fn note_key_readers(&mut self, groups: &BTreeSet<GroupName>) -> Result<(), StoreError> {
+        for group in groups {
+            self.notes.push(format!("The help desk of {group} gains access to the keys."));
+        }
+        for grant in grants_from(self.store, &[])? {
+            let discloses = Right::DiscloseKeys.roles().contains(&grant.role);
+            if discloses && grant.reach.is_limited() && grant.reach.covers(groups) {
+                let name = self.grantee(&grant.grantee)?;
+                self.notes.push(format!("That includes {name}."));
+            }
+        }
+        Ok(())
+    }
+
+    fn grantee(&mut self, grantee: &Grantee) -> Result<String, StoreError> {
+        match grantee {
+            Grantee::Group(group) => Ok(format!("the members of {group}")),
+            person @ (Grantee::Operator(_) | Grantee::Login(_)) => {
+                self.people(&person.credential().into_iter().collect(), SAME_PERSON)
+            }
+        }
+    }
+
     /// Returns the name of a device, and notes its restrictions.
     fn device(&mut self, id: DeviceId) -> Result<String, StoreError> {
         let name = match device_from(self.store, id)? {
             Some(device) if !device.host_name.is_empty() => device.host_name.to_string(),
             Some(_) | None => format!("unnamed device {:.8}", id.to_string()),
         };
+        // A device chooses its own name.
+        self.notes.push(format!("{name} has the ID {id}."));
         let restrictions = device_restrictions(self.store, id)?;
         if restrictions.lost.is_some() {
             self.notes.push(format!("{name} is marked as lost."));
@@ -214,6 +340,29 @@ impl<S: Store> Writer<'_, S> {
 
 /// The label of a credential that is linked to one that a change names.
 const SAME_PERSON: &str = "The same person";
+
+const SWITCH_ENDS: &str = "The switch ends all approvals, a mass recovery, the other pending changes and the scheduled deletions.";
+const STANDARD_MODE: &str =
+    "Each administrator can then change everything and obtain every key alone.";
+const KEY_HOLDERS: &str =
+    "Two-person mode does not bind the holders of the root key or of the CA keys.";
+const REVIEW: &str = "One administrator may have set up all of the following. Check that nobody controls two of these people, the login provider or a destination.";
+
+fn scoped(role: Role, scope: &DeviceScope) -> String {
+    format!("{} for {scope}", role.as_str().replace('-', " "))
+}
+
+/// Returns what a role lets its holder do.
+const fn gain(role: Role) -> &'static str {
+    match role {
+        Role::HelpDesk => "obtain recovery keys",
+        Role::AdvancedHelpDesk => "obtain recovery keys, and approve the requests of others",
+        Role::ReportReader => "read the devices and the reports",
+        Role::Auditor => "read the audit log",
+        Role::Administrator => "change the cluster, and approve changes and requests for keys",
+        Role::DataMigration => "import recovery keys",
+    }
+}
 
 fn listed<'a>(groups: impl Iterator<Item = &'a GroupName>) -> String {
     let names: Vec<_> = groups.map(GroupName::as_str).collect();

@@ -1,14 +1,13 @@
 //! Queries of the disclosure controls.
 
-use holdfast_core::domain::{ApprovalId, Text};
+use holdfast_core::domain::ApprovalId;
 
-use super::links::malformed_key;
 use super::{
     SCAN_RECORDS, Source, decode_records, installation_from, key_successor, keys, read_record,
     user_domains_from,
 };
 use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
-use crate::{CommandBody, Store, StoreError, Table, UserChange};
+use crate::{Store, StoreError, Table, UserChange};
 
 /// Returns the current disclosure policy, or `None` before bootstrap.
 pub fn disclosure_policy(store: &impl Store) -> Result<Option<PolicyRecord>, StoreError> {
@@ -19,7 +18,7 @@ pub(crate) fn policy_from(source: &impl Source) -> Result<Option<PolicyRecord>, 
     read_record(source, Table::Controls, keys::POLICY)
 }
 
-/// Returns the most recently proposed mass recovery, whatever its status.
+/// Returns the most recent mass recovery, whatever its status.
 pub fn mass_recovery(store: &impl Store) -> Result<Option<MassRecovery>, StoreError> {
     mass_recovery_from(store)
 }
@@ -73,23 +72,12 @@ pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, Store
 }
 
 /// Returns at most `limit` pending changes whose numbers are above `after_id`, in ascending order.
-/// That is also the order in which they become due. The summary of an assignment says if the
-/// installation has not reported the user so far, which may be a typing error.
 pub fn pending_changes(
     store: &impl Store,
     after_id: u64,
     limit: usize,
 ) -> Result<Vec<PendingChange>, StoreError> {
-    let mut changes = pending_changes_from(store, after_id, limit)?;
-    for change in &mut changes {
-        if let CommandBody::AssignUser(assignment) = &change.command.body
-            && !is_reported(store, assignment)?
-        {
-            let text = format!("{}, which has not reported this user", change.summary);
-            change.summary = Text::free("summary", text).map_err(malformed_key(Table::Controls))?;
-        }
-    }
-    Ok(changes)
+    pending_changes_from(store, after_id, limit)
 }
 
 /// Returns true if the installation has reported the user, in any spelling.

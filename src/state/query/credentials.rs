@@ -10,7 +10,7 @@ use super::people::{
 };
 use super::{SCAN_RECORDS, decode_records, key_successor, keys, settings_from};
 use crate::records::{Grant, KnownLogin, Person};
-use crate::{Store, StoreError, Table};
+use crate::{StateMeta, Store, StoreError, Table};
 
 /// Maximum number of logins that [`CredentialFilter::WithoutRole`] selects.
 const MAX_LOGINS_WITHOUT_ROLE: usize = 50;
@@ -76,14 +76,14 @@ pub fn credentials(
         CredentialFilter::Only(listed) => found.clone_from(listed),
         CredentialFilter::WithoutRole => found = newest_logins_without_role(store)?,
     }
-    let has_login = has_login(store)?;
+    let needs_links = StateMeta::load(store)?.mode.is_two_person() && has_login(store)?;
     let page = found.into_iter().filter(|actor| Some(actor) > after).take(limit);
     page.map(|identity| {
         let is_certificate = matches!(identity, Actor::Operator(_));
         Ok(CredentialStatus {
             person: credentials_from(store, &identity)?,
             login: known_login_from(store, &identity)?,
-            needs_link: has_login && is_certificate && !is_linked_from(store, &identity)?,
+            needs_link: needs_links && is_certificate && !is_linked_from(store, &identity)?,
             grants: last_known_grants(store, &identity)?,
             is_denied: is_listed_as_denied(store, &identity)?,
             identity,

@@ -7,14 +7,15 @@ use holdfast_core::domain::{
     LoginClaims, Right, Role, Timestamp, limits,
 };
 
-use super::controls::{all_approvals, mass_recovery_from, pending_changes_from};
+use super::controls::{all_approvals, pending_changes_from};
 use super::credentials::{CredentialFilter, credentials};
 use super::denials::denied_by;
 use super::grants::applicable_grants;
-use super::people::two_people_refusal;
+use super::mode::approval_refusal;
+use super::people::credentials_from;
 use super::{key_record, key_scope, keys, read_record};
 use crate::records::{ApprovalState, ExemptionRecord, Grant, KeyRef};
-use crate::{Rejection, Store, StoreError, Table};
+use crate::{StateMeta, Store, StoreError, Table};
 
 /// The subject of a request that waits for a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,7 +23,6 @@ pub enum RequestKind {
     Key,
     Exemption,
     Change,
-    MassRecovery,
 }
 
 impl RequestKind {
@@ -32,7 +32,6 @@ impl RequestKind {
             (AuditAction::ApprovalRequest, Self::Key),
             (AuditAction::ExemptionRequest, Self::Exemption),
             (AuditAction::ChangePropose, Self::Change),
-            (AuditAction::MassRecoveryPropose, Self::MassRecovery),
         ];
         let (_, kind) = kinds.into_iter().find(|(action, _)| *action == record.action)?;
         // A proposal of settings has a further record for each value.
@@ -44,7 +43,6 @@ impl RequestKind {
             Self::Key => Right::ApproveDisclosures,
             Self::Exemption => Right::ChangeCompliance,
             Self::Change => Right::DecidePendingChanges,
-            Self::MassRecovery => Right::ChangeDisclosureControls,
         }
     }
 }
@@ -84,19 +82,22 @@ impl Decider {
         self.grants.iter().any(|grant| kind.right().roles().contains(&grant.role))
     }
 
-    /// Returns true if the request is another person's, and this credential can decide it.
+    /// Returns true if this credential can decide the request.
     pub fn can_decide(&self, store: &impl Store, request: &Request) -> Result<bool, StoreError> {
-        let has_right = |groups: &BTreeSet<GroupName>| {
-            has_confirmed_right(&self.grants, request.kind.right(), groups)
+        let has_right =
+            |groups: &BTreeSet<GroupName>| has_right(&self.grants, request.kind.right(), groups);
+        let is_own = credentials_from(store, &request.requester)?.contains(&self.actor);
+        let refusal = || {
+            let (mode, is_administrator) =
+                (StateMeta::load(store)?.mode, self.has_role_for(RequestKind::Change));
+            approval_refusal(store, mode, &request.requester, &self.actor, is_administrator)
         };
-        let obstacle = two_people_refusal(store, &request.requester, &self.actor)?;
-        let is_own = obstacle == Some(Rejection::SecondPersonRequired);
         Ok(match request.kind {
-            RequestKind::Exemption => !is_own && self.has_role_for(request.kind),
-            // A change takes effect unless it is discarded, and discarding it needs no link.
-            RequestKind::Change => !is_own && has_right(&BTreeSet::new()),
-            RequestKind::MassRecovery => obstacle.is_none() && has_right(&BTreeSet::new()),
-            RequestKind::Key if obstacle.is_some() => false,
+            // Discarding a proposal needs no link, and a refused approval names the missing one.
+            RequestKind::Exemption | RequestKind::Change => {
+                !is_own && self.has_role_for(request.kind)
+            }
+            RequestKind::Key if refusal()?.is_some() => false,
             RequestKind::Key if has_right(&BTreeSet::new()) => true,
             RequestKind::Key => {
                 for at in &request.keys {
@@ -111,7 +112,7 @@ impl Decider {
     }
 }
 
-/// Returns the key requests, the changes and the mass recovery that wait at `now`. It reads at most
+/// Returns the key requests and the proposals that wait at `now`. It reads at most
 /// [`limits::MAX_APPROVALS`] approvals and [`limits::MAX_PENDING_CHANGES`] changes.
 pub fn numbered_requests(store: &impl Store, now: Timestamp) -> Result<Vec<Request>, StoreError> {
     let mut found = Vec::new();
@@ -125,15 +126,9 @@ pub fn numbered_requests(store: &impl Store, now: Timestamp) -> Result<Vec<Reque
         }
     }
     for one in pending_changes_from(store, 0, limits::MAX_PENDING_CHANGES)? {
-        found.push(Request::new(RequestKind::Change, one.id, one.command.actor));
-    }
-    if let Some(one) = mass_recovery_from(store)?
-        && one.confirmed.is_none()
-        && one.ended.is_none()
-        && now.as_millis().saturating_sub(one.proposed_at.as_millis())
-            < limits::MASS_RECOVERY_PROPOSAL_TTL_MS
-    {
-        found.push(Request::new(RequestKind::MassRecovery, one.number, one.proposed_by));
+        if one.needs_approval() {
+            found.push(Request::new(RequestKind::Change, one.id, one.command.actor));
+        }
     }
     Ok(found)
 }
@@ -149,7 +144,6 @@ pub fn request_of_record(
     let number = record.details.number(match kind {
         RequestKind::Key => Detail::Approval,
         RequestKind::Change => Detail::Change,
-        RequestKind::MassRecovery => Detail::MassRecovery,
         RequestKind::Exemption => return exemption_of_record(store, record, now),
     });
     let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
@@ -209,14 +203,7 @@ fn staff(
     Ok(people.into_values().collect())
 }
 
-/// Returns whether a confirmed part of `grants` gives `right` for a key that is in `groups`.
-pub(crate) fn has_confirmed_right(
-    grants: &[Grant],
-    right: Right,
-    groups: &BTreeSet<GroupName>,
-) -> bool {
-    grants.iter().any(|grant| {
-        right.roles().contains(&grant.role)
-            && grant.confirmed.as_ref().is_some_and(|scope| scope.covers(groups))
-    })
+/// Returns whether one of `grants` gives `right` for a key that is in `groups`.
+pub(crate) fn has_right(grants: &[Grant], right: Right, groups: &BTreeSet<GroupName>) -> bool {
+    grants.iter().any(|grant| right.roles().contains(&grant.role) && grant.reach.covers(groups))
 }

@@ -126,9 +126,9 @@ pub(super) fn visit_logins(
 }
 
 /// Returns the logins that were last used with a group that had a grant at that time.
-pub(super) fn group_members(store: &impl Store) -> Result<Vec<Actor>, StoreError> {
+pub(super) fn group_members(source: &impl Source) -> Result<Vec<Actor>, StoreError> {
     let prefix = keys::GROUP_MEMBER_PREFIX;
-    let records = store.scan(Table::Controls, prefix, &[], usize::MAX)?;
+    let records = source.range(Table::Controls, prefix, &[], usize::MAX)?;
     let members = records.iter().map(|(key, _)| keys::parse_login(key.strip_prefix(prefix)?));
     let members = members.collect::<Option<_>>().ok_or(CodecError::Missing("login"));
     members.map_err(corruption_error(Table::Controls))

@@ -1,17 +1,14 @@
 //! The evidence in the state that the steps of the set-up of a new cluster are done.
 
-use std::collections::BTreeSet;
-
-use holdfast_core::domain::{Actor, Role, SettingGroup, Timestamp, limits};
+use holdfast_core::domain::{Actor, Role, SettingGroup};
 
 use super::backups::backups_from;
-use super::controls::pending_changes;
 use super::credentials::{CredentialFilter, CredentialStatus, credentials};
 use super::denials::denied_by;
 use super::grants::grants_from;
 use super::people::{is_current_login, two_people_refusal};
-use super::{Source, settings_from};
-use crate::{CommandBody, StateMeta, Store, StoreError, Table};
+use super::settings_from;
+use crate::{StateMeta, Store, StoreError, Table};
 
 /// The progress of one step of the set-up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -20,8 +17,6 @@ pub struct SetupStep {
     pub is_configured: bool,
     /// Whether the state has evidence that the step works.
     pub is_done: bool,
-    /// When the first pending change that concerns the step is due.
-    pub pending_until: Option<Timestamp>,
 }
 
 /// The progress of the set-up.
@@ -41,14 +36,6 @@ pub struct SetupProgress {
     pub is_rehearsed: bool,
 }
 
-/// Returns whether the cluster has never stored a key. Deleting all keys does not restore this.
-pub(crate) fn is_before_first_key(
-    source: &impl Source,
-    meta: &StateMeta,
-) -> Result<bool, StoreError> {
-    Ok(meta.keys_deleted == 0 && source.range(Table::Keys, &[], &[], 1)?.is_empty())
-}
-
 /// Returns the progress of the set-up. A grant alone is no evidence, because its certificate may
 /// never have been issued, and its group may be misspelt or empty. Only a backup at the location
 /// with the id `location` counts.
@@ -65,66 +52,39 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
     }
     let grants = grants_from(store, &[])?;
     let granted = |role| grants.iter().filter(|grant| grant.role == role).count();
-    let changes = pending_changes(store, 0, limits::MAX_PENDING_CHANGES)?;
-    let pending = |concerns: &dyn Fn(&CommandBody) -> bool| {
-        changes.iter().find(|one| concerns(&one.command.body)).map(|one| one.effective_at())
-    };
-    let pending_edit = |group| {
-        pending(&|body| {
-            matches!(body, CommandBody::EditSettings(edits)
-                if edits.iter().any(|edit| edit.definition().group == group))
-        })
-    };
     let administrators = holders(&active, Role::Administrator);
-    let separates = |linked: &BTreeSet<Actor>| {
-        let inside = administrators.iter().filter(|one| linked.contains(one)).count();
-        (1..administrators.len()).contains(&inside)
-    };
     let is_scheduled = settings.get("backup.to").is_some();
     Ok(SetupProgress {
         certificate: SetupStep {
             is_configured: settings.get("portal.certificate").is_some(),
             is_done: false,
-            pending_until: pending(&|body| {
-                matches!(body, CommandBody::EditSettings(edits)
-                    if edits.iter().any(|edit| edit.key() == "portal.certificate"))
-            }),
         },
         login: SetupStep {
             is_configured: settings.has_login(),
             is_done: active.iter().any(|one| matches!(one.identity, Actor::Oidc(_))),
-            pending_until: pending_edit(SettingGroup::Login),
         },
         second_administrator: SetupStep {
             is_configured: granted(Role::Administrator) > 1,
             is_done: has_two_people(store, &administrators)?,
-            pending_until: pending(&|body| {
-                matches!(body, CommandBody::Grant { role: Role::Administrator, .. })
-                    || matches!(body, CommandBody::LinkCredentials { credentials } if separates(credentials))
-            }),
         },
         auditor: SetupStep {
             is_configured: granted(Role::Auditor) > 0,
             is_done: !holders(&active, Role::Auditor).is_empty(),
-            pending_until: None,
         },
         backups: SetupStep {
             is_configured: is_scheduled,
             is_done: is_scheduled
                 && backups_from(store)?
                     .is_some_and(|all| all.stored.iter().any(|file| file.location == location)),
-            pending_until: pending_edit(SettingGroup::Backup),
         },
-        has_stored_key: !is_before_first_key(store, &meta)?,
+        has_stored_key: meta.keys_deleted > 0 || !store.scan(Table::Keys, &[], &[], 1)?.is_empty(),
         is_rehearsed: meta.rehearsed_at != Timestamp::default(),
     })
 }
 
-/// Returns the credentials that have a confirmed grant of `role`.
+/// Returns the credentials that have a grant of `role`.
 fn holders(active: &[CredentialStatus], role: Role) -> Vec<&Actor> {
-    let has_role = |one: &&CredentialStatus| {
-        one.grants.iter().any(|grant| grant.role == role && grant.is_confirmed())
-    };
+    let has_role = |one: &&CredentialStatus| one.grants.iter().any(|grant| grant.role == role);
     active.iter().filter(has_role).map(|one| &one.identity).collect()
 }
 

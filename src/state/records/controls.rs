@@ -87,30 +87,27 @@ pub struct PolicyRecord {
     pub set_at: Timestamp,
 }
 
-/// A mass recovery, during which the quotas are suspended, or a proposal for one.
+/// A mass recovery, during which the quotas are suspended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MassRecovery {
     /// The mass recovery's number, counted from 1 over the life of the cluster.
     pub number: u64,
-    /// How long the mass recovery suspends the quotas, in milliseconds from its confirmation.
+    /// How long the mass recovery suspends the quotas, in milliseconds.
     pub duration_ms: u64,
     pub reason: Text,
-    pub proposed_by: Actor,
-    pub proposed_at: Timestamp,
-    /// The administrator who confirmed the mass recovery proposal, and when; `None` if it is
-    /// unconfirmed.
-    pub confirmed: Option<(Actor, Timestamp)>,
-    /// The administrator who ended the mass recovery or withdrew the proposal, and when; `None` if
-    /// neither happened.
+    pub started_by: Actor,
+    pub started_at: Timestamp,
+    /// The second administrator; `None` in standard mode.
+    pub approved_by: Option<Actor>,
+    /// The administrator who ended the mass recovery early, and when.
     pub ended: Option<(Actor, Timestamp)>,
 }
 
 impl MassRecovery {
-    /// Returns the time until which the quotas are suspended, if the mass recovery was confirmed
-    /// and has not been ended.
+    /// Returns the time until which the quotas are suspended, unless the mass recovery was ended.
     pub fn until(&self) -> Option<Timestamp> {
-        let (_, at) = self.confirmed.as_ref().filter(|_| self.ended.is_none())?;
-        Some(Timestamp::from_millis(at.as_millis().saturating_add(self.duration_ms)))
+        let until = self.started_at.as_millis().saturating_add(self.duration_ms);
+        self.ended.is_none().then_some(Timestamp::from_millis(until))
     }
 }
 

@@ -8,7 +8,7 @@ use holdfast_core::domain::{Actor, DeviceId, GroupName, ProtectorId, Text, Times
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
     pub device: DeviceId,
-    /// The administrator who proposed the deletion and the one who approved it; empty if the
+    /// The administrator who requested the deletion, and its approver if any; empty if the
     /// setting `retention.retired_device_days` scheduled it.
     pub administrators: Vec<Actor>,
     pub reason: Text,

@@ -14,20 +14,11 @@ pub struct Grant {
     pub role: Role,
     /// The devices to which the grant applies.
     pub reach: DeviceScope,
-    /// The part of `reach` for which the grant counts for approvals; `None` if there is none.
-    pub confirmed: Option<DeviceScope>,
     pub granted_by: Actor,
     pub granted_at: Timestamp,
-    /// Whether the role was granted during the initial setup, before the first key was stored.
-    pub before_first_key: bool,
 }
 
 impl Grant {
-    /// Returns whether the whole grant counts for approvals.
-    pub fn is_confirmed(&self) -> bool {
-        self.confirmed.as_ref() == Some(&self.reach)
-    }
-
     /// Checks that `grantee` can have `role` for the devices of `scope`.
     ///
     /// # Errors

@@ -44,7 +44,43 @@ pub fn disclose_by(p: u8, approval: u64) -> CommandBody {
     CommandBody::Disclose(Disclose { approval: Some(approval_id(approval)), ..disclose })
 }
 
-pub fn propose_mass_recovery(minutes: u64) -> CommandBody {
+pub fn start_mass_recovery(minutes: u64) -> CommandBody {
     let (duration_ms, reason) = (minutes * 60_000, name("the update of 19 July"));
-    CommandBody::ProposeMassRecovery(ProposeMassRecovery { duration_ms, reason })
+    CommandBody::StartMassRecovery(StartMassRecovery { duration_ms, reason })
+}
+
+impl Rig {
+    /// Makes [`RUTH`] an administrator, and switches to two-person mode with her.
+    pub fn enter_two_person_mode(&mut self) {
+        if !self.machine.meta().mode.is_two_person() {
+            self.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+            self.agree(CommandBody::SetMode(Mode::TwoPerson));
+        }
+    }
+
+    /// Sends a command as [`ROOT`], and approves it as [`RUTH`] if it becomes a proposal.
+    pub fn agree(&mut self, body: CommandBody) -> Accepted {
+        match self.accept(operator(ROOT), body) {
+            Accepted::Held(held) if held.needs_approval => {
+                self.accept(operator(RUTH), CommandBody::ApproveChange(held.id))
+            }
+            accepted => accepted,
+        }
+    }
+
+    /// Makes a command take effect: with two-person mode if it sets dual control, with the second
+    /// administrator if it needs one, and after its waiting time if it has one.
+    pub fn enact(&mut self, body: CommandBody) {
+        if matches!(&body, CommandBody::SetDisclosurePolicy(set) if set.policy.has_dual_control()) {
+            self.enter_two_person_mode();
+        }
+        if let Accepted::Held(held) = self.agree(body) {
+            let wait_ms = held.effective_at.as_millis().saturating_sub(self.now);
+            self.now += wait_ms;
+            self.elapsed_ms = self.elapsed_ms.map(|elapsed_ms| elapsed_ms + wait_ms);
+            self.accept(node(1), CommandBody::ApplyDueChanges);
+            assert_eq!(self.last_audit().action, AuditAction::ChangeDue);
+            assert_eq!(self.last_audit().outcome, AuditOutcome::Ok);
+        }
+    }
 }

@@ -47,7 +47,7 @@ fn requested(rig: &mut Rig, who: &str, p: u8) -> u64 {
 }
 
 fn proposed(rig: &mut Rig, minutes: u64) -> u64 {
-    match rig.accept(operator(ROOT), propose_mass_recovery(minutes)) {
+    match rig.accept(operator(ROOT), start_mass_recovery(minutes)) {
         Accepted::MassRecoveryProposed { number } => number,
         other => panic!("{other:?}"),
     }

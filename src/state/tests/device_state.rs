@@ -118,7 +118,7 @@ fn the_key_of_a_lost_device_needs_an_approval_that_was_requested_after_the_mark(
     let plain = || disclose_of(1, 0, Some("eve"));
     rig.send(operator(HUGO), 1, plain()).outcome.unwrap();
     rig.send(operator(HUGO), 2, disclose_by(1, 1)).outcome.unwrap();
-    rig.accept(operator(ROOT), propose_mass_recovery(60));
+    rig.accept(operator(ROOT), start_mass_recovery(60));
     rig.accept(operator(RUTH), CommandBody::ConfirmMassRecovery(1));
     rig.accept(operator(ROOT), change_state(1, MarkLost));
     let outdated = Rejection::ApprovalPredatesLoss;

@@ -133,7 +133,7 @@ fn responses_round_trip_through_the_codec() {
         rig.run(operator(HUGO), CommandBody::FindKeys(FindQuery::Device(device(1)))),
         rig.run(operator(ROOT), grant("x", Role::Auditor)),
         rig.run(operator(HUGO), request_approval(1)),
-        rig.run(operator(ROOT), propose_mass_recovery(60)),
+        rig.run(operator(ROOT), start_mass_recovery(60)),
         rig.run(operator(ROOT), CommandBody::AuditRead { details: note("all") }),
         rig.entry(Entry::Blank),
     ];

@@ -71,7 +71,7 @@ fn commands() -> Vec<Command> {
         decide_approval(1, true),
         disclose_by(1, 1),
         decide_approval(1, false),
-        propose_mass_recovery(60),
+        start_mass_recovery(60),
         CommandBody::ConfirmMassRecovery(1),
         CommandBody::EndMassRecovery(1),
         grant(RUTH, Role::Administrator),
@@ -205,7 +205,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::RequestExemption(_)
         | CommandBody::DecideExemption(_)
         | CommandBody::DecideApproval(_)
-        | CommandBody::ProposeMassRecovery(_)
+        | CommandBody::StartMassRecovery(_)
         | CommandBody::ConfirmMassRecovery(_)
         | CommandBody::ApproveChange(_)
         | CommandBody::CancelChange(_)

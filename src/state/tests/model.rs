@@ -275,7 +275,7 @@ impl Model {
                 CommandBody::SetDisclosurePolicy(_)
                 | CommandBody::RequestApproval(_)
                 | CommandBody::DecideApproval(_)
-                | CommandBody::ProposeMassRecovery(_)
+                | CommandBody::StartMassRecovery(_)
                 | CommandBody::ConfirmMassRecovery(_)
                 | CommandBody::LinkCredentials { .. }
                 | CommandBody::RecordLogin

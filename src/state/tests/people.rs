@@ -59,7 +59,7 @@ fn approvals(rig: &mut Rig, first: &Actor, second: &Actor) -> [Result<(), Reject
     let key = run(rig, second, decide_approval(id.get(), true));
     run(rig, first, add_to_group(2, &format!("site-{id}"))).unwrap();
     let change = run(rig, second, ApproveChange(last_change(rig)));
-    run(rig, first, propose_mass_recovery(60)).unwrap();
+    run(rig, first, start_mass_recovery(60)).unwrap();
     let number = rig.machine.meta().mass_recoveries;
     let mass_recovery = run(rig, second, ConfirmMassRecovery(number));
     run(rig, first, CommandBody::EndMassRecovery(number)).unwrap();

@@ -6,8 +6,8 @@ use holdfast_proto::v1::{self, RootKeySource};
 use serde::Serialize;
 
 const ROOT_KEY_UNENCRYPTED: &str = "anyone who obtains such a disk, or a snapshot of it, can read every recovery key without an audit record";
-const ROOT_KEY_HOLDER: &str = "dual control does not bind a person who has the root key, which is not protected by key shares: root on a server, or the holder of a copy of that key and a backup, can read every recovery key without an approval or an audit record";
-const CA_KEY_HOLDER: &str = "dual control does not bind a person who can use the key of the operator CA or the node CA: that person can act in a colleague's name, and so approve their own requests and changes. The cluster cannot see who holds these keys";
+const ROOT_KEY_HOLDER: &str = "two-person mode does not bind a person who has the root key, which is not protected by key shares: root on a server, or the holder of a copy of that key and a backup, can read every recovery key without an approval or an audit record";
+const CA_KEY_HOLDER: &str = "two-person mode does not bind a person who can use the key of the operator CA or the node CA: that person can act in a colleague's name, and so approve their own requests and changes. The cluster cannot see who holds these keys";
 
 /// A property of the cluster that an administrator should know, and that needs no immediate action.
 #[derive(Debug, Serialize)]
@@ -37,7 +37,7 @@ pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
                 "{summary}. Run `holdfast root-key protect` on a host with a TPM, or see \"Choose where servers keep the root key\" in the manual"
             ),
             NoticeKind::RootKeyHolder | NoticeKind::CaKeyHolder => {
-                format!("{summary} (see \"Set disclosure quotas and dual control\" in the manual)")
+                format!("{summary} (see \"The two modes\" in the manual)")
             }
         };
         notices.push(NoticeView { kind, message, summary: summary.to_owned() });
@@ -53,7 +53,7 @@ pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
         let message = format!("the root key is unencrypted on {nodes}: {ROOT_KEY_UNENCRYPTED}");
         add(NoticeKind::RootKeyUnencrypted, &message);
     }
-    if status.dual_control {
+    if status.two_person_mode {
         // Shares protect nothing while a server is configured to read the whole key.
         let is_stored = status.members.iter().any(|member| {
             !matches!(member.root_key_source(), RootKeySource::Unspecified | RootKeySource::Memory)
@@ -87,7 +87,7 @@ mod tests {
     fn notices_follow_the_evidence_and_never_change_the_exit_code() {
         use RootKeySource::{Command, Credential, File, Memory, Unspecified};
         let (plain, root, ca) = ("root-key-unencrypted", "root-key-holder", "ca-key-holder");
-        for (sources, dual_control, root_key_split, expected) in [
+        for (sources, two_person_mode, root_key_split, expected) in [
             ([Credential, Command, Memory], false, false, &[][..]),
             ([Credential, File, Credential], false, false, &[plain]),
             ([Credential, File, Credential], true, false, &[plain, root, ca]),
@@ -107,7 +107,7 @@ mod tests {
             let view = StatusView::from(v1::GetStatusResponse {
                 leader_id: 1,
                 members: (1..).zip(sources).map(member).collect(),
-                dual_control,
+                two_person_mode,
                 root_key_split,
                 ..Default::default()
             });

@@ -19,7 +19,7 @@ pub enum AuditAction {
     Disclose,
     /// A role was granted.
     Grant,
-    /// A new grant was confirmed, so that it counts for approvals.
+    /// A new grant was confirmed, which only 0.1.0 records.
     GrantConfirm,
     /// Credentials were linked as one person, or a certificate was marked as having no login.
     UserLink,
@@ -94,11 +94,15 @@ pub enum AuditAction {
     ApprovalDeny,
     /// The disclosure quotas or the groups under dual control were set.
     DisclosurePolicy,
-    /// An administrator proposed a mass recovery, which lifts the quotas temporarily.
+    /// An administrator proposed a mass recovery, which only 0.1.0 records.
     MassRecoveryPropose,
-    /// A second administrator confirmed the mass recovery: the quotas are lifted.
+    /// A second administrator confirmed the mass recovery, which only 0.1.0 records.
     MassRecoveryConfirm,
-    /// An administrator ended the mass recovery or withdrew the proposal.
+    /// A mass recovery began, which lifts the quotas temporarily.
+    MassRecoveryStart,
+    /// Two administrators switched between standard mode and two-person mode.
+    ModeChange,
+    /// An administrator ended the mass recovery.
     MassRecoveryEnd,
     /// A command that loosens a control was stored as a pending change.
     ChangePropose,
@@ -179,7 +183,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 82] = [
+    pub const ALL: [Self; 84] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -224,6 +228,8 @@ impl AuditAction {
         Self::DisclosurePolicy,
         Self::MassRecoveryPropose,
         Self::MassRecoveryConfirm,
+        Self::MassRecoveryStart,
+        Self::ModeChange,
         Self::MassRecoveryEnd,
         Self::ChangePropose,
         Self::ChangeApprove,
@@ -312,6 +318,8 @@ impl AuditAction {
             Self::DisclosurePolicy => "disclosure-policy",
             Self::MassRecoveryPropose => "mass-recovery-propose",
             Self::MassRecoveryConfirm => "mass-recovery-confirm",
+            Self::MassRecoveryStart => "mass-recovery-start",
+            Self::ModeChange => "mode-change",
             Self::MassRecoveryEnd => "mass-recovery-end",
             Self::ChangePropose => "change-propose",
             Self::ChangeApprove => "change-approve",

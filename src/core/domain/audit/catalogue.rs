@@ -76,7 +76,8 @@ macro_rules! details {
                 match self { $(Self::$detail => details!(@is_list $($list)?)),+ }
             }
 
-            /// Returns the English phrase, in which `{}` is replaced by the values.
+            /// Returns the English phrase, in which `{}` is replaced by the values. It is empty for
+            /// a detail that only programs read.
             pub const fn phrase(self) -> &'static str {
                 match self { $(Self::$detail => $phrase),+ }
             }
@@ -103,6 +104,12 @@ details! {
     Requester = "requester", Login, " for {}";
     /// The user who gave the approval.
     Approver = "approver", Login, " by {}";
+    /// Set if an administrator approved their own request, which standard mode permits.
+    SelfApproved = "self_approved", Flag, "approved by the requester";
+    /// The new mode: `standard` or `two-person`.
+    Mode = "mode", Name, "{} mode";
+    /// Set if one administrator made a change in standard mode that needs two in two-person mode.
+    Sensitive = "sensitive", Flag, "";
     /// The number of a mass recovery.
     MassRecovery = "mass_recovery", Number, "mass recovery {}";
     /// Set if the key package was disclosed with the key.
@@ -126,6 +133,8 @@ details! {
     OldGroups = "old_groups", Name list, "previously for devices of {}";
     /// Set if the replaced or revoked grant applied to all devices.
     OldAllDevices = "old_all_devices", Flag, "previously for all devices";
+    /// Set if the root key approved the change in place of a second administrator.
+    RootKey = "root_key", Flag, "approved with the root key";
     /// The roles of a login, each as `ROLE` or `ROLE:GROUP`.
     Roles = "roles", Name list, "as {}";
     /// The identity that was denied, allowed or revoked.
@@ -361,6 +370,8 @@ codes! {
     ReportExport = "report-export", "all records, for an export of reports";
     Superseded = "superseded", "superseded by a later command";
     AdministratorRevoked = "administrator-revoked", "the administrator was revoked or denied";
+    ModeChanged = "mode-changed", "the mode was switched";
+    ReviewOutdated = "review-outdated", "a grant, a link, a denial or a reviewed setting was changed";
     ProviderChanged = "provider-changed", "the identity provider was changed";
     UserErased = "user-erased", "the change named a user who was erased";
     DeviceMerged = "device-merged", "the device was merged with another record";

@@ -144,7 +144,9 @@ impl AuditDetails {
     ) -> String {
         let mut text = String::new();
         for (detail, values) in &self.0 {
-            let Some(phrase) = phrase(*detail) else { continue };
+            let Some(phrase) = phrase(*detail).filter(|phrase| !phrase.is_empty()) else {
+                continue;
+            };
             let shown = values.iter().map(|one| value(*detail, one));
             // A phrase that begins with a separator continues the previous phrase.
             let separators = [' ', ':'];

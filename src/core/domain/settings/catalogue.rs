@@ -1,5 +1,5 @@
-//! The catalogue of the settings, with one row for each: its name, kind and default, the changes
-//! that loosen a control, and its description.
+//! The catalogue of the settings, with one row for each: its name, kind, default, class and
+//! description.
 
 use std::fmt;
 
@@ -96,28 +96,17 @@ impl fmt::Display for SettingKind {
     }
 }
 
-/// The changes of a setting that loosen a control while its group is in use. Such a change waits
-/// for a second administrator or for a delay.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loosening {
-    /// Every change. This is the choice for a setting whose changes are not known to be harmless.
-    Any,
-    /// No change.
-    Never,
-    /// A longer period in which something is allowed. `off` is the shortest.
-    Longer,
-    /// A shorter period for which something is kept. `off` is the longest.
-    Shorter,
-    /// The same as `Shorter`, but the delay never replaces the approval, because keys or
-    /// evidence are deleted.
-    ShorterOnApproval,
-    /// A change to this value.
-    To(&'static str),
-    /// Every change except the removal of the setting, or of all entries of the table.
-    UnlessRemoved,
-    /// A change that lifts a restriction of logins, even while they are off. The setting stays when
-    /// its section is switched off, so that switching it off and on cannot drop the restriction.
-    Lifted,
+/// What a change of a setting needs, with the strictest class last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SettingClass {
+    /// One administrator changes the setting in both modes. Every secret has this class, because
+    /// its account and its host are settings of their own.
+    Alone,
+    /// Every change needs two administrators in two-person mode.
+    Two,
+    /// The setting is a retention period. A shorter one needs two administrators in two-person
+    /// mode, and waits in both modes. One administrator extends it.
+    Destructive,
 }
 
 /// The definition of a setting.
@@ -129,14 +118,14 @@ pub struct SettingDefinition {
     pub kind: SettingKind,
     /// The value that applies while the setting is not set; empty if there is none.
     pub default: &'static str,
-    pub(super) loosening: Loosening,
+    pub class: SettingClass,
     pub description: &'static str,
 }
 
 macro_rules! catalogue {
     ($($group:ident { $(
         $name:literal: $kind:ident $(($($bounds:expr),+))? = $default:literal,
-        $loosening:ident $(($value:literal))?, $about:literal;
+        $class:ident, $about:literal;
     )+ })+) => {
         /// All settings, in the order in which they are shown.
         pub const SETTINGS: &[SettingDefinition] = &[$($(SettingDefinition {
@@ -144,7 +133,7 @@ macro_rules! catalogue {
             group: SettingGroup::$group,
             kind: SettingKind::$kind $(($($bounds),+))?,
             default: $default,
-            loosening: Loosening::$loosening $(($value))?,
+            class: SettingClass::$class,
             description: $about,
         },)+)+];
     };
@@ -154,145 +143,141 @@ catalogue! {
     Device {
         // A device on leave must not be retired. A retired device keeps its keys, and any
         // administrator can retire one.
-        "device.retire_after_days": Days(30, 3650) = "off", Never,
+        "device.retire_after_days": Days(30, 3650) = "off", Alone,
             "Days without contact until a device is retired";
-        "device.expired_renewal_days": Days(1, 3650) = "365", Longer,
+        "device.expired_renewal_days": Days(1, 3650) = "365", Two,
             "Days for which a device can still renew its expired certificate";
     }
     Retention {
         "retention.audit_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "off",
-            ShorterOnApproval,
+            Destructive,
             "Days until audit records are archived and dropped";
         "retention.privileged_caller_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "730",
-            ShorterOnApproval,
+            Destructive,
             "Days until the caller and the approver of a privileged action can be erased";
-        "retention.retired_device_days": Days(30, 36_500) = "off", ShorterOnApproval,
+        "retention.retired_device_days": Days(30, 36_500) = "off", Destructive,
             "Days until a retired device is scheduled for deletion";
     }
     User {
-        "user.domains": Domains = "", Any,
+        "user.domains": Domains = "", Two,
             "Domains in which equal user names are one person, such as \
              corp.example=CORP,lab.example";
-        "self_service.users": Choice(&["primary", "recent"]) = "primary", To("recent"),
+        "self_service.users": Choice(&["primary", "recent"]) = "primary", Two,
             "Users of a device who get self-service: the assigned or primary user, or everyone \
              who logged in recently";
     }
     RecordsFile {
-        "audit.records_file": Text = "", Any,
+        "audit.records_file": Text = "", Two,
             "File on each server to which the leader appends audit records: an absolute path \
              that ends in .jsonl, outside the data directory and the syslog spool";
     }
     Syslog {
-        "audit.syslog": Text = "", Any,
+        "audit.syslog": Text = "", Two,
             "Syslog server for checkpoints and audit records: tls://HOST:PORT or tcp://HOST:PORT";
-        "audit.syslog_ca": File = "", Any, "CA (PEM) of the syslog server; required for tls://";
+        "audit.syslog_ca": File = "", Two, "CA (PEM) of the syslog server; required for tls://";
     }
     Webhook {
-        "audit.webhook": Text = "", Any, "HTTPS URL to which the leader posts audit records";
-        "audit.webhook_ca": File = "", Any, "The only CAs (PEM) that verify the webhook; required";
-        "audit.webhook_secret": Secret = "", Any,
+        "audit.webhook": Text = "", Two, "HTTPS URL to which the leader posts audit records";
+        "audit.webhook_ca": File = "", Two, "The only CAs (PEM) that verify the webhook; required";
+        "audit.webhook_secret": Secret = "", Alone,
             "Secret that signs webhook requests: whsec_ and 24 to 64 bytes in Base64; required";
     }
     Mail {
-        "mail.server": Text = "", Any,
+        "mail.server": Text = "", Two,
             "SMTP server that notifies users of disclosures, such as smtps://HOST or \
              smtp://HOST?tls=required";
-        "mail.from": Text = "", Any, "Sender, such as Holdfast <holdfast@example.org>; required";
-        "mail.user": Text = "", Any,
+        "mail.from": Text = "", Two, "Sender, such as Holdfast <holdfast@example.org>; required";
+        "mail.user": Text = "", Two,
             "User name for SMTP authentication; mail.server must enforce TLS";
-        "mail.password": Secret = "", Any, "Password of mail.user";
-        "mail.addresses": Table = "", Any,
+        "mail.password": Secret = "", Alone, "Password of mail.user";
+        "mail.addresses": Table = "", Two,
             "Address template of each account domain, such as {name}@corp.example; required";
     }
     Backup {
-        "backup.to": Text = "", Any,
+        "backup.to": Text = "", Two,
             "Location of scheduled backups: s3://BUCKET/PREFIX, or the absolute path of a \
              directory on each server, outside the data directory and the syslog spool";
-        "backup.at": List = "02:00", Never, "Times of day of the backups, as HH:MM in UTC";
-        "backup.keep_days": Text = "7", Shorter, "Number of recent days whose last backup is kept";
-        "backup.keep_weeks": Text = "4", Shorter,
+        "backup.at": List = "02:00", Alone, "Times of day of the backups, as HH:MM in UTC";
+        "backup.keep_days": Text = "7", Destructive, "Number of recent days whose last backup is kept";
+        "backup.keep_weeks": Text = "4", Destructive,
             "Number of recent weeks whose last backup is kept";
-        "backup.keep_months": Text = "12", Shorter,
+        "backup.keep_months": Text = "12", Destructive,
             "Number of recent months whose last backup is kept";
-        "backup.deleted_by": Choice(&["holdfast", "store"]) = "holdfast", Any,
+        "backup.deleted_by": Choice(&["holdfast", "store"]) = "holdfast", Destructive,
             "Who deletes expired backups: the servers, or a lifecycle rule of the store";
-        "backup.accept_loss_before": Text = "", UnlessRemoved,
+        "backup.accept_loss_before": Text = "", Two,
             "Date or time before which a missing or altered backup or audit archive is no fault";
-        "backup.access_key_id": Text = "", Any, "Access key id; required for s3://";
-        "backup.secret_access_key": Secret = "", Any, "Secret access key; required for s3://";
-        "backup.region": Text = "", Any, "Region of the bucket";
-        "backup.endpoint": Text = "", Any, "URL of the object store, unless it is Amazon S3";
-        "backup.ca": File = "", Any, "CAs (PEM) of the object store, instead of the system's";
+        "backup.access_key_id": Text = "", Two, "Access key id; required for s3://";
+        "backup.secret_access_key": Secret = "", Alone, "Secret access key; required for s3://";
+        "backup.region": Text = "", Two, "Region of the bucket";
+        "backup.endpoint": Text = "", Two, "URL of the object store, unless it is Amazon S3";
+        "backup.ca": File = "", Two, "CAs (PEM) of the object store, instead of the system's";
     }
     Login {
-        "oidc.issuer": Text = "", Any,
+        "oidc.issuer": Text = "", Two,
             "Issuer URL of the OIDC provider, exactly as in the iss claim";
-        "oidc.ca": File = "", Any, "The only CAs (PEM) that verify the provider; required";
-        "oidc.audience": Text = "", UnlessRemoved,
+        "oidc.ca": File = "", Two, "The only CAs (PEM) that verify the provider; required";
+        "oidc.audience": Text = "", Two,
             "The provider's identifier for this cluster in access tokens, never that of a client; \
              without it, the API accepts none of the provider's tokens";
-        "oidc.algorithms": List = "RS256,ES256", Any,
+        "oidc.algorithms": List = "RS256,ES256", Two,
             "Accepted signature algorithms of access tokens";
-        "oidc.subject_claim": Text = "sub", Any,
+        "oidc.subject_claim": Text = "sub", Two,
             "Claim that permanently identifies a user; a change gives every user a new identity";
-        "oidc.group_claim": Text = "groups", Any, "Claim that lists a user's groups";
-        "oidc.second_factor_acr": List = "", Lifted,
+        "oidc.group_claim": Text = "groups", Two, "Claim that lists a user's groups";
+        "oidc.second_factor_acr": List = "", Two,
             "Values of acr that prove a second factor, which a login then needs to obtain a key, to \
              approve and to change anything";
-        "oidc.second_factor_amr": List = "", Lifted,
+        "oidc.second_factor_amr": List = "", Two,
             "Values of amr that prove a second factor, such as mfa,otp";
-        "oidc.max_age_s": Text = "900", Any,
+        "oidc.max_age_s": Text = "900", Two,
             "Maximum age of an access token, in seconds (60 to 900)";
-        "oidc.leeway_s": Text = "30", Any,
+        "oidc.leeway_s": Text = "30", Two,
             "Allowed clock skew to the provider, in seconds (0 to 120)";
-        "oidc.keys_refresh_s": Text = "300", Any,
+        "oidc.keys_refresh_s": Text = "300", Two,
             "Seconds between fetches of the provider's signing keys (1 to 3600)";
-        "oidc.keys_max_age_s": Text = "3600", Any,
+        "oidc.keys_max_age_s": Text = "3600", Two,
             "Seconds for which signing keys stay valid while they cannot be fetched";
-        "directory.controllers": List = "", Any,
+        "directory.controllers": List = "", Two,
             "One to four Active Directory controllers, as ldaps://HOST or ldaps://HOST:PORT";
-        "directory.ca": File = "", Any,
+        "directory.ca": File = "", Two,
             "CA (PEM) of the controllers' certificates, or those certificates; required";
-        "directory.user": Text = "", Any,
+        "directory.user": Text = "", Two,
             "Unprivileged account that looks up people and groups, as NAME@DOMAIN; required";
-        // Like portal.client_secret, this proves the server's identity to an unchanged provider.
-        "directory.password": Secret = "", Never, "Password of directory.user; required";
-        // The remaining domains decide whom a user name without a domain belongs to.
-        "self_service.claims": Table = "", UnlessRemoved,
+        "directory.password": Secret = "", Alone, "Password of directory.user; required";
+        "self_service.claims": Table = "", Two,
             "Claim with the account name in each account domain, or sAMAccountName with Active \
              Directory; enables self-service";
-        "self_service.without": List = "", Lifted,
+        "self_service.without": List = "", Two,
             "Device groups that are excluded from self-service";
-        "portal.client_id": Text = "", UnlessRemoved, "The portal's client id at the OIDC provider";
-        "portal.client_secret": Secret = "", Never, "The portal's client secret, if it has one";
-        "portal.scope": Text = "", Any,
+        "portal.client_id": Text = "", Two, "The portal's client id at the OIDC provider";
+        "portal.client_secret": Secret = "", Alone, "The portal's client secret, if it has one";
+        "portal.scope": Text = "", Two,
             "OAuth scopes, instead of openid and those of profile, email and groups that the \
              provider lists";
-        "portal.resource": Text = "", Any,
+        "portal.resource": Text = "", Two,
             "Resource indicator (RFC 8707), if the provider needs one";
-        "portal.max_login_age_s": Text = "3600", Any,
+        "portal.max_login_age_s": Text = "3600", Two,
             "Seconds until a person must authenticate at the provider again (300 to 28800)";
-        // A default is not stored, so a return to `strict` is a removal and applies at once.
         "portal.reauthentication": Choice(&["strict", "max-age", "prompt", "off"]) = "strict",
-            UnlessRemoved,
+            Two,
             "What a login demands of the provider: prompt=login and max_age, one of them, or \
              neither; without max_age, a session at the provider is enough to log in";
     }
     Portal {
-        "portal.url": Text = "", Any,
+        "portal.url": Text = "", Two,
             "The portal's only URL, such as https://keys.example.org; required for logins other \
              than with a certificate";
-        "portal.self_service_url": Text = "", Any, "URL of the port at portal_self_service_listen";
-        "portal.certificate": File = "", Any,
+        "portal.self_service_url": Text = "", Two, "URL of the port at portal_self_service_listen";
+        "portal.certificate": File = "", Two,
             "Certificate chain (PEM) for the portal's URLs, which all servers present instead of \
              their own";
-        // Only the key of the certificate is valid, so a change of the key alone changes nothing.
-        "portal.private_key": Secret = "", Never, "Private key (PEM) of portal.certificate";
-        "portal.notice": Text = "", Never, "Notice that users see first, such as opening hours";
-        "portal.help_desk": Text = "", Never, "Telephone number or https:// URL of the help desk";
-        "portal.color": Text = "", Never,
+        "portal.private_key": Secret = "", Alone, "Private key (PEM) of portal.certificate";
+        "portal.notice": Text = "", Alone, "Notice that users see first, such as opening hours";
+        "portal.help_desk": Text = "", Alone, "Telephone number or https:// URL of the help desk";
+        "portal.color": Text = "", Alone,
             "Colour of links and buttons, as #rrggbb, under white text";
-        "portal.logo": File = "", Never, "Logo: an SVG or PNG file of at most 32 KiB";
+        "portal.logo": File = "", Alone, "Logo: an SVG or PNG file of at most 32 KiB";
     }
 }
 

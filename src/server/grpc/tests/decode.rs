@@ -136,10 +136,10 @@ fn disclosure_control_requests_are_accepted_only_within_their_limits() {
     assert_eq!(field(read(none)), "policy");
     assert!(read(proposal()).is_ok());
     for duration_ms in [299_999, limits::MASS_RECOVERY_MS.end() + 1] {
-        let wrong = v1::ProposeMassRecoveryRequest { duration_ms, ..proposal() };
+        let wrong = v1::StartMassRecoveryRequest { duration_ms, ..proposal() };
         assert_eq!(field(read(wrong)), "duration_ms");
     }
-    let silent = v1::ProposeMassRecoveryRequest { reason: String::new(), ..proposal() };
+    let silent = v1::StartMassRecoveryRequest { reason: String::new(), ..proposal() };
     assert_eq!(field(read(silent)), "reason");
     let none = v1::EndMassRecoveryRequest { request_id: ID.into(), number: 0 };
     assert_eq!(field(read(none)), "number");

@@ -57,7 +57,7 @@ fn disclosure_control_decoders_survive_arbitrary_bytes() {
     survives(vec![request], is_valid::<v1::RequestApprovalRequest>);
     survives(vec![valid::decision().encode_to_vec()], is_valid::<v1::DecideApprovalRequest>);
     survives(vec![valid::policy().encode_to_vec()], is_valid::<v1::SetDisclosurePolicyRequest>);
-    survives(vec![valid::proposal().encode_to_vec()], is_valid::<v1::ProposeMassRecoveryRequest>);
+    survives(vec![valid::proposal().encode_to_vec()], is_valid::<v1::StartMassRecoveryRequest>);
 }
 
 #[test]

@@ -140,10 +140,10 @@ pub(super) fn policy() -> v1::SetDisclosurePolicyRequest {
     v1::SetDisclosurePolicyRequest { request_id: ID.into(), revision: 3, policy: Some(policy) }
 }
 
-pub(super) fn proposal() -> v1::ProposeMassRecoveryRequest {
+pub(super) fn proposal() -> v1::StartMassRecoveryRequest {
     let reason = "r".repeat(limits::MAX_NAME_BYTES);
     let duration_ms = *limits::MASS_RECOVERY_MS.end();
-    v1::ProposeMassRecoveryRequest { request_id: ID.into(), duration_ms, reason }
+    v1::StartMassRecoveryRequest { request_id: ID.into(), duration_ms, reason }
 }
 
 pub(super) fn node(id: u64) -> v1::NodeSpec {

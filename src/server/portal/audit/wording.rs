@@ -56,6 +56,8 @@ pub(super) fn action(name: &str) -> String {
         Ok(AuditAction::DisclosurePolicy) => "Change disclosure limits",
         Ok(AuditAction::MassRecoveryPropose) => "Propose mass recovery",
         Ok(AuditAction::MassRecoveryConfirm) => "Confirm mass recovery",
+        Ok(AuditAction::MassRecoveryStart) => "Start mass recovery",
+        Ok(AuditAction::ModeChange) => "Switch mode",
         Ok(AuditAction::MassRecoveryEnd) => "End mass recovery",
         Ok(AuditAction::ChangePropose) => "Propose change",
         Ok(AuditAction::ChangeApprove) => "Approve change",

@@ -131,7 +131,7 @@ async fn logout_ends_and_audits_a_session_whose_roles_have_expired() {
 #[tokio::test]
 async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
     use holdfast_auth::Operation;
-    use holdfast_state::{CommandBody, ProposeMassRecovery};
+    use holdfast_state::{CommandBody, StartMassRecovery};
 
     use holdfast_core::crypto::testing::days_from_now;
     use holdfast_core::domain::Actor;
@@ -147,9 +147,9 @@ async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
         holdfast_auth::Caller::from_token(login, days_from_now(1), claims, None)
     });
     let reason = holdfast_core::domain::Text::name("reason", "INC-9000".to_owned()).unwrap();
-    let propose = ProposeMassRecovery { duration_ms: 3_600_000, reason };
-    let permit = bench.permit(&root, Operation::ProposeMassRecovery).unwrap();
-    let body = CommandBody::ProposeMassRecovery(propose);
+    let propose = StartMassRecovery { duration_ms: 3_600_000, reason };
+    let permit = bench.permit(&root, Operation::StartMassRecovery).unwrap();
+    let body = CommandBody::StartMassRecovery(propose);
     bench.context.propose(&permit, harness::request(61), body).await.unwrap();
     let permit = bench.permit(&ada, Operation::ConfirmMassRecovery).unwrap();
     let body = CommandBody::ConfirmMassRecovery(1);

@@ -37,7 +37,7 @@ fn an_administrator_cannot_make_a_second_identity_into_the_second_person() {
         rig.accept(operator(ROOT), grant("puppet", role));
     }
     let number = requested(&mut rig, HUGO, 4);
-    for body in [request_approval(4), decide_approval(number, true), propose_mass_recovery(60)] {
+    for body in [request_approval(4), decide_approval(number, true), start_mass_recovery(60)] {
         let refused = rig.refuse(operator("puppet"), body);
         assert_eq!(refused, Rejection::GrantNotConfirmed(operator("puppet")));
     }

@@ -52,7 +52,7 @@ fn one_administrator_cannot_suspend_the_quotas() {
     let number = proposed(&mut rig, 60);
     assert_eq!(rig.refuse(operator(ROOT), confirm(number)), Rejection::SecondPersonRequired);
     for who in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
-        for body in [propose_mass_recovery(60), confirm(number), end(number)] {
+        for body in [start_mass_recovery(60), confirm(number), end(number)] {
             let refused = rig.refuse(who.clone(), body);
             assert!(matches!(refused, Rejection::NotGranted { .. }), "{who}: {refused}");
         }
@@ -76,7 +76,7 @@ fn only_the_latest_proposal_can_be_confirmed_once_and_in_time() {
     rig.accept(operator(RUTH), confirm(third));
     let until = at(rig.now + HOUR);
     assert_eq!(
-        rig.refuse(operator(ROOT), propose_mass_recovery(5)),
+        rig.refuse(operator(ROOT), start_mass_recovery(5)),
         Rejection::MassRecoveryOn(until)
     );
     rig.now += 30 * MINUTE;
@@ -141,8 +141,8 @@ fn mass_recovery_does_not_override_a_seal() {
 #[test]
 fn repeated_proposal_and_confirmation_are_idempotent() {
     let mut rig = rig_with_controls(one_an_hour);
-    let first = rig.send(operator(ROOT), 7, propose_mass_recovery(60)).outcome;
-    assert_eq!(rig.send(operator(ROOT), 7, propose_mass_recovery(60)).outcome, first);
+    let first = rig.send(operator(ROOT), 7, start_mass_recovery(60)).outcome;
+    assert_eq!(rig.send(operator(ROOT), 7, start_mass_recovery(60)).outcome, first);
     let confirmed = Ok(Accepted::Done { changed: true });
     assert_eq!(rig.send(operator(RUTH), 8, confirm(1)).outcome, confirmed);
     let until = rig.machine.meta().mass_recovery_until;

@@ -76,7 +76,7 @@ fn body(operation: &ControlOperation, model: &Model) -> CommandBody {
                 with_dual_control(parts);
             }
         }),
-        ControlOperation::Propose(minutes) => propose_mass_recovery(*minutes),
+        ControlOperation::Propose(minutes) => start_mass_recovery(*minutes),
         ControlOperation::Confirm(number) => CommandBody::ConfirmMassRecovery(*number),
         ControlOperation::End(number) => CommandBody::EndMassRecovery(*number),
         ControlOperation::ApproveChange => CommandBody::ApproveChange(model.changes),

@@ -1,0 +1,92 @@
+//! The queries by which the two modes decide.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    Actor, DeviceId, GroupName, KeyVersion, Mode, Role, SettingGroup, limits,
+};
+
+use super::grants::{grants_from, is_still_administrator};
+use super::people::{credentials_from, group_members, is_current_login, two_people_refusal};
+use super::restrictions::{device_restrictions, restrictions};
+use super::volumes::volumes_of_device;
+use super::{Source, device_from, imports_from, referenced_key, settings_from};
+use crate::records::KeyRef;
+use crate::{Rejection, Store, StoreError};
+
+/// Returns whether there are two administrators who can approve each other's changes. A login has
+/// the groups with which it was last used, and counts only while its provider is configured.
+pub fn has_two_administrators(store: &impl Store) -> Result<bool, StoreError> {
+    has_two_administrators_from(store)
+}
+
+pub(crate) fn has_two_administrators_from(source: &impl Source) -> Result<bool, StoreError> {
+    let mut candidates = BTreeSet::new();
+    for grant in grants_from(source, &[])?.iter().filter(|one| one.role == Role::Administrator) {
+        match grant.grantee.credential() {
+            Some(credential) => candidates.extend(credentials_from(source, &credential)?),
+            None => candidates.extend(group_members(source)?),
+        }
+    }
+    let settings = settings_from(source, &[SettingGroup::Login])?;
+    let mut found = Vec::new();
+    for one in candidates {
+        let is_usable =
+            is_current_login(&settings, &one).is_none_or(|is| is && settings.has_login());
+        if is_usable && is_still_administrator(source, &one)? {
+            for other in &found {
+                if two_people_refusal(source, other, &one)?.is_none() {
+                    return Ok(true);
+                }
+            }
+            found.push(one);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns why `approver` cannot approve a disclosure to `requester`, or `None` if they can.
+pub(crate) fn approval_refusal(
+    source: &impl Source,
+    mode: Mode,
+    requester: &Actor,
+    approver: &Actor,
+    is_administrator: bool,
+) -> Result<Option<Rejection>, StoreError> {
+    match mode {
+        Mode::TwoPerson => two_people_refusal(source, requester, approver),
+        Mode::Standard => {
+            let is_own = credentials_from(source, requester)?.contains(approver);
+            Ok((is_own && !is_administrator).then_some(Rejection::SecondPersonRequired))
+        }
+    }
+}
+
+/// Returns whether a device or one of its keys is under dual control, lost, unplaced, under a legal
+/// hold or excluded from self-service.
+pub(crate) fn is_restricted(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
+    let settings = settings_from(source, &[SettingGroup::Login])?;
+    // A text that is not the name of a group excludes no device.
+    let excluded: Vec<GroupName> =
+        settings.list("self_service.without").into_iter().flat_map(str::parse).collect();
+    if device_restrictions(source, id)?.blocks_self_service(source, &excluded)? {
+        return Ok(true);
+    }
+    let Some(device) = device_from(source, id)? else { return Ok(false) };
+    // Removable volumes and imported keys can have restrictions that their device lacks.
+    let limit = limits::MAX_EXAMINED_KEYS;
+    let volumes = volumes_of_device(source, &device, None, limit + 1)?;
+    let imports = imports_from(source, id, None, limit + 1)?;
+    if volumes.len().max(imports.len()) > limit {
+        return Ok(true);
+    }
+    let imported = |protector| KeyRef { protector, version: KeyVersion::IMPORTED };
+    for at in volumes.iter().filter_map(|one| one.key).chain(imports.into_iter().map(imported)) {
+        if restrictions(source, &referenced_key(source, at)?)?
+            .blocks_self_service(source, &excluded)?
+        {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
