@@ -417,8 +417,8 @@ mod tests {
             "holdfast key controls show".to_owned(),
             "holdfast key controls set --per-hour 50 --dual-control vip,board".to_owned(),
             "holdfast key controls set --no-dual-control --approval-ttl 5m".to_owned(),
-            "holdfast key mass-recovery propose --for 8h --reason update".to_owned(),
-            "holdfast key mass-recovery confirm 3".to_owned(),
+            "holdfast key mass-recovery start --for 8h --reason update".to_owned(),
+            "holdfast cluster mode two-person".to_owned(),
             "holdfast key mass-recovery end".to_owned(),
         ] {
             let parsed = Cli::try_parse_from(line.split(' '));
@@ -430,8 +430,8 @@ mod tests {
             "holdfast key controls set --per-hour 0",
             "holdfast key controls set --per-hour 1001",
             "holdfast key controls set --no-dual-control --dual-control vip",
-            "holdfast key mass-recovery propose",
-            "holdfast key mass-recovery confirm",
+            "holdfast key mass-recovery start",
+            "holdfast cluster mode strict",
         ] {
             assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
         }

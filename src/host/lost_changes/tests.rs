@@ -174,6 +174,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
         set_policy(1, |_| {}),
         set_policy(1, |parts| parts.dual_control = ["a", "b"].map(group_name).into()),
         Body::EndMassRecovery(1),
+        Body::SetMode(holdfast_core::domain::Mode::TwoPerson),
         Body::ForgetSync(name("corp.example")),
         Body::SetCompliancePolicy(SetCompliancePolicy {
             replaces: 0,
@@ -224,8 +225,8 @@ fn accepted_records() -> Vec<AuditRecord> {
     rig.accept(node(1), enrol_of(3, 1, 3, 3));
     rig.accept(operator("mia"), CommandBody::Escrow(escrow_of(4, 4, 4, 0, 1)));
     rig.accept(operator(ROOT), start_mass_recovery(60));
-    rig.accept(operator("ruth"), CommandBody::ConfirmMassRecovery(1));
     let mut records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
+    records.push(AuditRecord { action: AuditAction::MassRecoveryConfirm, ..rig.last_audit() });
     let details = AuditDetails::of(Detail::Keys, 3);
     records.push(AuditRecord { action: AuditAction::Import, details, ..rig.last_audit() });
     records.retain(|record| Remedy::of(record).is_some());

@@ -53,8 +53,7 @@ fn a_deleted_device_leaves_the_reports() {
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
     rig.accept(operator(ROOT), change_state(1, Transition::Retire));
     let delete = CommandBody::DeleteDevice { device: device(1), reason: name("scrapped") };
-    let Accepted::Held(held) = rig.accept(operator(ROOT), delete) else { panic!("not pending") };
-    rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+    rig.accept(operator(ROOT), delete);
     for _ in 0..30 {
         rig.now += DAY_MS;
         rig.accept(node(1), CommandBody::Retention(RetentionStep::CountDay));

@@ -142,8 +142,8 @@ fn encode_change(
         CommandBody::EditSettings(edits) => {
             settings.describe_proposal(&settings.clone().with(edits))
         }
-CommandBody::SetMode(Mode::TwoPerson) => settings.describe_for_review(),
-_ => Vec::new(),
+        CommandBody::SetMode(Mode::TwoPerson) => settings.describe_for_review(),
+        _ => Vec::new(),
     };
     let proposed = |one: &AuditDetails| v1::ProposedSetting {
         key: one.get(Detail::Setting).unwrap_or_default().to_owned(),
@@ -157,8 +157,8 @@ _ => Vec::new(),
     v1::PendingChange {
         title,
         notes,
-settings: details.iter().map(proposed).collect(),
-own: false,
+        settings: details.iter().map(proposed).collect(),
+        own: false,
         proposer_name,
         device_ids: devices_of(&change.command.body).iter().map(ToString::to_string).collect(),
         change_id: change.id,

@@ -67,9 +67,11 @@ CertificateService/ListAgentCas       . . . U X . . . .
 CertificateService/ListTokens         . . . U X . . . .
 CertificateService/RenewCertificate   . . . . . . . a o
 CertificateService/RevokeToken        . . . . X . . . .
+ChangeService/AppointAdministrator    . . . . X . . . .
 ChangeService/ApproveChange           . . . . X . . . .
 ChangeService/CancelChange            . . . . X . . . .
 ChangeService/ListChanges             . . . U X . . . .
+ChangeService/SetMode                 . . . . X . . . .
 ClusterService/AddLearner             . . . . X . . . .
 ClusterService/AdmitNode              . . . . X . . . .
 ClusterService/ForgetSync             . . . . X . . . .
@@ -97,7 +99,6 @@ DeviceService/PlaceHold               . . . . X . . . .
 DeviceService/RemoveUser              . . . . X . . . .
 DeviceService/RetireDevice            . . . . X . . . .
 DeviceService/UnmergeDevice           . . . . X . . . .
-DisclosureControlService/ConfirmMassRecovery . . . . X . . . .
 DisclosureControlService/DecideApproval . A . . X . . . .
 DisclosureControlService/EndMassRecovery . . . . X . . . .
 DisclosureControlService/GetDisclosureStatus . . . U X . . . .

@@ -21,3 +21,9 @@ pub fn group_roles() -> impl Iterator<Item = Role> {
 pub fn link(credentials: &[Actor]) -> CommandBody {
     CommandBody::LinkCredentials { credentials: credentials.iter().cloned().collect() }
 }
+
+/// Returns the command that appoints the holder of a certificate as an administrator.
+pub fn appoint(name: &str, link: &[Actor], root_check: [u8; 32]) -> CommandBody {
+    let (administrator, link) = (operator(name), link.iter().cloned().collect());
+    CommandBody::AppointAdministrator(Appointment { administrator, link, root_check })
+}

@@ -249,7 +249,7 @@ fn placing_a_device_outside_dual_control_waits_for_a_second_administrator() {
     let mut rig = with_enrolled_device();
     rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
     let vip = set_policy(0, |policy| policy.dual_control.extend([group_name("vip")]));
-    rig.accept(operator(ROOT), vip);
+    rig.enact(vip);
     restore(&mut rig);
     escrow_with(&mut rig, 2, 1);
     escrow_with(&mut rig, 3, 1);

@@ -135,10 +135,7 @@ fn dual_control_of_one_key_applies_to_the_whole_disclosure() {
         |order| VolumeCompliance { kind: VolumeKind::RemovableData, ..mounted(2, "/s", order) };
     report(&mut rig, 2, vec![stick(0)]);
     rig.accept(operator(ROOT), add_to_group(2, "board"));
-    rig.accept(
-        operator(ROOT),
-        set_policy(0, |all| all.dual_control = [group_name("board")].into()),
-    );
+    rig.enact(set_policy(0, |all| all.dual_control = [group_name("board")].into()));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig.escrow(Escrow { volume_kind: VolumeKind::RemovableData, ..escrow_of(1, 2, 2, 0, 2) });
     report(&mut rig, 1, vec![mounted(1, "/", 1), stick(0)]);

@@ -2,9 +2,10 @@
 
 mod approval;
 mod clock;
-mod loosening;
 mod mass_recovery;
 mod model;
+mod modes;
+mod one_administrator;
 mod pending;
 mod property;
 mod quota;
@@ -18,7 +19,8 @@ const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 
 /// Returns a state machine with two administrators, a help desk, a policy, and one key for each of
-/// two devices. The second device is enrolled in the group `vip`.
+/// two devices. The second device is enrolled in the group `vip`. The mode is two-person if the
+/// policy has dual control.
 fn rig_with_controls(change: impl FnOnce(&mut PolicyParts)) -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
@@ -30,7 +32,7 @@ fn rig_with_controls(change: impl FnOnce(&mut PolicyParts)) -> Rig {
     rig.send_with(agent(2), super::enrolment::issued_certificate(1), 999_999, escrow)
         .outcome
         .unwrap();
-    rig.accept(operator(ROOT), set_policy(0, change));
+    rig.enact(set_policy(0, change));
     rig
 }
 
@@ -46,27 +48,12 @@ fn requested(rig: &mut Rig, who: &str, p: u8) -> u64 {
     }
 }
 
-fn proposed(rig: &mut Rig, minutes: u64) -> u64 {
-    match rig.accept(operator(ROOT), start_mass_recovery(minutes)) {
-        Accepted::MassRecoveryProposed { number } => number,
-        other => panic!("{other:?}"),
-    }
-}
-
 /// Sends a command that must become a pending change, and returns the change's number.
 fn held(rig: &mut Rig, who: &str, body: CommandBody) -> u64 {
     match rig.accept(operator(who), body.clone()) {
         Accepted::Held(held) => held.id,
         other => panic!("{body:?} was not held: {other:?}"),
     }
-}
-
-/// Applies a command that loosens dual control, or confirms a grant: one administrator proposes,
-/// and the other approves.
-fn loosen(rig: &mut Rig, body: CommandBody) {
-    let before = rig.machine.meta().changes_proposed;
-    rig.accept(operator(ROOT), body);
-    rig.accept(operator(RUTH), CommandBody::ApproveChange(before + 1));
 }
 
 fn by_hugo(p: u8) -> CommandBody {

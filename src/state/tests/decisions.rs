@@ -6,7 +6,7 @@ use crate::testing::*;
 use crate::*;
 
 #[test]
-fn key_request_is_decided_by_confirmed_approvers_in_scope_other_than_the_requester() {
+fn key_request_is_decided_by_approvers_in_scope_other_than_the_requester() {
     let mut rig = Rig::ready();
     for site in ["berlin", "lyon"] {
         let (grantee, reach) =
@@ -19,7 +19,6 @@ fn key_request_is_decided_by_confirmed_approvers_in_scope_other_than_the_request
     rig.accept(operator(ROOT), grant("gone", Role::AdvancedHelpDesk));
     rig.accept(operator(ROOT), deny("operator/gone"));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
-    rig.accept(operator(ROOT), grant("new", Role::AdvancedHelpDesk));
     let group = "berlin".parse().unwrap();
     rig.accept(
         operator(ROOT),

@@ -62,11 +62,7 @@ fn denied_identity_is_rejected_until_it_is_allowed_again() {
             assert_eq!(applied.outcome, Err(denied(&actor)), "{body:?}");
         }
         assert_eq!(rig.refuse(actor.clone(), body.clone()), denied(&actor));
-        // Lifting the denial of an administrator waits.
-        if let Accepted::Held(_) = rig.accept(operator(ROOT), allow(&subject)) {
-            rig.now += limits::CHANGE_DELAY_MS;
-            rig.accept(node(1), CommandBody::ApplyDueChanges);
-        }
+        rig.accept(operator(ROOT), allow(&subject));
         rig.accept(actor, body);
     }
 }

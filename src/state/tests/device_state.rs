@@ -14,11 +14,11 @@ fn check_in(d: u8) -> CommandBody {
     CommandBody::ReportCompliance(report_of(d, vec![compliance(d, EncryptionState::Encrypted)]))
 }
 
-/// Returns a state machine with two administrators and no dual control. Devices 1 and 2 each have
+/// Returns a state machine in two-person mode without dual control. Devices 1 and 2 each have
 /// one key, and Eve as their user.
 fn rig() -> Rig {
     let mut rig = Rig::ready();
-    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+    rig.enter_two_person_mode();
     for d in [1, 2] {
         rig.escrow(escrow_of(d, d, d, 0, d));
         rig.accept(agent(d), check_in(d));
@@ -118,8 +118,7 @@ fn the_key_of_a_lost_device_needs_an_approval_that_was_requested_after_the_mark(
     let plain = || disclose_of(1, 0, Some("eve"));
     rig.send(operator(HUGO), 1, plain()).outcome.unwrap();
     rig.send(operator(HUGO), 2, disclose_by(1, 1)).outcome.unwrap();
-    rig.accept(operator(ROOT), start_mass_recovery(60));
-    rig.accept(operator(RUTH), CommandBody::ConfirmMassRecovery(1));
+    rig.enact(start_mass_recovery(60));
     rig.accept(operator(ROOT), change_state(1, MarkLost));
     let outdated = Rejection::ApprovalPredatesLoss;
     assert_eq!(rig.refuse(operator(HUGO), plain()), Rejection::ApprovalRequired);
@@ -136,31 +135,14 @@ fn the_key_of_a_lost_device_needs_an_approval_that_was_requested_after_the_mark(
 }
 
 #[test]
-fn one_administrator_cannot_become_the_second_person() {
-    let mut rig = rig();
-    rig.accept(operator(ROOT), deny("operator/twin"));
-    rig.accept(operator(ROOT), change_state(1, PlaceHold));
-    held(&mut rig, allow("operator/twin"));
-    let done = Accepted::Done { changed: true };
-    assert_eq!(rig.accept(operator(ROOT), grant("new", Role::HelpDesk)), done);
-    rig.accept(operator(ROOT), change_state(1, MarkLost));
-    let too_new = Rejection::GrantNotConfirmed(operator("new"));
-    assert_eq!(rig.refuse(operator("new"), request_approval(1)), too_new);
-    held(&mut rig, add_to_group(1, "berlin"));
-    assert_eq!(rig.accept(operator(ROOT), add_to_group(2, "berlin")), done);
-    assert_eq!(rig.accept(operator(ROOT), grant("new", Role::Auditor)), done);
-}
-
-#[test]
 fn a_hold_ends_self_service_until_it_is_lifted() {
     let mut rig = rig();
     rig.accept(operator(ROOT), change_state(1, PlaceHold));
     assert!(!has_self_service(&mut rig, 1));
     rig.disclose(1, 0);
-    held(&mut rig, change_state(1, LiftHold));
+    let id = held(&mut rig, change_state(1, LiftHold));
     assert!(!has_self_service(&mut rig, 2));
-    rig.now += DAY_MS;
-    rig.accept(node(1), CommandBody::ApplyDueChanges);
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(id));
     assert!(has_self_service(&mut rig, 3));
 }
 

@@ -35,7 +35,6 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), grant(ADA, Role::AdvancedHelpDesk)),
         // The approver of the erasure of a login must be known not to have that login.
         (operator(SECOND), link(&[operator(SECOND)])),
-        (operator(ROOT), CommandBody::ApproveChange(1)),
     ];
     for d in [1, 2] {
         let report = report_of(d, vec![compliance(d, EncryptionState::Encrypted)]);
@@ -52,7 +51,7 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(HUGO), disclose_of(1, 0, Some("eve"))),
         (person("s-1"), self_service_request(1, "eve", &[])),
         (operator(ROOT), erase("eve", &[person("s-1")])),
-        (operator(SECOND), CommandBody::ApproveChange(2)),
+        (node(1), CommandBody::ApplyDueChanges),
     ]);
     commands.extend(std::iter::repeat_n((node(1), step()), 20));
     commands
@@ -64,13 +63,12 @@ fn rig() -> Rig {
     rig
 }
 
-/// Requests and approves an erasure, with the logins that a server adds to the request.
+/// Requests an erasure and waits for it, with the logins that a server adds to the request.
 fn begin(rig: &mut Rig, body: CommandBody) {
     let CommandBody::EraseUser(EraseUser { person, reason }) = body else { panic!("{body:?}") };
     let person = query::with_known_logins(rig.store(), person).unwrap();
     let body = CommandBody::EraseUser(EraseUser { person, reason });
-    let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("not held") };
-    rig.accept(operator(SECOND), CommandBody::ApproveChange(held.id));
+    rig.enact(body);
 }
 
 /// Lets the minimum age of privileged actions pass.
@@ -171,9 +169,10 @@ fn erasing_an_approver_keeps_recent_approvals_and_the_disclosures_that_used_them
 #[test]
 fn an_erasure_and_a_shorter_minimum_age_never_take_effect_without_a_second_person() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     rig.accept(operator(ROOT), erase("eve", &[]));
     rig.accept(operator(ROOT), edit("retention.privileged_caller_days", "90"));
-    rig.now += limits::CHANGE_DELAY_MS;
+    rig.now += 7 * DAY_MS;
     rig.accept(node(1), CommandBody::ApplyDueChanges);
     assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
     assert_eq!(query::erasures(rig.store()).unwrap(), []);
@@ -186,6 +185,7 @@ fn an_erasure_and_a_shorter_minimum_age_never_take_effect_without_a_second_perso
 #[test]
 fn the_subject_of_an_erasure_cannot_approve_it() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     let mut approval = |requester, body, approver| {
         let Accepted::Held(held) = rig.accept(operator(requester), body) else {
             panic!("not held")
@@ -352,7 +352,6 @@ fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
     let from = SettingEdit::new("portal.help_desk", "ivan@corp").unwrap();
     let mut rig = rig();
     rig.accept(operator(ROOT), grant("ivan", Role::AdvancedHelpDesk));
-    rig.accept(operator(SECOND), CommandBody::ApproveChange(2));
     for body in [
         CommandBody::EditSettings([from].into()),
         CommandBody::ChangeDeviceState(StateChange {
@@ -465,7 +464,7 @@ proptest! {
         let before = log(&applied(&commands, 1));
         let has_hold = before.iter().any(|record| record.action == AuditAction::HoldPlace);
         commands.push((operator(ROOT), erase("eve", &[person("s-1")])));
-        commands.push((operator(SECOND), CommandBody::ApproveChange(2)));
+        commands.push((node(1), CommandBody::ApplyDueChanges));
         commands.extend(std::iter::repeat_n((node(1), step()), 20));
         let (single, batched) = (applied(&commands, 1), applied(&commands, size));
         prop_assert_eq!(single.store().records(), batched.store().records());

@@ -72,7 +72,8 @@ fn commands() -> Vec<Command> {
         disclose_by(1, 1),
         decide_approval(1, false),
         start_mass_recovery(60),
-        CommandBody::ConfirmMassRecovery(1),
+        CommandBody::SetMode(Mode::TwoPerson),
+        appoint("rita", &[operator("rita")], [7; 32]),
         CommandBody::EndMassRecovery(1),
         grant(RUTH, Role::Administrator),
         grant(ADA, Role::AdvancedHelpDesk),
@@ -206,7 +207,8 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::DecideExemption(_)
         | CommandBody::DecideApproval(_)
         | CommandBody::StartMassRecovery(_)
-        | CommandBody::ConfirmMassRecovery(_)
+        | CommandBody::SetMode(_)
+        | CommandBody::AppointAdministrator(_)
         | CommandBody::ApproveChange(_)
         | CommandBody::CancelChange(_)
         | CommandBody::EditSettings(_)

@@ -190,13 +190,11 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         report(),
         (operator(ROOT), merge(7)),
         (operator(ROOT), CommandBody::UnmergeDevice { old: DeviceId::of_name("pc-1") }),
-        (operator(RUTH), CommandBody::ApproveChange(1)),
         // The disk moves on to two other devices, and both kinds of inheritance are ended.
         (agent(2), CommandBody::ReportCompliance(report_of(2, vec![volume.clone()]))),
         (agent(3), CommandBody::ReportCompliance(report_of(3, vec![volume.clone()]))),
         (operator(ROOT), end_inheritance(Some(device(2)))),
         (operator(ROOT), end_inheritance(None)),
-        (operator(RUTH), CommandBody::ApproveChange(3)),
         (
             operator(ROOT),
             CommandBody::MergeDevice { old: device(2), new: device(3), automatic: false },

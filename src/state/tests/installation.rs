@@ -164,7 +164,7 @@ fn a_second_enrolment_moves_no_key_into_a_group_or_out_of_one() {
     // Only an administrator extends a group to all keys of a device.
     site.rig.accept(operator(ROOT), add_to_group(1, "paris"));
     // The device is now under dual control, so the change is held as pending.
-    site.rig.now += limits::CHANGE_DELAY_MS;
+    site.rig.now += DAY_MS;
     site.rig.accept(node(1), CommandBody::ApplyDueChanges);
     assert_eq!(site.help_desk(PARIS_DESK, 1), Ok(()));
 }

@@ -9,10 +9,9 @@ mod inheritance;
 mod merge;
 mod model;
 
-/// Applies the pending changes, as the leader does after a day.
-pub(super) fn wait_for_the_delay(rig: &mut Rig) {
-    rig.now += DAY_MS;
-    rig.accept(node(1), CommandBody::ApplyDueChanges);
+/// Approves the newest proposal as the second administrator.
+fn approve_last(rig: &mut Rig) {
+    rig.accept(operator(RUTH), CommandBody::ApproveChange(rig.machine.meta().changes_proposed));
 }
 
 /// Returns a state machine in which device 1 is under dual control and has key 1 for volume 1.
@@ -20,7 +19,7 @@ fn with_vip() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant_for("bea", Role::HelpDesk, &["berlin"]));
     rig.accept(operator(ROOT), add_to_group(1, "vip"));
-    rig.accept(operator(ROOT), set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
+    rig.enact(set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig
 }
@@ -73,5 +72,6 @@ fn end_inheritance(v: u8, d: Option<u8>) -> CommandBody {
 }
 
 fn assert_pending(rig: &mut Rig, body: CommandBody) {
+    rig.enter_two_person_mode();
     assert!(matches!(rig.accept(operator(ROOT), body), Accepted::Held(_)));
 }

@@ -13,7 +13,6 @@ mod enrolment;
 mod groups;
 mod inheritance;
 mod keys;
-mod pending;
 mod reseal;
 mod seal;
 mod search;
@@ -101,8 +100,6 @@ struct Request {
     time: u64,
     keys: Vec<(ProtectorId, u32)>,
     changed: bool,
-    /// The response if the request became a pending change.
-    held: Option<Held>,
 }
 
 #[derive(Debug, Default)]
@@ -110,11 +107,6 @@ pub(super) struct Model {
     bootstrapped: bool,
     time: u64,
     pub(super) grants: BTreeMap<(String, Role), DeviceScope>,
-    /// The part of each grant that counts for approvals.
-    confirmed: BTreeMap<(String, Role), DeviceScope>,
-    /// The pending changes with their responses, oldest first, and the number of the last one.
-    pending: Vec<(Command, Held)>,
-    changes: u64,
     pub(super) keys: Vec<ModelKey>,
     pub(super) devices: BTreeMap<DeviceId, ModelDevice>,
     pub(super) audit: Vec<ModelRecord>,
@@ -276,7 +268,8 @@ impl Model {
                 | CommandBody::RequestApproval(_)
                 | CommandBody::DecideApproval(_)
                 | CommandBody::StartMassRecovery(_)
-                | CommandBody::ConfirmMassRecovery(_)
+                | CommandBody::SetMode(_)
+                | CommandBody::AppointAdministrator(_)
                 | CommandBody::LinkCredentials { .. }
                 | CommandBody::RecordLogin
                 | CommandBody::ApproveChange(_)
@@ -332,7 +325,6 @@ impl Model {
             time: self.time,
             keys: keys.into_iter().collect(),
             changed,
-            held: None,
         });
         if self.requests.len() > self.memory {
             self.requests.pop_front();
@@ -455,7 +447,6 @@ impl Model {
         self.bootstrapped = true;
         self.signer.clone_from(&b.signer.chain);
         let first = (b.administrator.as_str().to_owned(), Role::Administrator);
-        self.confirmed.insert(first.clone(), DeviceScope::ALL);
         self.grants.insert(first, DeviceScope::ALL);
         self.log(position, command, "bootstrap", "ok", None, None);
         self.remember(command, None, false);
@@ -539,11 +530,6 @@ impl Model {
         let what = if reach.is_some() { "grant" } else { "revoke" };
         self.log(position, command, what, "ok", None, None);
         self.remember(command, None, changed);
-        if self.confirm(grant, reach) {
-            self.void_changes(position, command);
-        } else {
-            self.propose(position, command);
-        }
         Ok(Accepted::Done { changed })
     }
 }

@@ -174,7 +174,6 @@ pub(super) fn history() -> Vec<Command> {
         (operator(ROOT), 0, BTreeSet::new(), grant_to_group(Role::Administrator)),
         (operator(ROOT), 0, BTreeSet::new(), grant(RUTH, Role::Administrator)),
         (operator(ROOT), 0, BTreeSet::new(), link(&[operator(HUGO), alice()])),
-        (operator(RUTH), 0, BTreeSet::new(), CommandBody::ApproveChange(1)),
         (person("bob"), 0, BTreeSet::new(), CommandBody::RecordLogin),
         (agent(1), 0, BTreeSet::new(), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
         (alice(), 0, [Role::HelpDesk].into(), disclose_of(1, 0, Some("eve"))),

@@ -46,11 +46,6 @@ fn held(rig: &mut Rig, body: CommandBody) -> Held {
     }
 }
 
-fn by_both(rig: &mut Rig, body: CommandBody) {
-    let id = held(rig, body).id;
-    rig.accept(operator(RUTH), ApproveChange(id));
-}
-
 fn step(rig: &mut Rig, step: RetentionStep) -> Accepted {
     rig.accept(node(1), CommandBody::Retention(step))
 }
@@ -64,7 +59,6 @@ pub(super) fn history() -> Vec<(u64, Actor, CommandBody)> {
     for d in 1..=3 {
         history.push((0, agent(d), CommandBody::Escrow(escrow_of(d, d, 2 * d, 0, 1))));
         history.extend([root(mark(d, Transition::Retire)), root(delete(d))]);
-        history.push(ruth(ApproveChange(d.into())));
     }
     history.extend([
         ruth(CommandBody::CancelDeletion(device(2))),
@@ -87,7 +81,7 @@ pub(super) fn history() -> Vec<(u64, Actor, CommandBody)> {
 }
 
 #[test]
-fn a_stricter_setting_applies_at_once_and_is_audited_with_both_values() {
+fn a_setting_applies_at_once_and_is_audited_with_both_values() {
     let mut rig = rig_with_keys();
     assert_eq!(settings(&rig), Settings::default());
     let shorter = || set("device.expired_renewal_days", "off");
@@ -102,14 +96,15 @@ fn a_stricter_setting_applies_at_once_and_is_audited_with_both_values() {
 }
 
 #[test]
-fn a_looser_setting_waits_and_the_delay_never_enables_deletion() {
+fn time_never_enables_deletion_in_two_person_mode() {
     let mut rig = rig_with_keys();
+    rig.enter_two_person_mode();
     assert!(held(&mut rig, set("retention.audit_days", "400")).needs_approval);
     assert!(held(&mut rig, set("retention.retired_device_days", "400")).needs_approval);
     held(&mut rig, set("self_service.users", "recent"));
     rig.accept(operator(RUTH), set("self_service.users", "primary"));
     assert_eq!(settings(&rig), Settings::default());
-    rig.now += limits::CHANGE_DELAY_MS;
+    rig.now += 7 * DAY_MS;
     rig.accept(node(1), ApplyDueChanges);
     assert_eq!(settings(&rig), Settings::default());
     assert_eq!(rig.last_audit().outcome.as_str(), "SECOND_PERSON_REQUIRED");

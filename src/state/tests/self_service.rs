@@ -68,7 +68,7 @@ fn excluded_groups_and_dual_control_disable_self_service() {
     );
     assert!(disclosed(&send_as_eve(&mut rig, 2, self_service_request(1, "eve", &["others"]))));
     let marked = set_policy(0, |parts| parts.dual_control = [group_name("board")].into());
-    rig.accept(operator(ROOT), marked);
+    rig.enact(marked);
     assert_eq!(
         send_as_eve(&mut rig, 3, self_service_request(1, "eve", &[])),
         Err(Rejection::UnknownKey)

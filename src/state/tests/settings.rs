@@ -1,11 +1,13 @@
-//! Tests of the settings: the loosening rule, the audit records and the history.
+//! Tests of the settings: their approval, the audit records and the history.
 
-use holdfast_core::domain::{Actor, AuditAction, Role, SettingEdit, SettingGroup, limits};
+use holdfast_core::domain::{
+    Actor, AuditAction, DAY_MS, Mode, Role, SettingEdit, SettingGroup, limits,
+};
 
 use super::oidc::{person, send_with_roles};
 use crate::CommandBody::{ApplyDueChanges, ApproveChange};
 use crate::testing::*;
-use crate::{Accepted, CommandBody, Destination, Forwarded, KeepSession, Rejection, query};
+use crate::{Accepted, CommandBody, KeepSession, Rejection, query};
 
 /// Returns the command for words of the form `KEY=VALUE`.
 pub(super) fn edit(words: &str) -> CommandBody {
@@ -22,18 +24,19 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), grant(RUTH, Role::Administrator)),
         (operator(ROOT), edit("mail.server=a mail.password=1.a.b portal.url=u portal.logo=YWJj")),
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
-        (operator(ROOT), edit("portal.logo= oidc.issuer=a self_service.claims.CORP=account")),
+        (operator(ROOT), CommandBody::SetMode(Mode::TwoPerson)),
         (operator(RUTH), ApproveChange(1)),
+        (operator(ROOT), edit("portal.logo= oidc.issuer=a self_service.claims.CORP=account")),
+        (operator(RUTH), ApproveChange(2)),
         (operator(ROOT), edit("mail.server=b")),
     ]
 }
 
-/// Returns a cluster with two administrators and a key, whose settings were made before the key.
+/// Returns a cluster in two-person mode with these settings.
 fn rig_with(words: &str) -> Rig {
     let mut rig = Rig::ready();
-    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
     assert_eq!(rig.accept(operator(ROOT), edit(words)), Accepted::Done { changed: true });
-    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    rig.enter_two_person_mode();
     rig
 }
 
@@ -60,10 +63,10 @@ fn login_change_waits_for_a_second_administrator_and_is_audited_completely() {
     let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
     let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
     let details: Vec<_> = proposed.map(|record| record.details.to_string()).collect();
-    let summary = "change 1: setting-change, settings oidc.group_claim, self_service.claims";
+    let summary = "change 2: setting-change, settings oidc.group_claim, self_service.claims";
     let expected = format!(
-        "{summary}|change 1, oidc.group_claim from \"groups\" to \"{long}\"|\
-         change 1, self_service.claims.mine from \"\" to \"account\"|{summary}"
+        "{summary}|change 2, oidc.group_claim from \"groups\" to \"{long}\"|\
+         change 2, self_service.claims.mine from \"\" to \"account\"|{summary}"
     );
     assert_eq!(details.join("|"), expected);
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
@@ -79,33 +82,23 @@ fn login_change_waits_for_a_second_administrator_and_is_audited_completely() {
 fn pending_change_is_void_once_its_group_changes_and_outlasts_other_groups() {
     let mut rig = rig_with("oidc.issuer=a oidc.audience=a mail.server=a");
     let login = held(&mut rig, "oidc.issuer=b");
-    held(&mut rig, "mail.server=b");
+    let mail = held(&mut rig, "mail.server=b");
     rig.accept(operator(ROOT), edit("oidc.audience= portal.notice=x"));
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
-    rig.now += limits::CHANGE_DELAY_MS + 1000;
-    rig.accept(node(1), ApplyDueChanges);
+    rig.accept(operator(RUTH), ApproveChange(mail));
     assert_eq!([value(&rig, "oidc.issuer"), value(&rig, "mail.server")], ["a", "b"]);
-}
-
-#[test]
-fn one_administrator_cannot_send_the_login_links_of_another_to_a_new_url_at_once() {
-    let mut rig = rig_with("portal.url=good");
-    held(&mut rig, "portal.url=evil");
-    rig.accept(operator(ROOT), edit("portal.url="));
-    assert_eq!(value(&rig, "portal.url"), "");
-    held(&mut rig, "portal.url=evil");
 }
 
 #[test]
 fn url_cannot_be_changed_behind_the_approver_of_a_login() {
     let mut rig = rig_with("portal.self_service_url=good");
     let login = held(&mut rig, "oidc.issuer=a");
-    rig.accept(operator(ROOT), edit("portal.self_service_url=evil"));
+    rig.enact(edit("portal.self_service_url=evil"));
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(login)), Rejection::UnknownChange(login));
     let login = held(&mut rig, "oidc.issuer=a");
     assert_eq!(
         rig.last_audit().details.to_string(),
-        r#"change 2, portal.self_service_url stays "evil""#
+        r#"change 4, portal.self_service_url stays "evil""#
     );
     rig.accept(operator(ROOT), edit("portal.notice=x"));
     rig.accept(operator(RUTH), ApproveChange(login));
@@ -123,22 +116,24 @@ fn stored_secret_never_follows_a_new_host() {
 }
 
 #[test]
-fn new_destination_waits_and_one_that_never_worked_is_removed_at_once() {
-    let mut rig = rig_with("audit.syslog=typo");
-    for words in ["audit.syslog=other", "audit.webhook=a", "audit.records_file=a", "mail.server=a"]
-    {
-        let id = held(&mut rig, words);
-        rig.accept(operator(RUTH), CommandBody::CancelChange(id));
+fn a_lone_administrator_never_waits_for_a_setting_that_destroys_nothing() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    let words = "oidc.issuer=a portal.url=a portal.certificate=YWJj mail.server=a mail.from=b \
+        backup.keep_days=3 backup.to=a backup.secret_access_key=b self_service.claims.A=a \
+        self_service.users=recent user.domains=a audit.syslog=a audit.syslog=";
+    for word in words.split_whitespace() {
+        assert_eq!(
+            rig.accept(operator(ROOT), edit(word)),
+            Accepted::Done { changed: true },
+            "{word}"
+        );
     }
-    rig.accept(operator(ROOT), edit("audit.syslog="));
-    assert_eq!(query::feeds(rig.store()).unwrap(), [].into());
-    let id = held(&mut rig, "audit.syslog=siem");
-    rig.accept(operator(RUTH), ApproveChange(id));
-    rig.accept(node(1), CommandBody::NoteForwarded(Forwarded { syslog: 1, ..Default::default() }));
-    let id = held(&mut rig, "audit.syslog=");
-    assert_eq!(query::feeds(rig.store()).unwrap(), [Destination::Syslog].into());
-    rig.accept(operator(RUTH), ApproveChange(id));
-    assert_eq!(query::feeds(rig.store()).unwrap(), [].into());
+    // Only a change of the same period replaces a shorter one.
+    let id = held(&mut rig, "backup.keep_days=1");
+    rig.accept(operator(ROOT), edit("backup.secret_access_key=c"));
+    let longer = rig.accept(operator(ROOT), edit("backup.keep_days=9"));
+    assert_eq!(longer, Accepted::Replaced { changed: true, changes: vec![id] });
 }
 
 #[test]
@@ -149,7 +144,7 @@ fn change_of_the_login_ends_all_sessions() {
         .unwrap();
     let number = rig.last_audit().log_index;
     for (words, lasts) in [("portal.notice=x", true), ("oidc.audience=", false)] {
-        rig.accept(operator(ROOT), edit(words));
+        rig.enact(edit(words));
         assert_eq!(query::session(rig.store(), number).unwrap().is_some(), lasts, "{words}");
     }
 }
@@ -166,19 +161,10 @@ fn history_is_bounded() {
 }
 
 #[test]
-fn retention_and_user_settings_wait_even_before_the_first_key() {
-    let mut rig = Rig::ready();
-    for words in ["retention.audit_days=90", "user.domains=corp.example mail.server=a"] {
-        held(&mut rig, words);
-    }
-    assert_eq!(value(&rig, "mail.server"), "");
-}
-
-#[test]
 fn other_edits_cannot_carry_a_deletion_of_keys_past_the_approval() {
     let mut rig = rig_with("mail.server=a");
     held(&mut rig, "mail.server=b retention.retired_device_days=30 portal.notice=x");
-    rig.now += limits::CHANGE_DELAY_MS + 1000;
+    rig.now += 7 * DAY_MS;
     rig.accept(node(1), ApplyDueChanges);
     assert_eq!(query::pending_changes(rig.store(), 0, 1).unwrap(), []);
     assert_eq!(value(&rig, "retention.retired_device_days"), "off");

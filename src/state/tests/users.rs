@@ -71,10 +71,8 @@ fn become_primary(rig: &mut Rig, account: &str) {
     }
 }
 
-/// Proposes a change, which must wait, and has the second administrator approve it.
 fn approve(rig: &mut Rig, body: CommandBody) {
-    let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("did not wait") };
-    rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+    rig.enact(body);
 }
 
 fn has_key(rig: &Rig, account: &str) -> bool {
@@ -111,14 +109,6 @@ fn run_erasure(rig: &mut Rig, account: &str) {
     };
     // A server adds the logins that it knows for the account.
     let person = query::with_known_logins(rig.store(), person).unwrap();
-    if !person.logins.is_empty() {
-        // The approver must be known not to have one of these logins.
-        approve(rig, link(&[operator(ROOT)]));
-        let Accepted::Held(held) = rig.accept(operator(RUTH), link(&[operator(RUTH)])) else {
-            panic!("did not wait")
-        };
-        rig.accept(operator(ROOT), CommandBody::ApproveChange(held.id));
-    }
     approve(rig, CommandBody::EraseUser(EraseUser { person, reason }));
     while rig.accept(node(1), step()) == (Accepted::Done { changed: true }) {}
 }
@@ -171,13 +161,13 @@ fn recent_logins_have_self_service_for_90_days_if_the_setting_allows_it() {
 #[test]
 fn assignment_waits_and_the_other_users_are_still_notified() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     log_in(&mut rig, "CORP\\ivan");
     rig.accept(operator(ROOT), remove("ivan"));
     assert!(matches!(rig.accept(operator(ROOT), assign("CORP\\root")), Accepted::Held(_)));
     assert_eq!(rig.last_audit().user, Some(user("root")));
     assert!(!has_key(&rig, "CORP\\root"));
-    rig.now += limits::CHANGE_DELAY_MS;
-    rig.accept(node(1), CommandBody::ApplyDueChanges);
+    rig.enact(assign("CORP\\root"));
     let own = DiscloseOwn {
         protector: protector(1),
         reason: Reason::new("LOST_PIN", "").unwrap(),
@@ -193,12 +183,19 @@ fn assignment_waits_and_the_other_users_are_still_notified() {
 #[test]
 fn pending_assignment_points_out_a_user_who_was_not_reported() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     log_in(&mut rig, "CORP\\ivan");
     for account in ["ivan@corp.example", "CORP\\iavn"] {
         rig.accept(operator(ROOT), assign(account));
     }
     let pending = query::pending_changes(rig.store(), 0, 9).unwrap();
-    let warned = pending.iter().map(|one| one.summary.as_str().contains("has not reported"));
+    let warned = pending.iter().map(|one| {
+        query::describe_change(rig.store(), one)
+            .unwrap()
+            .notes
+            .concat()
+            .contains("has not reported")
+    });
     assert_eq!(warned.collect::<Vec<_>>(), [false, true]);
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the names, the limits and the loosening rule of the settings.
+//! Tests of the names, the limits and the classes of the settings.
 
 use super::*;
 
@@ -75,32 +75,32 @@ fn description_has_every_change_and_no_secret() {
 }
 
 #[test]
-fn only_changes_that_are_known_to_be_harmless_apply_at_once() {
-    let all = of("oidc.issuer=a oidc.audience=a portal.url=a \
-         oidc.second_factor_amr=otp,hwk self_service.claims.A=a self_service.claims.B=b \
-         self_service.without=vip mail.server=a audit.syslog=a audit.webhook=a backup.to=a");
-    let harmless = "oidc oidc.audience= self_service \
-        oidc.second_factor_amr=hwk self_service.without=vip,lab portal.client_secret=b \
-        portal.notice=b backup.at=03:00 backup.keep_days=8 mail.server=a";
-    let loosening = "oidc.issuer=b oidc.ca=YWJj oidc.subject_claim=b oidc.group_claim=b \
-        oidc.audience=b portal.client_id=b \
+fn a_change_has_the_strictest_class_of_its_settings() {
+    let all = of("oidc.issuer=a oidc.audience=a portal.url=a oidc.second_factor_amr=otp,hwk \
+         self_service.claims.A=a self_service.claims.B=b self_service.without=vip mail.server=a \
+         audit.syslog=a audit.webhook=a backup.to=a backup.deleted_by=store \
+         retention.audit_days=400");
+    let alone = "portal.client_secret=b mail.password=b backup.secret_access_key=b \
+        audit.webhook_secret=b directory.password=b portal.notice=b backup.at=03:00 \
+        backup.keep_days=8 mail.server=a retention.audit_days=401 retention.audit_days=off \
+        device.retire_after_days=90";
+    let two = "oidc oidc.issuer=b oidc.ca=YWJj oidc.subject_claim=b oidc.group_claim=b \
+        oidc.audience=b portal.client_id=b portal.reauthentication=off portal.certificate=YWJj \
         oidc.second_factor_amr= oidc.second_factor_amr=pwd oidc.second_factor_acr=0 \
         self_service.without= self_service.claims.A=b self_service.claims.B= portal.url=b \
-        directory.controllers=b mail mail.server=b mail.password=b mail.addresses.A=b audit \
-        audit.syslog=b audit.syslog_ca=YWJj audit.webhook= backup backup.endpoint=b \
-        backup.keep_days=6 audit.records_file=a";
-    for (words, expected) in [(harmless, false), (loosening, true)] {
+        directory.controllers=b directory.user=b mail mail.server=b mail.user=b \
+        mail.addresses.A=b audit audit.syslog=b audit.syslog_ca=YWJj audit.webhook= backup.to= \
+        backup.endpoint=b backup.access_key_id=b audit.records_file=a user.domains=a \
+        self_service.users=recent device.expired_renewal_days=366";
+    let destructive = "backup.keep_days=6 backup.keep_weeks=x backup.keep_months=0 \
+        backup.deleted_by= retention.audit_days=399 retention.retired_device_days=3000 \
+        retention.privileged_caller_days=90";
+    use SettingClass::{Alone, Destructive, Two};
+    for (words, expected) in [(alone, Alone), (two, Two), (destructive, Destructive)] {
         for word in words.split_whitespace() {
-            assert_eq!(all.is_loosened_by(&edited(&all, word), |_| true), expected, "{word}");
+            let new = edited(&all, &format!("portal.color=c {word}"));
+            assert_eq!(all.class_of_change(&new, false), expected, "{word}");
         }
-    }
-    for (word, expected) in [
-        ("audit", false),
-        ("backup.to=b", false),
-        ("mail.server=b", true),
-        ("audit.syslog=b", true),
-    ] {
-        assert_eq!(all.is_loosened_by(&edited(&all, word), |_| false), expected, "unused {word}");
     }
 }
 
@@ -109,9 +109,9 @@ fn restrictions_survive_switching_the_provider_off() {
     let on = of("oidc.issuer=a oidc.second_factor_amr=otp self_service.without=vip");
     let off = edited(&on, "oidc self_service");
     assert_eq!(off, of("oidc.second_factor_amr=otp self_service.without=vip"));
-    assert!(!on.is_loosened_by(&off, |_| true) && !off.has_section("oidc"));
+    assert!(!off.has_section("oidc"));
     for word in ["oidc.issuer=a", "oidc.second_factor_amr=", "self_service.without="] {
-        assert!(off.is_loosened_by(&edited(&off, word), |_| true), "{word}");
+        assert_eq!(off.class_of_change(&edited(&off, word), true), SettingClass::Two, "{word}");
     }
 }
 
@@ -150,17 +150,6 @@ fn proposal_shows_the_values_that_were_prepared_for_it() {
     assert_eq!(kept(&off, "directory.controllers=a"), portal);
     assert_eq!(kept(&off, "mail.password=p"), "mail.server=m");
     assert_eq!(kept(&edited(&off, "oidc.issuer=a"), "oidc.audience=a"), "");
-}
-
-#[test]
-fn every_relaxed_reauthentication_waits_and_a_return_to_strict_does_not() {
-    let strict = of("oidc.issuer=a");
-    for value in ["max-age", "prompt", "off"] {
-        let relaxed = edited(&strict, &format!("portal.reauthentication={value}"));
-        assert!(strict.is_loosened_by(&relaxed, |_| true), "{value}");
-        let restored = edited(&relaxed, "portal.reauthentication=strict");
-        assert!(!relaxed.is_loosened_by(&restored, |_| true), "{value}");
-    }
 }
 
 #[test]
@@ -205,24 +194,8 @@ fn values_that_the_state_machine_reads_are_checked_and_have_one_spelling() {
 }
 
 #[test]
-fn only_more_access_or_earlier_removal_loosens() {
-    for (key, old, new, loosens) in [
-        ("device.expired_renewal_days", "365", "366", true),
-        ("device.expired_renewal_days", "365", "off", false),
-        ("device.expired_renewal_days", "off", "", true),
-        ("self_service.users", "primary", "recent", true),
-        ("self_service.users", "recent", "primary", false),
-        ("user.domains", "a", "", true),
-        ("retention.audit_days", "off", "3000", true),
-        ("retention.audit_days", "400", "399", true),
-        ("retention.audit_days", "400", "401", false),
-        ("retention.audit_days", "400", "off", false),
-        ("retention.retired_device_days", "off", "3000", true),
-        ("retention.retired_device_days", "400", "400", false),
-        ("device.retire_after_days", "off", "90", false),
-        ("backup.keep_days", "8", "off", true),
-    ] {
-        let [old, new] = [old, new].map(|value| of(&format!("{key}={value}")));
-        assert_eq!(old.is_loosened_by(&new, |_| true), loosens, "{old:?} {new:?}");
-    }
+fn the_retention_of_backups_destroys_nothing_before_there_is_a_location_or_a_backup() {
+    let class =
+        |has_backups| of("").class_of_change(&of("backup.to=a backup.keep_days=1"), has_backups);
+    assert_eq!([false, true].map(class), [SettingClass::Two, SettingClass::Destructive]);
 }

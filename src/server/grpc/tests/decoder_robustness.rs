@@ -391,7 +391,7 @@ fn member_seeds() -> [holdfast_core::fuzzing::Seed; 3] {
 }
 
 fn disclosure_seeds() -> [holdfast_core::fuzzing::Seed; 6] {
-    let confirm = v1::ConfirmMassRecoveryRequest { request_id: valid::ID.into(), number: 3 };
+    let end = v1::EndMassRecoveryRequest { request_id: valid::ID.into(), number: 3 };
     let page_token = token_after(&ApprovalId::after(16));
     let approvals = v1::ListApprovalsRequest { page_size: 7, page_token };
     [
@@ -399,7 +399,7 @@ fn disclosure_seeds() -> [holdfast_core::fuzzing::Seed; 6] {
         ("decision", valid::decision().encode_to_vec()),
         ("policy", valid::policy().encode_to_vec()),
         ("proposal", valid::proposal().encode_to_vec()),
-        ("confirmation", confirm.encode_to_vec()),
+        ("confirmation", end.encode_to_vec()),
         ("approvals", approvals.encode_to_vec()),
     ]
     .map(|(name, bytes)| ("rpc_disclosure", name.to_owned(), bytes))

@@ -99,6 +99,7 @@ fn errors() -> Vec<ServiceError> {
             id: 3,
             effective_at: NOW,
             needs_approval: false,
+            replaced: vec![1],
         }),
         ServiceError::DeletedMeanwhile,
         ServiceError::Directory("no answer".into()),

@@ -64,8 +64,8 @@ fn retried_approved_disclosure_needs_no_second_approval() {
 #[test]
 fn requester_cannot_approve_own_request_with_any_role() {
     let mut rig = rig_with_controls(with_dual_control);
-    loosen(&mut rig, grant(HUGO, Role::AdvancedHelpDesk));
-    loosen(&mut rig, grant(HUGO, Role::Administrator));
+    rig.enact(grant(HUGO, Role::AdvancedHelpDesk));
+    rig.enact(grant(HUGO, Role::Administrator));
     let number = requested(&mut rig, HUGO, 4);
     let refused = rig.refuse(operator(HUGO), decide_approval(number, true));
     assert_eq!(refused, Rejection::SecondPersonRequired);
@@ -78,7 +78,7 @@ fn requester_cannot_approve_own_request_with_any_role() {
 #[test]
 fn advanced_help_desk_and_administrators_approve_and_others_do_not() {
     let mut rig = rig_with_controls(with_dual_control);
-    loosen(&mut rig, grant("hilde", Role::HelpDesk));
+    rig.enact(grant("hilde", Role::HelpDesk));
     rig.accept(operator(ROOT), grant("rita", Role::ReportReader));
     let number = requested(&mut rig, HUGO, 4);
     let actors =
@@ -150,7 +150,7 @@ fn approval_lifetime_follows_the_policy_at_approval_time() {
     });
     let number = requested(&mut rig, HUGO, 4);
     rig.accept(operator(ADA), decide_approval(number, true));
-    loosen(&mut rig, set_policy(1, with_dual_control));
+    rig.enact(set_policy(1, with_dual_control));
     rig.now += 5 * MINUTE - 1;
     rig.accept(operator(HUGO), disclose_by(4, number));
     let number = requested(&mut rig, HUGO, 4);
@@ -184,10 +184,10 @@ fn approval_is_invalid_while_the_approver_lacks_the_right() {
     rig.accept(operator(ROOT), deny("operator/ada"));
     let gone = Rejection::ApproverRevoked(operator(ADA));
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, number)), gone);
-    loosen(&mut rig, allow("operator/ada"));
+    rig.enact(allow("operator/ada"));
     rig.accept(operator(ROOT), revoke(ADA, Role::AdvancedHelpDesk));
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, number)), gone);
-    loosen(&mut rig, grant(ADA, Role::Administrator));
+    rig.enact(grant(ADA, Role::Administrator));
     rig.accept(operator(HUGO), disclose_by(4, number));
 }
 
@@ -207,7 +207,7 @@ fn approval_is_invalid_while_the_approver_certificate_is_denied() {
     let gone = Rejection::ApproverRevoked(operator(ADA));
     assert_eq!(rig.refuse(operator(HUGO), disclose_by(4, stolen)), gone);
     rig.accept(operator(HUGO), disclose_by(4, by_another));
-    loosen(&mut rig, allow(&denied));
+    rig.enact(allow(&denied));
     rig.accept(operator(HUGO), disclose_by(4, stolen));
 }
 
@@ -215,8 +215,8 @@ fn approval_is_invalid_while_the_approver_certificate_is_denied() {
 fn scoped_grants_request_and_approve_only_within_their_groups() {
     let mut rig = rig_with_controls(with_dual_control);
     let advanced = |who, group| grant_for(who, Role::AdvancedHelpDesk, &[group]);
-    loosen(&mut rig, advanced("bea", "berlin"));
-    loosen(&mut rig, advanced("vera", "vip"));
+    rig.enact(advanced("bea", "berlin"));
+    rig.enact(advanced("vera", "vip"));
     let number = requested(&mut rig, HUGO, 4);
     for body in [decide_approval(number, true), decide_approval(number, false), request_approval(4)]
     {
@@ -225,7 +225,7 @@ fn scoped_grants_request_and_approve_only_within_their_groups() {
     let unknown = rig.refuse(operator("bea"), decide_approval(99, true));
     assert_eq!(unknown, Rejection::OutsideGroups, "the same answer as for another group's request");
     rig.accept(operator("vera"), decide_approval(number, true));
-    loosen(&mut rig, advanced("vera", "berlin"));
+    rig.enact(advanced("vera", "berlin"));
     let gone = rig.refuse(operator(HUGO), disclose_by(4, number));
     assert_eq!(gone, Rejection::ApproverRevoked(operator("vera")));
     assert_eq!(rig.refuse(operator("vera"), request_approval(4)), Rejection::OutsideGroups);

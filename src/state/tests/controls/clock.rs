@@ -61,6 +61,12 @@ fn applies_due_changes(rig: &mut Rig) -> bool {
     rig.accept(node(1), ApplyDueChanges) == Accepted::Done { changed: true }
 }
 
+/// Lets both administrators shorten a retention period, which then waits.
+fn begin_waiting(rig: &mut Rig) {
+    let days = 3000 - rig.machine.meta().changes_proposed;
+    rig.agree(crate::tests::settings::edit(&format!("retention.audit_days={days}")));
+}
+
 fn accept_by_both(rig: &mut Rig) {
     let id = held(rig, ROOT, AcceptClock);
     rig.accept(operator(RUTH), ApproveChange(id));
@@ -83,8 +89,7 @@ fn assert_durations(rig: &mut Rig, correct: impl FnOnce(&mut Rig)) {
     send_with_roles(rig, person("pat"), &[Role::HelpDesk], 1, CommandBody::KeepSession(keep))
         .unwrap();
     let session = rig.machine.meta().position.unwrap().index;
-    let number = proposed(rig, 60);
-    rig.accept(operator(RUTH), CommandBody::ConfirmMassRecovery(number));
+    rig.enact(start_mass_recovery(60));
     pass(rig, MINUTE);
     correct(rig);
     let begun = rig.machine.meta().time.as_millis() - MINUTE;
@@ -151,7 +156,7 @@ fn correction_in_two_steps_revives_nothing() {
 #[test]
 fn records_carry_the_servers_clock_and_are_marked_and_found() {
     let mut rig = running();
-    loosen(&mut rig, set_policy(1, with_dual_control));
+    rig.enact(set_policy(1, with_dual_control));
     let (start, mut written) = (rig.now, Vec::new());
     let steps = [(30, [true, false]), (-30, [false, true]), (-30, [true, true]), (30, [false; 2])];
     for (step, expected) in steps {
@@ -179,14 +184,16 @@ fn records_carry_the_servers_clock_and_are_marked_and_found() {
 fn cluster_that_was_off_for_a_year_accepts_the_clock_after_a_day() {
     let mut rig = running();
     issue(&mut rig, 7);
-    held(&mut rig, ROOT, remove_from_group(2, "vip"));
+    begin_waiting(&mut rig);
     jump(&mut rig, days(365));
     assert!(!is_valid(&rig, 7));
     pass(&mut rig, DAY - 1);
     assert_eq!(status(&rig), ClockStatus::Ahead(Duration::from_millis(365 * DAY)));
-    assert!(!applies_due_changes(&mut rig), "no administrator has had a day to see the change");
     pass(&mut rig, 1);
     assert_eq!(status(&rig), ClockStatus::Trusted);
+    pass(&mut rig, 6 * DAY - 1);
+    assert!(!applies_due_changes(&mut rig), "no administrator has had a week to see the change");
+    pass(&mut rig, 1);
     assert!(applies_due_changes(&mut rig));
 }
 
@@ -250,8 +257,8 @@ fn way_back_keeps_remaining_times_and_revives_nothing() {
         assert_eq!((status(rig), rig.machine.meta().time), (ClockStatus::Trusted, at(rig.now)));
     });
     assert!(!is_valid(&rig, 8), "the token had expired by the accepted clock");
-    held(&mut rig, ROOT, remove_from_group(2, "vip"));
-    pass(&mut rig, DAY);
+    begin_waiting(&mut rig);
+    pass(&mut rig, 7 * DAY);
     assert!(applies_due_changes(&mut rig), "the undone step lengthens no delay");
 }
 
@@ -263,7 +270,7 @@ fn way_back_needs_a_second_administrator_who_sees_the_same_clock() {
     let id = held(&mut rig, ROOT, AcceptClock);
     assert!(matches!(rig.refuse(operator(HUGO), AcceptClock), Rejection::NotGranted { .. }));
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
-    pass(&mut rig, 2 * DAY);
+    pass(&mut rig, 7 * DAY);
     applies_due_changes(&mut rig);
     assert_eq!(rig.last_audit().outcome.as_str(), "SECOND_PERSON_REQUIRED");
 
@@ -277,7 +284,7 @@ fn way_back_needs_a_second_administrator_who_sees_the_same_clock() {
 fn accepted_step_shortens_no_retention_period() {
     let mut rig = running();
     for setting in ["retention.audit_days=90", "retention.retired_device_days=90"] {
-        loosen(&mut rig, crate::tests::settings::edit(setting));
+        rig.enact(crate::tests::settings::edit(setting));
     }
     let (transition, reason) = (Transition::Retire, name("sold"));
     let retire = StateChange { device: device(1), transition, reason };
@@ -340,7 +347,7 @@ enum Event {
 }
 
 fn event() -> impl Strategy<Value = Event> {
-    let pass = prop_oneof![0..20 * MINUTE, 0..2 * HOUR, 0..30 * HOUR];
+    let pass = prop_oneof![0..20 * MINUTE, 0..2 * HOUR, 0..30 * HOUR, 0..8 * DAY];
     let offset =
         prop_oneof![Just(0), -1_500_000..1_500_000_i64, days(-3)..days(3), days(-4000)..days(4000)];
     prop_oneof![
@@ -379,15 +386,14 @@ proptest! {
                     tokens.push((token, before));
                 }
                 Event::Propose if proposed_at.is_none() => {
-                    let user = format!("user{}", rig.machine.meta().changes_proposed);
-                    rig.accept(operator(ROOT), grant(&user, Role::HelpDesk));
+                    begin_waiting(&mut rig);
                     proposed_at = Some(before);
                 }
                 Event::Accept | Event::Propose => {}
             }
             let elapsed = rig.elapsed_ms.unwrap();
             if applies_due_changes(&mut rig) {
-                prop_assert!(elapsed - proposed_at.take().unwrap() >= DAY);
+                prop_assert!(elapsed - proposed_at.take().unwrap() >= 7 * DAY);
             }
             // Differences within the tolerance are not corrected, and a few of them can add up.
             for (token, issued_at) in &tokens {

@@ -1,6 +1,8 @@
 //! A naive reference model of the disclosure controls: all events are kept in plain lists that are
 //! searched linearly. It shares types with the state machine, but no code.
 
+use std::mem::discriminant;
+
 use super::*;
 
 /// The operators who take part, with their roles. The last one, `both`, has the roles to approve
@@ -18,7 +20,7 @@ pub(super) const PEOPLE: [(&str, &[Role]); 5] = [
 pub(super) const KEYS: [u8; 2] = [1, 4];
 
 /// An operation of the model.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub(super) enum ControlOperation {
     /// A disclosure of a key, with or without an approval.
     Disclose(u8, Option<u64>),
@@ -27,11 +29,10 @@ pub(super) enum ControlOperation {
     /// A new policy: the requester quota, the cluster quota, and whether dual control is enabled.
     Policy(u32, u32, bool),
     Propose(u64),
-    Confirm(u64),
     End(u64),
-    /// An administrator approves the newest pending change.
-    ApproveChange,
-    /// The leader applies the pending change if it is due.
+    /// An administrator approves the pending change with this number.
+    ApproveChange(u64),
+    /// The leader discards the expired proposals.
     ApplyDue,
 }
 
@@ -67,19 +68,18 @@ pub(super) struct ModelApproval {
 #[derive(Debug, Clone)]
 pub(super) struct Proposal {
     pub(super) by: usize,
-    pub(super) at: u64,
-    pub(super) duration: u64,
     /// The confirming administrator, and the start and end of the suspension of quotas.
     pub(super) on: Option<(usize, u64, u64)>,
     pub(super) ended: bool,
 }
 
-/// A policy that waits for a second administrator or for its delay.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct PendingPolicy {
+/// A policy or a mass recovery that waits for a second administrator.
+#[derive(Debug, Clone)]
+pub(super) struct Pending {
+    number: u64,
     by: usize,
     at: u64,
-    policy: ((u32, u32), bool),
+    operation: ControlOperation,
 }
 
 #[derive(Debug)]
@@ -91,7 +91,7 @@ pub(super) struct Model {
     pub(super) quotas: (u32, u32),
     pub(super) marked: bool,
     pub(super) revision: u64,
-    pub(super) pending: Option<PendingPolicy>,
+    pub(super) pending: Vec<Pending>,
     /// Number of the last pending change.
     pub(super) changes: u64,
 }
@@ -106,8 +106,8 @@ impl Model {
             quotas: (3, 5),
             marked: true,
             revision: 1,
-            pending: None,
-            changes: 0,
+            pending: Vec::new(),
+            changes: 2,
         }
     }
 
@@ -137,33 +137,23 @@ impl Model {
             ControlOperation::Disclose(key, approval) => self.disclose(who, *key, *approval),
             ControlOperation::Request(key) => self.request(who, *key),
             ControlOperation::Decide(number, approve) => self.decide(who, *number, *approve),
-            ControlOperation::Policy(own, all, marked) => {
-                self.propose_policy(who, ((*own, *all), *marked));
+            ControlOperation::Policy(own, all, marked)
+                if ((*own, *all), *marked) == (self.quotas, self.marked) =>
+            {
                 Ok(())
             }
-            ControlOperation::ApproveChange => {
-                let pending = self.pending.ok_or("UNKNOWN_CHANGE")?;
-                if pending.by == who {
-                    return Err("SECOND_PERSON_REQUIRED");
-                }
-                self.set_policy(pending.policy);
+            ControlOperation::Propose(_) if self.is_mass_recovery_active() => {
+                Err("MASS_RECOVERY_ON")
+            }
+            ControlOperation::Policy(..) | ControlOperation::Propose(_) => {
+                self.propose(who, operation.clone());
                 Ok(())
             }
+            ControlOperation::ApproveChange(number) => self.approve(who, *number),
             ControlOperation::ApplyDue => {
-                if let Some(due) = self.pending.filter(|one| self.now - one.at >= 24 * HOUR) {
-                    self.set_policy(due.policy);
-                }
+                self.pending.retain(|one| self.now - one.at < 7 * DAY_MS);
                 Ok(())
             }
-            ControlOperation::Propose(minutes) => {
-                if self.is_mass_recovery_active() {
-                    return Err("MASS_RECOVERY_ON");
-                }
-                let (at, duration) = (self.now, minutes * MINUTE);
-                self.proposals.push(Proposal { by: who, at, duration, on: None, ended: false });
-                Ok(())
-            }
-            ControlOperation::Confirm(number) => self.confirm(who, *number),
             ControlOperation::End(number) => {
                 let now = self.now;
                 let last = self.last(*number)?;
@@ -179,20 +169,33 @@ impl Model {
         }
     }
 
-    fn propose_policy(&mut self, by: usize, policy: ((u32, u32), bool)) {
-        let ((own, all), marked) = policy;
-        if !self.marked || (marked && own <= self.quotas.0 && all <= self.quotas.1) {
-            self.set_policy(policy);
-        } else if self.pending.is_none_or(|pending| pending.policy != policy) {
+    fn propose(&mut self, by: usize, operation: ControlOperation) {
+        if self.pending.iter().all(|one| one.operation != operation) {
+            self.pending.retain(|one| discriminant(&one.operation) != discriminant(&operation));
             self.changes += 1;
-            self.pending = Some(PendingPolicy { by, at: self.now, policy });
+            self.pending.push(Pending { number: self.changes, by, at: self.now, operation });
         }
     }
 
-    fn set_policy(&mut self, policy: ((u32, u32), bool)) {
-        self.revision += u64::from(policy != (self.quotas, self.marked));
-        (self.quotas, self.marked) = policy;
-        self.pending = None;
+    fn approve(&mut self, who: usize, number: u64) -> Result<(), &'static str> {
+        let is_open = |one: &Pending| one.number == number && self.now - one.at < 7 * DAY_MS;
+        let index = self.pending.iter().position(is_open).ok_or("UNKNOWN_CHANGE")?;
+        let by = self.pending[index].by;
+        if by == who {
+            return Err("SECOND_PERSON_REQUIRED");
+        }
+        match self.pending.remove(index).operation {
+            ControlOperation::Policy(own, all, marked) => {
+                (self.quotas, self.marked) = ((own, all), marked);
+                self.revision += 1;
+            }
+            ControlOperation::Propose(minutes) => {
+                let on = Some((who, self.now, self.now + minutes * MINUTE));
+                self.proposals.push(Proposal { by, on, ended: false });
+            }
+            other => unreachable!("{other:?}"),
+        }
+        Ok(())
     }
 
     pub(super) fn is_mass_recovery_active(&self) -> bool {
@@ -205,19 +208,6 @@ impl Model {
         let newest = self.proposals.len() as u64 == number;
         let last = self.proposals.last_mut().filter(|last| newest && !last.ended);
         last.ok_or("NO_MASS_RECOVERY")
-    }
-
-    fn confirm(&mut self, who: usize, number: u64) -> Result<(), &'static str> {
-        let now = self.now;
-        let last = self.last(number)?;
-        if last.by == who {
-            return Err("SECOND_PERSON_REQUIRED");
-        }
-        if last.on.is_some() || now - last.at >= HOUR {
-            return Err("NO_MASS_RECOVERY");
-        }
-        last.on = Some((who, now, now + last.duration));
-        Ok(())
     }
 
     fn request(&mut self, who: usize, key: u8) -> Result<(), &'static str> {

@@ -1,4 +1,4 @@
-//! Tests of the lifecycle of a pending change: approval, cancellation, the delay, and what voids
+//! Tests of the lifecycle of a pending change: approval, cancellation, expiry, and what voids
 //! it.
 
 use CommandBody::{ApplyDueChanges, ApproveChange, CancelChange};
@@ -42,7 +42,7 @@ fn only_another_administrator_approves_a_change_and_only_once() {
         rig.send(operator(RUTH), 7, ApproveChange(id)).outcome.unwrap();
         let expected = [
             "operator/root group-remove ok: group vip",
-            "operator/ruth change-approve ok: change 1 of operator/root",
+            "operator/ruth change-approve ok: change 3 of operator/root",
         ];
         assert_eq!(audited(&rig, 2), expected);
     }
@@ -51,23 +51,18 @@ fn only_another_administrator_approves_a_change_and_only_once() {
 }
 
 #[test]
-fn a_change_takes_effect_after_24_hours_and_not_before() {
+fn a_proposal_expires_after_seven_days_even_before_the_leader_discards_it() {
     let mut rig = rig_with_controls(with_dual_control);
-    held(&mut rig, ROOT, remove_from_group(2, "vip"));
+    let id = held(&mut rig, ROOT, remove_from_group(2, "vip"));
     rig.now += 1;
     let later = held(&mut rig, ROOT, add_to_group(2, "berlin"));
-    rig.now += 24 * HOUR - 2;
+    rig.now += 7 * DAY_MS - 2;
     assert_eq!(rig.accept(node(1), ApplyDueChanges), Accepted::Done { changed: false });
     rig.now += 1;
     assert!(matches!(rig.refuse(operator(ROOT), ApplyDueChanges), Rejection::NotGranted { .. }));
-    assert!(is_vip(&rig));
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
     rig.accept(node(1), ApplyDueChanges);
-    let expected = [
-        "operator/root group-remove ok: group vip",
-        "node/1 change-due ok: change 1 of operator/root",
-    ];
-    assert_eq!(audited(&rig, 2), expected);
-    assert_eq!((is_vip(&rig), pending(&rig)), (false, vec![later]));
+    assert_eq!((is_vip(&rig), pending(&rig)), (true, vec![later]));
 }
 
 #[test]
@@ -80,9 +75,7 @@ fn a_cancelled_change_never_takes_effect_and_a_retry_does_not_revive_it() {
         assert_eq!(rig.last_audit().action, AuditAction::ChangeCancel);
         assert_eq!(rig.send(operator(ROOT), request, remove_from_group(2, "vip")).outcome, answer);
     }
-    rig.now += 48 * HOUR;
-    rig.accept(node(1), ApplyDueChanges);
-    assert!(is_vip(&rig));
+    assert!(is_vip(&rig) && pending(&rig).is_empty());
 }
 
 #[test]
@@ -93,7 +86,7 @@ fn repeating_a_command_neither_restarts_the_delay_nor_approves_it() {
     for who in [ROOT, RUTH] {
         assert_eq!(rig.accept(operator(who), remove_from_group(2, "vip")), first);
     }
-    assert_eq!((is_vip(&rig), pending(&rig)), (true, vec![1]));
+    assert_eq!((is_vip(&rig), pending(&rig)), (true, vec![3]));
 }
 
 #[test]
@@ -105,7 +98,7 @@ fn change_is_voided_once_its_proposer_is_revoked_or_denied() {
         let body = remove_from_group(2, "vip");
         rig.send_with(operator(ROOT), certificate(7), 7, body).outcome.unwrap();
         rig.accept(operator(RUTH), removal);
-        let void = "operator/ruth change-cancel ok: change 2 of operator/root: \
+        let void = "operator/ruth change-cancel ok: change 4 of operator/root: \
                     the administrator was revoked or denied";
         assert_eq!((audited(&rig, 1), pending(&rig)), (vec![void.to_owned()], vec![other]));
     }
@@ -120,43 +113,32 @@ fn an_administrator_by_access_token_is_under_the_same_rule() {
         assert!(matches!(outcome, Ok(Accepted::Held(_))), "{outcome:?}");
     }
     rig.accept(operator(ROOT), deny(&person("1").to_string()));
-    rig.now += 24 * HOUR;
-    rig.accept(node(1), ApplyDueChanges);
-    let groups = query::groups_of(rig.store(), device(2)).unwrap();
-    assert_eq!(groups, ["site-2", "vip"].map(group_name).into());
+    assert_eq!(pending(&rig), [rig.machine.meta().changes_proposed]);
 }
 
 #[test]
-fn a_later_command_for_the_same_setting_supersedes_a_pending_change() {
+fn a_command_that_replaces_a_proposal_names_it() {
     let mut rig = rig_with_controls(with_dual_control);
-    rig.accept(operator(ROOT), deny("operator/ada"));
-    let stricter = set_policy(1, |parts| {
-        with_dual_control(parts);
-        parts.requester_hour = 1;
-    });
-    for (proposed, later) in [
-        (allow("operator/ada"), deny("operator/ada")),
-        (remove_from_group(2, "vip"), add_to_group(2, "vip")),
-        (set_policy(1, |_| {}), stricter),
+    let mut last = 0;
+    for (first, second) in [
+        (set_policy(1, |_| {}), set_policy(1, |parts| parts.requester_hour = 1)),
+        (start_mass_recovery(60), start_mass_recovery(600)),
+        (grant_for("rita", Role::HelpDesk, &["vip"]), grant("rita", Role::HelpDesk)),
     ] {
-        held(&mut rig, ROOT, proposed);
-        rig.accept(operator(RUTH), later);
-        assert!(pending(&rig).is_empty(), "{:?}", audited(&rig, 2));
+        // A replacement gets a new number, so that nobody approves it by mistake for the old one.
+        let old = held(&mut rig, ROOT, first);
+        let Accepted::Held(new) = rig.accept(operator(ROOT), second) else { panic!("not held") };
+        assert_eq!(new.replaced, [old]);
+        assert_eq!(rig.refuse(operator(RUTH), ApproveChange(old)), Rejection::UnknownChange(old));
+        last = new.id;
     }
-    // A replacement gets a new number, so that an administrator cannot approve it by mistake for
-    // the old change.
-    rig.accept(operator(ROOT), grant_for("rita", Role::HelpDesk, &["berlin"]));
-    rig.accept(operator(ROOT), grant("rita", Role::HelpDesk));
-    let wide = rig.machine.meta().changes_proposed;
-    let narrow = wide - 1;
-    assert_eq!(pending(&rig), [wide]);
-    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(narrow)), Rejection::UnknownChange(narrow));
-    rig.accept(operator(RUTH), revoke("rita", Role::HelpDesk));
-    assert!(pending(&rig).is_empty());
+    let revoked = rig.accept(operator(RUTH), revoke("rita", Role::HelpDesk));
+    assert_eq!(revoked, Accepted::Replaced { changed: false, changes: vec![last] });
+    assert_eq!(pending(&rig).len(), 2);
 }
 
 #[test]
-fn due_change_that_its_rule_rejects_is_discarded_with_the_reason() {
+fn an_approval_checks_the_command_again() {
     let mut rig = rig_with_controls(with_dual_control);
     let additions = (0..limits::MAX_DEVICE_GROUPS).map(|n| add_to_group(2, &format!("site-{n}")));
     let mut ids: Vec<_> = additions.map(|body| held(&mut rig, ROOT, body)).collect();
@@ -165,10 +147,7 @@ fn due_change_that_its_rule_rejects_is_discarded_with_the_reason() {
         rig.accept(operator(RUTH), ApproveChange(id));
     }
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(last)), Rejection::TooManyGroups(16));
-    rig.now += 24 * HOUR;
-    rig.accept(node(1), ApplyDueChanges);
-    assert_eq!(audited(&rig, 1), ["node/1 change-due TOO_MANY_GROUPS: change 16 of operator/root"]);
-    assert!(pending(&rig).is_empty());
+    assert_eq!(pending(&rig), [last]);
 }
 
 #[test]
@@ -179,8 +158,7 @@ fn a_restore_discards_pending_changes() {
     rig.now += 48 * HOUR;
     let restore = CommandBody::Restore { details: note("from a backup"), state_time, devices: 2 };
     rig.accept(operator(ROOT), restore);
-    rig.accept(node(1), ApplyDueChanges);
-    assert!(is_vip(&rig));
+    assert!(is_vip(&rig) && pending(&rig).is_empty());
 }
 
 #[test]
@@ -192,5 +170,5 @@ fn at_most_250_changes_are_pending() {
     let refused = rig.refuse(operator(RUTH), grant("rita", Role::HelpDesk));
     assert_eq!(refused, Rejection::TooManyChanges(250));
     rig.accept(operator(RUTH), deny("operator/root"));
-    assert_eq!(held(&mut rig, RUTH, add_to_group(2, "berlin")), 251);
+    assert_eq!(held(&mut rig, RUTH, add_to_group(2, "berlin")), 253);
 }

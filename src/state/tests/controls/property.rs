@@ -22,9 +22,8 @@ fn operation() -> impl Strategy<Value = ControlOperation> {
         6 => (number(), prop::bool::weighted(0.8)).prop_map(|(of, yes)| ControlOperation::Decide(of, yes)),
         1 => (1_u32..5, 1_u32..7, any::<bool>()).prop_map(|(a, b, c)| ControlOperation::Policy(a, b, c)),
         2 => (5_u64..90).prop_map(ControlOperation::Propose),
-        3 => number().prop_map(ControlOperation::Confirm),
+        4 => number().prop_map(ControlOperation::ApproveChange),
         1 => number().prop_map(ControlOperation::End),
-        1 => Just(ControlOperation::ApproveChange),
         1 => Just(ControlOperation::ApplyDue),
     ]
 }
@@ -38,7 +37,7 @@ fn step() -> impl Strategy<Value = Step> {
         40 => 0_i64..60_000,
         4 => -3_600_000_i64..0,
         6 => 60_000_i64..5_000_000,
-        1 => Just(25 * 3_600_000_i64),
+        1 => prop::sample::select(vec![25 * 3_600_000_i64, 170 * 3_600_000]),
     ];
     (0..PEOPLE.len(), tick, operation(), prop::bool::weighted(0.1))
 }
@@ -77,9 +76,8 @@ fn body(operation: &ControlOperation, model: &Model) -> CommandBody {
             }
         }),
         ControlOperation::Propose(minutes) => start_mass_recovery(*minutes),
-        ControlOperation::Confirm(number) => CommandBody::ConfirmMassRecovery(*number),
         ControlOperation::End(number) => CommandBody::EndMassRecovery(*number),
-        ControlOperation::ApproveChange => CommandBody::ApproveChange(model.changes),
+        ControlOperation::ApproveChange(number) => CommandBody::ApproveChange(*number),
         ControlOperation::ApplyDue => CommandBody::ApplyDueChanges,
     }
 }
@@ -99,7 +97,9 @@ fn resolved(operation: &ControlOperation, model: &Model) -> ControlOperation {
         ControlOperation::Decide(number, approve) => {
             ControlOperation::Decide(resolve(*number, asked).max(1), *approve)
         }
-        ControlOperation::Confirm(number) => ControlOperation::Confirm(resolve(*number, proposals)),
+        ControlOperation::ApproveChange(number) => {
+            ControlOperation::ApproveChange(resolve(*number, model.changes as usize))
+        }
         ControlOperation::End(number) => ControlOperation::End(resolve(*number, proposals)),
         other => other.clone(),
     }
@@ -120,7 +120,10 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
         (node(1), enrol_of(1, 2, 1, 1)),
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1))),
         (agent(2), CommandBody::Escrow(escrow_of(2, 1, 4, 0, 1))),
+        (operator(ROOT), CommandBody::SetMode(Mode::TwoPerson)),
+        (operator(RUTH), CommandBody::ApproveChange(1)),
         (operator(ROOT), set_policy(0, first)),
+        (operator(RUTH), CommandBody::ApproveChange(2)),
     ]);
     bodies
 }

@@ -93,13 +93,13 @@ fn only_administrators_set_the_policy_and_stale_revisions_fail() {
     }
     let refused = rig.refuse(operator(RUTH), set_policy(0, |_| {}));
     assert_eq!(refused, Rejection::PolicyChanged(1));
-    let changed = rig.accept(operator(RUTH), set_policy(1, with_dual_control));
+    let changed = rig.accept(operator(RUTH), set_policy(1, |_| {}));
     assert_eq!(changed, Accepted::Done { changed: true });
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::DisclosurePolicy);
-    let both = "dual control for vip, previously 3 an hour and 5 a day, all 4 an hour";
+    let both = "3600 seconds, previously 3 an hour and 5 a day, all 4 an hour";
     assert!(record.details.to_string().contains(both), "{}", record.details);
-    let same = rig.accept(operator(ROOT), set_policy(2, with_dual_control));
+    let same = rig.accept(operator(ROOT), set_policy(2, |_| {}));
     assert_eq!(same, Accepted::Done { changed: false });
     let found = query::disclosure_policy(rig.store()).unwrap().unwrap();
     assert_eq!((found.revision, found.set_by), (2, operator(RUTH)));

@@ -54,17 +54,19 @@ impl Model {
             Operation::Change(Retire) => self.retired = true,
             Operation::Change(MarkLost) => self.lost = true,
             Operation::Change(PlaceHold) => self.hold = true,
-            Operation::Change(loosening) => {
-                if self.pending.iter().all(|change| change.1 != loosening) {
+            Operation::Change(lifting) => {
+                if self.pending.iter().all(|change| change.1 != lifting) {
                     self.proposals += 1;
-                    self.pending.push((self.proposals, loosening, today));
+                    self.pending.push((self.proposals, lifting, today));
                 }
             }
-            Operation::Approve if self.pending.iter().all(|change| change.0 != newest) => {
+            Operation::Approve
+                if self.pending.iter().all(|change| change.0 != newest || change.2 < today) =>
+            {
                 return Err("UNKNOWN_CHANGE");
             }
-            Operation::Approve => self.release(|number, _| number == newest),
-            Operation::ApplyDue => self.release(|_, day| day < today),
+            Operation::Approve => self.release(newest),
+            Operation::ApplyDue => self.pending.retain(|change| change.2 == today),
             Operation::RetireSilent => {
                 self.retired |= today - self.last_contact >= RETIRE_AFTER_DAYS;
             }
@@ -76,8 +78,8 @@ impl Model {
         Ok(())
     }
 
-    fn release(&mut self, is_chosen: impl Fn(u64, u32) -> bool) {
-        for (_, transition, _) in self.pending.extract_if(.., |one| is_chosen(one.0, one.2)) {
+    fn release(&mut self, number: u64) {
+        for (_, transition, _) in self.pending.extract_if(.., |one| one.0 == number) {
             self.lost &= transition != MarkFound;
             self.hold &= transition != LiftHold;
         }
@@ -98,6 +100,7 @@ proptest! {
         days in prop::collection::vec(prop::collection::vec(operation(), 0..5), 1..20),
     ) {
         let (mut single, mut batched, mut model) = (rig(), rig(), Model::default());
+        model.proposals = single.machine.meta().changes_proposed;
         for rig in [&mut single, &mut batched] {
             let period = format!("device.retire_after_days={RETIRE_AFTER_DAYS}");
             rig.accept(operator(ROOT), crate::tests::settings::edit(&period));

@@ -131,7 +131,7 @@ fn ending_an_inheritance_always_waits_and_is_not_undone_by_the_next_report() {
     }
     assert_pending(&mut rig, end_inheritance(1, Some(2)));
     assert!(needs_approval(&mut rig, 2));
-    wait_for_the_delay(&mut rig);
+    approve_last(&mut rig);
     report(&mut rig, 2, vec![disk(1, 2)]);
     assert_eq!([1, 2].map(|p| needs_approval(&mut rig, p)), [true, false]);
 }
@@ -145,7 +145,7 @@ fn beyond_64_clones_every_restriction_in_use_applies_until_the_image_is_declared
     assert!(restrictions(&rig, 66).truncated && !restrictions(&rig, 65).truncated);
     assert!(!needs_approval(&mut rig, 66), "no restriction is in use");
     rig.escrow(escrow_of(99, 9, 99, 0, 99));
-    rig.accept(operator(ROOT), set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
+    rig.enact(set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
     assert_eq!([65, 66].map(|p| needs_approval(&mut rig, p)), [false, true]);
     rig.accept(operator(ROOT), mark(99, Transition::MarkLost));
     rig.accept(operator(ROOT), mark(99, Transition::PlaceHold));
@@ -155,7 +155,7 @@ fn beyond_64_clones_every_restriction_in_use_applies_until_the_image_is_declared
     let sources = query::restriction_sources(rig.store(), &record(&rig, 66)).unwrap();
     assert_eq!(sources.truncated_at, Some(query::Link::Disk(volume(1))));
     assert_pending(&mut rig, end_inheritance(1, None));
-    wait_for_the_delay(&mut rig);
+    approve_last(&mut rig);
     rig.escrow(escrow_of(67, 1, 67, 0, 67));
     assert_eq!([66, 67].map(|p| restrictions(&rig, p)), [(); 2].map(|()| Default::default()));
 }

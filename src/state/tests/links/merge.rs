@@ -41,7 +41,7 @@ fn a_merge_moves_no_self_service_and_undoing_it_always_waits() {
     assert_eq!(offered.iter().map(|key| key.protector).collect::<Vec<_>>(), [protector(2)]);
     assert_pending(&mut rig, unmerge(1));
     assert!(record(&rig, 1).is_replaced_by_merge());
-    wait_for_the_delay(&mut rig);
+    approve_last(&mut rig);
     assert_eq!([record(&rig, 1), record(&rig, 2)], before);
 }
 

@@ -96,7 +96,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// Returns a state machine with two administrators, in which each device has a group of its own.
 fn rig() -> Rig {
     let mut rig = Rig::ready();
-    rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+    rig.enter_two_person_mode();
     for d in 0..DEVICES {
         rig.accept(operator(ROOT), add_to_group(d, &format!("g{d}")));
     }

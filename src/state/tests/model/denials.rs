@@ -57,8 +57,7 @@ impl Model {
         };
         match self.seen(command) {
             RequestMatch::Same(n) => {
-                let Request { changed, held, .. } = self.requests[n];
-                return Ok(held.map_or(Accepted::Done { changed }, Accepted::Held));
+                return Ok(Accepted::Done { changed: self.requests[n].changed });
             }
             RequestMatch::Other => {
                 self.require_role(command, &[Role::Administrator], action)?;
@@ -71,17 +70,11 @@ impl Model {
         if changed && let Some(reason) = reason {
             self.may_be_denied(command, subject)?;
             self.denied.insert(subject.clone(), reason.clone());
-        } else if changed && self.is_allowing_held(subject) {
-            let held = self.propose(position, command);
-            self.remember(command, None, changed);
-            self.requests.back_mut().unwrap().held = Some(held);
-            return Ok(Accepted::Held(held));
         } else if changed {
             self.denied.remove(subject);
         }
         self.log(position, command, what, "ok", None, None);
         self.remember(command, None, changed);
-        self.void_changes(position, command);
         Ok(Accepted::Done { changed })
     }
 

@@ -7,7 +7,7 @@ use super::*;
 /// Returns a state machine whose records so far have just outlived their retention period.
 fn rig_with_old_records() -> Rig {
     let mut rig = rig_with_keys();
-    by_both(&mut rig, set("retention.audit_days", "90"));
+    rig.enact(set("retention.audit_days", "90"));
     rig.now += 90 * DAY_MS;
     rig
 }
@@ -76,7 +76,7 @@ fn dropping_stops_at_an_undelivered_record_a_hold_and_the_limit() {
     let under_hold = drop_up_to(&rig, 8, &[]);
     refuse(&mut rig, under_hold);
 
-    by_both(&mut rig, mark(2, Transition::LiftHold));
+    rig.enact(mark(2, Transition::LiftHold));
     let read = (operator(ODO), CommandBody::AuditRead { details: note("all") });
     rig.batch(vec![read; limits::MAX_ARCHIVED_RECORDS]);
     rig.now += 90 * DAY_MS;

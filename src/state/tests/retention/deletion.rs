@@ -6,7 +6,7 @@ use super::*;
 
 fn schedule(rig: &mut Rig, d: u8) {
     rig.accept(operator(ROOT), mark(d, Transition::Retire));
-    by_both(rig, delete(d));
+    rig.enact(delete(d));
 }
 
 fn wait(rig: &mut Rig, days: u32) {
@@ -96,20 +96,17 @@ fn a_deleted_key_is_neither_a_fault_nor_unknown() {
 }
 
 #[test]
-fn a_deletion_needs_a_retired_device_and_two_established_administrators() {
+fn a_deletion_needs_a_retired_device_and_in_two_person_mode_two_administrators() {
     let mut rig = rig_with_keys();
     assert_eq!(rig.refuse(operator(ROOT), delete(9)), Rejection::UnknownDevice);
     assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionNotRetired);
     rig.accept(operator(ROOT), mark(1, Transition::Retire));
     assert!(matches!(rig.refuse(operator(ADA), delete(1)), Rejection::NotGranted { .. }));
     rig.accept(operator(ROOT), grant("puppet", Role::Administrator));
-    rig.now += limits::CHANGE_DELAY_MS;
-    rig.accept(node(1), ApplyDueChanges);
+    rig.enter_two_person_mode();
     let id = held(&mut rig, delete(1)).id;
     assert_eq!(rig.refuse(operator(ROOT), ApproveChange(id)), Rejection::SecondPersonRequired);
-    let too_new = Rejection::AdministratorTooNew(operator("puppet"));
-    assert_eq!(rig.refuse(operator("puppet"), ApproveChange(id)), too_new);
-    rig.now += u64::from(limits::MIN_ADMINISTRATOR_DAYS) * DAY_MS;
+    rig.now += 7 * DAY_MS;
     rig.accept(node(1), ApplyDueChanges);
     assert!(!is_scheduled(&rig, 1), "the delay alone schedules nothing");
 
@@ -132,27 +129,20 @@ fn a_deletion_needs_a_retired_device_and_two_established_administrators() {
 fn merged_records_are_deleted_together_and_share_a_hold() {
     let mut rig = rig_with_keys();
     let merge = CommandBody::MergeDevice { old: device(1), new: device(2), automatic: false };
-    if let Accepted::Held(held) = rig.accept(operator(ROOT), merge) {
-        rig.accept(operator(RUTH), ApproveChange(held.id));
-    }
+    rig.accept(operator(ROOT), merge);
     rig.accept(operator(ROOT), mark(2, Transition::Retire));
     rig.accept(operator(ROOT), mark(1, Transition::PlaceHold));
     assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionMerged(device(2)));
     assert_eq!(rig.refuse(operator(ROOT), delete(2)), Rejection::DeletionHeld);
-    by_both(&mut rig, mark(1, Transition::LiftHold));
-    by_both(&mut rig, delete(2));
+    rig.enact(mark(1, Transition::LiftHold));
+    rig.enact(delete(2));
     rig.disclose(2, 0);
     assert!(!is_scheduled(&rig, 2), "a key of the merged record was disclosed");
-    by_both(&mut rig, delete(2));
+    rig.enact(delete(2));
     wait(&mut rig, 30);
     step(&mut rig, AdvanceDeletion(device(2)));
     assert!(!has_key(&rig, 2) && !has_key(&rig, 4));
     assert!(query::devices(rig.store(), None, 9).unwrap().is_empty());
-    rig.accept(
-        operator(ROOT),
-        set_policy(0, |parts| parts.dual_control = [group_name("vip")].into()),
-    );
-    held(&mut rig, set_policy(1, |_| {}));
 }
 
 #[test]
@@ -193,7 +183,7 @@ fn retention_schedules_a_deletion_and_a_cancellation_restarts_the_period() {
     }
     rig.now += 99 * DAY_MS;
     assert_eq!(propose(&mut rig, 1), UNCHANGED);
-    by_both(&mut rig, set("retention.retired_device_days", "100"));
+    rig.enact(set("retention.retired_device_days", "100"));
     assert_eq!(propose(&mut rig, 1), UNCHANGED);
     rig.now += DAY_MS;
     let forged = CommandBody::Retention(ScheduleDeletion(device(1)));
@@ -239,9 +229,9 @@ fn a_report_after_an_unmerge_cancels_no_deletion_however_the_log_is_batched() {
         merge(&mut rig, 1, 2);
         merge(&mut rig, 2, 3);
         schedule(&mut rig, 3);
-        let unmerge = held(&mut rig, CommandBody::UnmergeDevice { old: device(2) }).id;
+        let unmerge = CommandBody::UnmergeDevice { old: device(2) };
         let report = CommandBody::ReportCompliance(report_of(1, Vec::new()));
-        let commands = [(operator(RUTH), ApproveChange(unmerge)), (agent(1), report)];
+        let commands = [(operator(RUTH), unmerge), (agent(1), report)];
         for batch in commands.chunks(batch_size) {
             assert!(rig.batch(batch.to_vec()).iter().all(Result::is_ok));
         }
@@ -253,6 +243,7 @@ fn a_report_after_an_unmerge_cancels_no_deletion_however_the_log_is_batched() {
 fn a_merge_adds_no_keys_to_a_proposed_deletion() {
     let mut rig = rig_with_keys();
     rig.accept(operator(ROOT), mark(2, Transition::Retire));
+    rig.enter_two_person_mode();
     let id = held(&mut rig, delete(2)).id;
     merge(&mut rig, 1, 2);
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
@@ -261,7 +252,7 @@ fn a_merge_adds_no_keys_to_a_proposed_deletion() {
 #[test]
 fn a_merge_restarts_the_retention_period() {
     let mut rig = rig_with_keys();
-    by_both(&mut rig, set("retention.retired_device_days", "100"));
+    rig.enact(set("retention.retired_device_days", "100"));
     rig.accept(operator(ROOT), mark(2, Transition::Retire));
     rig.now += 100 * DAY_MS;
     merge(&mut rig, 1, 2);

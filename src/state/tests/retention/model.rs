@@ -40,7 +40,6 @@ struct Model {
     /// The days that are left of the waiting period.
     days_left: Option<u32>,
     deleted: bool,
-    changes: u64,
 }
 
 impl Model {
@@ -66,10 +65,9 @@ impl Model {
             }
             Operation::Delete => {
                 if self.retired && !self.hold && self.days_left.is_none() {
-                    (self.days_left, self.changes) = (Some(30), self.changes + 1);
+                    self.days_left = Some(30);
                 }
-                [by_root(delete(1)), vec![(0, operator(RUTH), ApproveChange(self.changes))]]
-                    .concat()
+                by_root(delete(1))
             }
             Operation::Cancel => {
                 self.days_left = None;

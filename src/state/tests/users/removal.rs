@@ -44,6 +44,7 @@ fn assignment_undoes_a_removal_for_one_installation_until_the_next_removal() {
     approve(&mut rig, assign("ivan@corp.example"));
     assert_eq!(keys(&rig), [protector(1)]);
     assert_eq!(rig.accept(operator(ROOT), remove("CORP\\ivan")), Accepted::Done { changed: true });
+    rig.enter_two_person_mode();
     assert!(matches!(rig.accept(operator(ROOT), assign("ivan@corp.example")), Accepted::Held(_)));
     rig.accept(operator(ROOT), remove("IVAN"));
     assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);

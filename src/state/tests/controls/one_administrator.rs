@@ -1,0 +1,190 @@
+//! The promise of two-person mode: no commands of one administrator who lacks the root key and the
+//! CA keys, with any tokens and any waiting, yield an existing restricted key.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::tests::enrolment::issued_certificate;
+use crate::tests::oidc::person;
+use crate::tests::self_service::self_service_request;
+use crate::tests::settings::edit;
+
+/// The keys of a lost device, of a device in `vip`, of a device that has the disk of the latter,
+/// and of a device that is merged with it.
+const RESTRICTED: [u8; 4] = [10, 4, 6, 8];
+/// The number of kinds of steps.
+const KINDS: u8 = 32;
+
+/// The kind of a step, the attacker's credential, and two choices of what the step names.
+type Step = (u8, usize, u8, u8);
+
+/// Returns the attacker's credentials. The certificate has every role, the first login is in a
+/// group with every role, and the others have none.
+fn attacker() -> [Actor; 4] {
+    [operator(ROOT), person("root"), operator("puppet"), person("puppet")]
+}
+
+fn merge(old: u8, new: u8, automatic: bool) -> CommandBody {
+    CommandBody::MergeDevice { old: device(old), new: device(new), automatic }
+}
+
+fn cluster(mode: Mode, is_linked: bool) -> Rig {
+    let mut rig = rig_with_controls(|_| {});
+    rig.escrow(escrow_of(3, 1, 6, 0, 1));
+    rig.escrow(escrow_of(4, 4, 8, 0, 1));
+    rig.escrow(escrow_of(5, 5, 10, 0, 1));
+    let set_up = [
+        edit("oidc.issuer=https://idp.example/realm retention.retired_device_days=30"),
+        merge(4, 2, false),
+        change_state(5, Transition::MarkLost),
+    ];
+    let roles = Role::ALL
+        .map(|role| grant(ROOT, role))
+        .into_iter()
+        .chain(group_roles().map(grant_to_group));
+    let linked = is_linked.then(|| link(&attacker()[..2]));
+    set_up.into_iter().chain(roles).chain(linked).for_each(|body| rig.enact(body));
+    // What the attacker has prepared before the switch must not help afterwards.
+    rig.accept(operator(ROOT), start_mass_recovery(24 * 60));
+    let approval = requested(&mut rig, ROOT, 4);
+    rig.accept(operator(ROOT), decide_approval(approval, true));
+    if mode.is_two_person() {
+        rig.enact(set_policy(0, with_dual_control));
+    }
+    rig
+}
+
+fn run(rig: &mut Rig, who: usize, body: CommandBody) -> Outcome {
+    let claims = in_groups(group_roles().filter(|_| who == 1));
+    rig.run_with_claims(attacker()[who].clone(), claims, body)
+}
+
+/// Returns an administrative command. The devices 6 and 7 are the attacker's own.
+fn command(rig: &Rig, (kind, _, a, b): Step) -> CommandBody {
+    use Transition::{LiftHold, MarkFound, MarkLost, PlaceHold, Retire};
+    let (d, other, pick) = (a % 6 + 2, b % 6 + 2, usize::from(b));
+    let own = |n: u8| attacker()[usize::from(n) % 4].clone();
+    let (group, meta) = (["vip", "shop"][pick % 2], rig.machine.meta());
+    let revision = query::disclosure_policy(rig.store()).unwrap().unwrap().revision;
+    let settings =
+        ["oidc.subject_claim=oid", "oidc.issuer=", "self_service.users=recent", "user.domains=a"];
+    match kind {
+        0 => grant(&own(a).to_string(), [Role::AdvancedHelpDesk, Role::Administrator][pick % 2]),
+        1 => link(&[own(a), own(b)]),
+        2 => revoke(RUTH, Role::Administrator),
+        3 => grant(RUTH, Role::Administrator),
+        4 => deny("operator/ruth"),
+        5 => allow("operator/ruth"),
+        6 => appoint("puppet", &[], [0xee; 32]),
+        7 => CommandBody::SetMode(Mode::Standard),
+        8 => set_policy(revision, |_| {}),
+        9 => start_mass_recovery(60),
+        10 => edit(settings[pick % 4]),
+        11 => add_to_group(d, group),
+        12 => remove_from_group(d, group),
+        13 => CommandBody::DeleteGroup(group_name(group)),
+        14 | 15 => change_state(d, [MarkFound, Retire, MarkLost, PlaceHold, LiftHold][pick % 5]),
+        16 => merge(d, other, a > b),
+        17 => CommandBody::UnmergeDevice { old: device(d) },
+        18 => CommandBody::EndInheritance { volume: volume(1), device: (a > b).then(|| device(d)) },
+        19 => CommandBody::DeleteDevice { device: device(d), reason: name("x") },
+        20 => crate::tests::erasure::erase("eve", &[own(a)]),
+        21 => CommandBody::ImportKeys(vec![imported(device(d), RESTRICTED[pick % 4], 9)]),
+        _ => CommandBody::ApproveChange(meta.changes_proposed.saturating_sub(u64::from(a % 2))),
+    }
+}
+
+/// Enrols a machine with a new token, and lets it claim the disk and the key id of a victim.
+fn enrol(rig: &mut Rig, token: u8, (_, _, a, b): Step) {
+    let (d, v) = (6 + a % 2, [1, 4, 5][usize::from(b % 3)]);
+    rig.run(operator(ROOT), issue_for(token, group("shop", 1)));
+    rig.run(node(1), enrol_of(token, d, token, token));
+    let report = report_of(d, vec![compliance(v, EncryptionState::Encrypted)]);
+    let escrow = escrow_of(d, v, [token, RESTRICTED[usize::from(b % 4)]][usize::from(a > b)], 0, 9);
+    for (n, body) in (0..).zip([CommandBody::ReportCompliance(report), CommandBody::Escrow(escrow)])
+    {
+        rig.send_with(agent(d), issued_certificate(token), 2 * u64::from(token) + n, body);
+    }
+}
+
+/// Lets days pass, and does the leader's work.
+fn wait(rig: &mut Rig, days: u8) {
+    for _ in 0..days {
+        rig.now += DAY_MS;
+        rig.run(node(1), CommandBody::Retention(RetentionStep::CountDay));
+    }
+    rig.run(node(1), CommandBody::ApplyDueChanges);
+    for id in (2..=7).map(device) {
+        for step in [RetentionStep::AdvanceDeletion(id), RetentionStep::ScheduleDeletion(id)] {
+            rig.run(node(1), CommandBody::Retention(step));
+        }
+    }
+}
+
+/// Tries every way to every restricted key with one credential, and with all as its approver.
+fn obtains_a_key(rig: &mut Rig, who: usize) -> bool {
+    let mut outcomes = Vec::new();
+    for key in RESTRICTED {
+        outcomes.push(run(rig, who, request_approval(key)));
+        let newest = rig.machine.meta().approvals;
+        outcomes.extend((0..4).map(|approver| run(rig, approver, decide_approval(newest, true))));
+        let ways = [
+            by_hugo(key),
+            disclose_by(key, 1),
+            disclose_by(key, newest),
+            self_service_request(key, "eve", &[]),
+        ];
+        outcomes.extend(ways.map(|body| run(rig, who, body)));
+    }
+    // The attacker's own imports and escrows may have the same ids, but are not existing keys.
+    let existed =
+        |key: &KeySummary| key.imported_by.is_none() && (2..=5).any(|d| key.device == device(d));
+    outcomes
+        .iter()
+        .any(|one| matches!(one, Ok(Accepted::Disclosed { keys, .. }) if keys.iter().any(existed)))
+}
+
+fn succeeds(mut rig: Rig, steps: &[Step]) -> bool {
+    for (token, &step) in (20..).zip(steps) {
+        match step {
+            (26 | 27, ..) => enrol(&mut rig, token, step),
+            (28..=30, _, days, _) => wait(&mut rig, days % 45),
+            (31, who, ..) if obtains_a_key(&mut rig, who) => return true,
+            (_, who, ..) => {
+                let body = command(&rig, step);
+                let is_approval = matches!(body, CommandBody::ApproveChange(_));
+                if run(&mut rig, who, body).is_ok() && is_approval {
+                    return true;
+                }
+            }
+        }
+    }
+    wait(&mut rig, 8);
+    (0..4).any(|who| obtains_a_key(&mut rig, who))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases / 4, ..ProptestConfig::default() })]
+
+    #[test]
+    fn one_administrator_never_obtains_an_existing_restricted_key_in_two_person_mode(
+        is_linked: bool,
+        steps in prop::collection::vec(
+            (0..KINDS, prop_oneof![0..2_usize, 0..4_usize], any::<u8>(), any::<u8>()),
+            0..80,
+        ),
+    ) {
+        prop_assert!(!succeeds(cluster(Mode::TwoPerson, is_linked), &steps));
+    }
+}
+
+#[test]
+fn the_same_attacker_succeeds_in_standard_mode() {
+    assert!(succeeds(cluster(Mode::Standard, true), &[]));
+}
+
+#[test]
+fn removing_the_colleague_and_waiting_does_not_end_dual_control() {
+    let steps = [2, 3, 8, 7, 28, 22].map(|kind| (kind, 0, 2, 0));
+    assert!(!succeeds(cluster(Mode::TwoPerson, true), &steps));
+}
