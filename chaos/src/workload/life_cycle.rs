@@ -187,6 +187,6 @@ async fn exchange(
         C::EraseUser => client.erase_user(&user, &[], REASON).await,
         C::Delete(device) => client.delete_device(id(device), REASON).await,
         C::CancelDeletion(device) => client.cancel_deletion(id(device)).await,
-        C::Approve(change) => client.approve_change(change).await,
+        C::Approve(change) => client.approve_change(change).await.map(drop),
     }
 }

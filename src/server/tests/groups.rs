@@ -253,11 +253,10 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
         let status = client.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
         status.unwrap().into_inner().policy.unwrap()
     };
-    let dual_control_groups = vec!["berlin".to_owned(), "board".to_owned()];
-    let policy = Some(v1::DisclosurePolicy { dual_control_groups, ..policy_of(&alice).await });
+    let policy = Some(v1::DisclosurePolicy { requester_per_hour: 7, ..policy_of(&alice).await });
     let set = v1::SetDisclosurePolicyRequest { request_id: new_id(), revision: 0, policy };
     DisclosureControlServiceClient::new(alice.clone()).set_disclosure_policy(set).await.unwrap();
-    assert_eq!(policy_of(&alice).await.dual_control_groups, ["berlin", "board"]);
+    assert_eq!(policy_of(&alice).await.requester_per_hour, 7);
     let mut client = DisclosureControlServiceClient::new(bea);
     let refused = client.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
     assert_eq!(refused.unwrap_err().code(), tonic::Code::PermissionDenied);

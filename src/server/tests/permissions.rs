@@ -103,9 +103,9 @@ DisclosureControlService/DecideApproval . A . . X . . . .
 DisclosureControlService/EndMassRecovery . . . . X . . . .
 DisclosureControlService/GetDisclosureStatus . . . U X . . . .
 DisclosureControlService/ListApprovals H A . U X . . . .
-DisclosureControlService/StartMassRecovery . . . . X . . . .
 DisclosureControlService/RequestApproval H A . . . . . . .
 DisclosureControlService/SetDisclosurePolicy . . . . X . . . .
+DisclosureControlService/StartMassRecovery . . . . X . . . .
 EnrolmentService/Enrol                - - - - - - - - -
 EnrolmentService/RenewExpiredCertificate - - - - - - - - -
 ErasureService/EraseUser              . . . . X . . . .

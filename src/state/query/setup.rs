@@ -1,6 +1,6 @@
 //! The evidence in the state that the steps of the set-up of a new cluster are done.
 
-use holdfast_core::domain::{Actor, Role, SettingGroup};
+use holdfast_core::domain::{Actor, Role, SettingGroup, Timestamp};
 
 use super::backups::backups_from;
 use super::credentials::{CredentialFilter, CredentialStatus, credentials};

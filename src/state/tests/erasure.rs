@@ -22,6 +22,11 @@ pub(super) fn step() -> CommandBody {
     CommandBody::ContinueErasure { feeds: BTreeSet::new() }
 }
 
+/// Returns how much later than the others a command is sent, so that an erasure is then due.
+pub(super) fn delay_ms(body: &CommandBody) -> u64 {
+    if *body == CommandBody::ApplyDueChanges { 8 * DAY_MS } else { 0 }
+}
+
 fn hold(d: u8) -> CommandBody {
     let (transition, reason) = (Transition::PlaceHold, name("case 5"));
     CommandBody::ChangeDeviceState(StateChange { device: device(d), transition, reason })
@@ -425,7 +430,7 @@ fn applied(commands: &[(Actor, CommandBody)], size: usize) -> Machine<MemoryStor
             address: None,
             claims: Default::default(),
             request_id: request(index),
-            time: at(1_700_000_000_000),
+            time: at(1_700_000_000_000 + delay_ms(&body)),
             salt: Salt([index as u8; 16]),
             body,
         };

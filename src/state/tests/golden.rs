@@ -442,9 +442,10 @@ fn policies_and_exemptions_match_the_golden_file() {
 fn an_erasure_matches_the_golden_file() {
     let mut rig = Rig::empty();
     let bodies = super::erasure::history().into_iter().zip(1..);
-    let history = bodies.map(|((actor, body), id)| Command {
-        salt: Salt([id as u8; 16]),
-        ..command(actor, id, body)
+    let history = bodies.map(|((actor, body), id)| {
+        let command = command(actor, id, body);
+        let time = at(command.time.as_millis() + super::erasure::delay_ms(&command.body));
+        Command { salt: Salt([id as u8; 16]), time, ..command }
     });
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), ERASURE);
     assert_eq!(query::erasures(rig.store()).unwrap()[0].stage, ErasureStage::Finished);

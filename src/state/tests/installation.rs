@@ -329,7 +329,7 @@ fn a_merge_gives_no_self_service_and_can_be_reverted() {
     assert_eq!((site.help_desk(PARIS_DESK, 8), site.key(8).summary.device), (Ok(()), device(1)));
     let right = site.enrol(BERLIN, 2, 0x33);
     assert!(matches!(site.unmerge(), Ok(Accepted::Held(_))));
-    super::links::wait_for_the_delay(&mut site.rig);
+    super::links::approve_last(&mut site.rig);
     assert_eq!(site.key(6), before);
     assert_eq!(site.help_desk(PARIS_DESK, 8), Err(Rejection::OutsideGroups));
     assert_eq!(site.unmerge(), Err(Rejection::NotMerged));

@@ -25,7 +25,7 @@ pub(super) fn send_with_roles(
     for role in group_roles().filter(|role| roles.contains(role) && matches!(actor, Actor::Oidc(_)))
     {
         if !known.iter().any(|group| group.as_str() == role.as_str()) {
-            rig.accept(operator(ROOT), grant_to_group(role));
+            rig.agree(grant_to_group(role));
         }
     }
     let command = Command {

@@ -139,7 +139,7 @@ async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
 
     let portal = Portal::start().await;
     let bench = &portal.running.bench;
-    let [root, ada] = ["root", "ada"].map(|name| {
+    let [root] = ["root"].map(|name| {
         let Ok(Actor::Oidc(login)) = format!("oidc/https://idp.example#{name}").parse() else {
             panic!("{name}")
         };
@@ -151,9 +151,6 @@ async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
     let permit = bench.permit(&root, Operation::StartMassRecovery).unwrap();
     let body = CommandBody::StartMassRecovery(propose);
     bench.context.propose(&permit, harness::request(61), body).await.unwrap();
-    let permit = bench.permit(&ada, Operation::ConfirmMassRecovery).unwrap();
-    let body = CommandBody::ConfirmMassRecovery(1);
-    bench.context.propose(&permit, harness::request(62), body).await.unwrap();
     for (who, groups) in [("hugo", DESK), ("eve", &[])] {
         let page = portal.logged_in(who, groups).await.get("/audit").await;
         assert!(page.status == 403 && page.body.contains("Log out"), "{}", page.body);
