@@ -21,7 +21,7 @@ use tokio::time::error::Elapsed;
 use tonic::{Request, Status};
 
 use super::chunks::{send_chunks, wait_for_send_error};
-use super::outgoing::{InFlightTracker, piggyback_commits, with_stream_guard};
+use super::outgoing::{InFlightTracker, piggyback_commits};
 use super::types::{TypeConfig, Vote, position};
 use super::wire::{
     append_result_from_wire, append_to_wire, log_id_to_wire, sanitise_response_vote,
@@ -284,7 +284,6 @@ impl Connection {
             .take_while(move |_| std::future::ready(allowing.is_valid_at(&to, &at)));
         let requests =
             traffic.track(allowed.map(move |request| encode_with_quorum_age(&stamping, request)));
-        let (stream_guard, requests) = with_stream_guard(requests);
         let call = client.append(requests);
         let Ok(answers) = tokio::time::timeout(RESPONSE_TIMEOUT, call).await else {
             self.peers.disconnect(&self.member, ConnectionClass::Log);
@@ -292,11 +291,11 @@ impl Connection {
         };
         let answers = answers.map_err(unreachable)?.into_inner();
         let (peers, member) = (self.peers.clone(), self.member.clone());
-        let answers = futures::stream::unfold(Some((answers, stream_guard)), move |state| {
+        let answers = futures::stream::unfold(Some(answers), move |state| {
             let (peers, traffic, member) = (peers.clone(), traffic.clone(), member.clone());
             let address = address.clone();
             async move {
-                let (mut answers, stream_guard) = state?;
+                let mut answers = state?;
                 let result =
                     match next_append_response((&peers, member.id, term), &mut answers, &traffic)
                         .await
@@ -316,7 +315,7 @@ impl Connection {
                     peers.record_acknowledged(member.id, term, position(id));
                 }
                 let more = matches!(result, Ok(Ok(_)));
-                Some((result, more.then_some((answers, stream_guard))))
+                Some((result, more.then_some(answers)))
             }
         });
         Ok(answers.boxed())

@@ -1,7 +1,6 @@
 //! Tracks the replication requests in flight to a follower and detects when one is overdue.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -10,7 +9,6 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::raft::confirm::LogicalTime;
@@ -123,38 +121,11 @@ pub(super) fn piggyback_commits<S: Stream + Unpin>(
     })
 }
 
-/// Guard that keeps a request stream open. The stream ends when the guard is dropped.
-pub(super) struct StreamGuard {
-    _sender: oneshot::Sender<Infallible>,
-}
-
-/// Wraps a request stream so that it ends when the returned guard is dropped.
-///
-/// The connection keeps polling for requests even after the responses have been abandoned.
-/// Openraft's request stream holds a lock while it waits for entries, and shares those entries with
-/// openraft's next stream to the same follower.
-pub(super) fn with_stream_guard<S: Stream>(
-    requests: S,
-) -> (StreamGuard, impl Stream<Item = S::Item>) {
-    let (sender, given_up) = oneshot::channel();
-    (StreamGuard { _sender: sender }, requests.take_until(given_up))
-}
-
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt as _, stream};
 
     use super::*;
-
-    #[test]
-    fn request_stream_ends_when_its_guard_is_dropped() {
-        let (guard, requests) = with_stream_guard(stream::iter([1]).chain(stream::pending()));
-        let mut requests = Box::pin(requests);
-        assert_eq!(requests.next().now_or_never(), Some(Some(1)));
-        assert_eq!(requests.next().now_or_never(), None);
-        drop(guard);
-        assert_eq!(requests.next().now_or_never(), Some(None));
-    }
 
     #[tokio::test(start_paused = true)]
     async fn commit_index_is_piggybacked_on_next_entries_or_sent_after_a_delay() {
