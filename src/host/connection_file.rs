@@ -71,10 +71,12 @@ fn complete_from(
     let user = user_file.and_then(|path| Some((path, read_user_file(path).transpose()?)));
     // No other server accepts this server's certificate.
     let as_server = reads_status && given.addr.is_none();
+    // This also loads the server's saved addresses, which a user's connection needs as well.
+    let server = read_server_file(server_file, as_server);
     let (saved, status) = match user {
         Some((path, Ok(saved))) => (saved, format!("{} does not set it", path.display())),
         Some((_, Err(why))) => (SavedConnection::default(), why),
-        None => match read_server_file(server_file, as_server) {
+        None => match server {
             Ok(saved) => (saved.unwrap_or_default(), absent),
             Err(why) => (SavedConnection::default(), format!("{absent}, and {why}")),
         },
