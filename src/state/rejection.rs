@@ -196,9 +196,9 @@ rejections! {
     /// A disclosure was repeated with the same request id after the retry window had passed.
     #[error("the disclosure was repeated too late; send it with a new request id")]
     RepeatTooLate => "REPEAT_TOO_LATE", Precondition("request_id");
-    /// An operator sealed the cluster.
+    /// An operator or a restore sealed the cluster.
     #[error(
-        "the cluster was sealed by an operator: no key can be decrypted until it is unsealed (`holdfast root-key unseal`)"
+        "the cluster is sealed: no key can be decrypted until it is unsealed (`holdfast root-key unseal`); `holdfast root-key status` shows the reason"
     )]
     Sealed => "CLUSTER_SEALED", Precondition("cluster");
     /// The cluster was sealed again while it was being unsealed.
