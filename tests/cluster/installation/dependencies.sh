@@ -5,12 +5,16 @@ cd /test
 config=/etc/holdfast/server.toml data=/var/lib/holdfast/data
 mkdir /etc/systemd/system/holdfast.service.d
 printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStartSec=20\n' >/etc/systemd/system/holdfast.service.d/test.conf
-holdfast setup server --host localhost --no-ca-passphrase >/dev/null
-install -d -o holdfast export export/{holdfast,nested}
+# install_server HOST
+install_server() { holdfast setup server --host "$1" --no-ca-passphrase >/dev/null && install -d -o holdfast export export/{holdfast,nested}; }
 
 # `setup check` escrows, finds and discloses a key.
 discloses() { has_metric 'holdfast_unsealed 1' && holdfast setup check >/dev/null 2>&1; }
 has_metric() { [[ $(curl --silent http://127.0.0.1:7403/metrics) == *$'\n'"$1"* ]]; }
+names_missing_certificate() {
+    systemctl kill --signal=CONT systemd-journald
+    [[ $(journalctl "_SYSTEMD_INVOCATION_ID=$(property InvocationID)") =~ (waiting for|error:)\ tls\. ]]
+}
 is_leader() { has_metric 'holdfast_raft_is_leader 1'; }
 in_sandbox() { nsenter --target "$(property MainPID)" --mount setpriv --reuid holdfast --regid holdfast --clear-groups "$@"; }
 # refused TEXT COMMAND...
@@ -27,6 +31,7 @@ mount_share() {
 }
 
 starts_beside_shares() {
+    install_server localhost
     mount_share /mnt/backup
     systemctl restart holdfast
     in_sandbox touch /mnt/backup/holdfast/probe
@@ -73,7 +78,10 @@ start_dependencies() {
     rm -f ready
     python3 services.py services.pem services.key 8025 8514 8443 8636 >ready 2>/dev/null &
     daemons+=($!)
+    dnsmasq --keep-in-foreground --conf-file=/dev/null --no-resolv --local=/#/ --host-record=keys.test,127.0.0.1 --pid-file= &
+    daemons+=($!)
     wait_for test -s ready
+    wait_for getent hosts keys.test >/dev/null
 }
 
 # fail_dependencies hangs|refuses|slow
@@ -85,6 +93,8 @@ fail_dependencies() {
         kill -USR1 "${daemons[1]}"
         strace -qq -o /dev/null -e inject=%file:delay_enter=2s -p "${daemons[0]}" &
         wait_for grep -q 'TracerPid:.[1-9]' "/proc/${daemons[0]}/status"
+        strace -qq -o /dev/null -e inject=sendmsg:delay_enter=3s -p "${daemons[2]}" &
+        wait_for grep -q 'TracerPid:.[1-9]' "/proc/${daemons[2]}/status"
         ;;
     esac
 }
@@ -99,6 +109,8 @@ restart_during_failures() {
         echo "$failure: $1 after $((SECONDS - start)) s"
         systemctl kill --signal=CONT systemd-journald
         [ $failure = refuses ] || kill -KILL "${daemons[@]}"
+        # The name server must have released its port.
+        wait "${daemons[2]}" || [ $? = 137 ]
         umount --lazy --no-canonicalize /mnt/backup
         start_dependencies
         wait_for discloses
@@ -111,7 +123,11 @@ starts_without_dependencies() {
     "${new_key[@]}" -keyout services.key -out services.pem -subj /CN=localhost -CA ca.pem -CAkey ca.key \
         -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE 2>/dev/null
     install -m 0600 /dev/stdin secret <<<whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw
+    rm -f /etc/resolv.conf && echo nameserver 127.0.0.1 >/etc/resolv.conf
+    mkdir export
     start_dependencies
+    install_server keys.test
+    wait_for grep -qs keys.test $data/resolved-names.json
     cat >settings.toml <<END
 backup.to = '/mnt/backup/holdfast'
 mail = { server = 'smtp://127.0.0.1:8025', from = 'holdfast@example.org', addresses.CORP = '{name}@example.org' }
@@ -131,10 +147,40 @@ END
     wait_for discloses
     wait_for test -s export/audit.jsonl
 
+    # The bucket excludes the backup share, and the domain controllers exclude the OIDC provider.
+    cat >settings.toml <<END
+oidc = { issuer = '', ca = '' }
+portal.url = 'https://keys.test'
+directory = { controllers = ['ldaps://localhost:8636'], ca_file = 'ca.pem', user = 'holdfast@corp.example', password_file = 'secret' }
+[backup]
+to = 's3://bucket/holdfast'
+endpoint = 'https://localhost:8443'
+ca_file = 'ca.pem'
+access_key_id = 'holdfast'
+secret_access_key_file = 'secret'
+END
+    # The stand-in stores no objects, so the command reports a fault after it has saved the settings.
+    holdfast settings set --file settings.toml || [ $? = 7 ]
+    restart_during_failures discloses
+
     # Without its root key, the server starts sealed, and unseals once the share is back.
     cp -p /etc/holdfast/root.key export/
     sed -i 's,^auto_unseal_key_file.*,auto_unseal_key_file = "/mnt/backup/root.key",' $config
     restart_during_failures is_leader
     sed -i 's,^auto_unseal_key_file.*,auto_unseal_command = ["/bin/cat"\, "/mnt/backup/root.key"],' $config
     restart_during_failures is_leader
+
+    # Without its certificates, the server cannot start. It starts unattended once the share is back.
+    cp -a /etc/holdfast export/etc
+    sed -i '/^\[tls\]/,/^\[/ s,/etc/holdfast,/mnt/backup/etc,' $config
+    restart_during_failures names_missing_certificate
+}
+
+starts_with_a_wrong_clock() {
+    printf '%s\n' '[Service]' 'Environment=LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1' \
+        'Environment=FAKETIME=+2d FAKETIME_DONT_FAKE_MONOTONIC=1' >/etc/systemd/system/holdfast.service.d/clock.conf
+    systemctl daemon-reload
+    systemctl restart holdfast
+    wait_for has_metric 'holdfast_clock_ahead 1'
+    wait_for discloses
 }

@@ -41,7 +41,8 @@ fn service_starts_beside_failing_shares_and_other_users_cannot_write_its_data() 
 #[test]
 fn service_restarts_while_its_dependencies_hang_refuse_or_are_slow() {
     require::root();
-    require::tools(&["systemd", "ip", "curl", "bindfs", "openssl", "python3", "strace"]);
+    require::faketime();
+    require::tools(&["systemd", "ip", "curl", "bindfs", "dnsmasq", "openssl", "python3", "strace"]);
     run_scenario(binary().as_ref(), "dependencies");
 }
 

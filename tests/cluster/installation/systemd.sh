@@ -18,7 +18,8 @@ from_manual() {
 }
 property() { systemctl show --value --property="$1" holdfast; }
 wait_for() {
-    for _ in $(seq 600); do "$@" && return || sleep 0.1; done
+    local deadline=$((SECONDS + 180))
+    while ((SECONDS < deadline)); do "$@" && return || sleep 0.1; done
     echo "timed out: $*" && return 1
 }
 has_ended() { [ "$(property SubState)" != running ]; }
@@ -181,6 +182,7 @@ shares() {
 dependencies() {
     . /test/dependencies.sh
     starts_without_dependencies
+    starts_with_a_wrong_clock
     echo PASSED
 }
 idle() { touch /run/idle && sleep infinity; }
@@ -214,7 +216,7 @@ contain() {
     logins) installed+=-agent ;;
     custody) cp "$(dirname "$0")"/{custody.sh,../../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
     shares | dependencies)
-        limit=600
+        limit=900
         cp "$(dirname "$0")"/{dependencies.sh,../dependencies/services.py} "$root/test/"
         ;;
     idle)
