@@ -95,15 +95,15 @@ groups:
         annotations:
           summary: "The disclosure quotas are lifted for a mass recovery."
           runbook: "troubleshoot/alerts.html#holdfastmassrecovery"
-      - alert: HoldfastControlLoosening
+      - alert: HoldfastChangePending
         # The second half catches a change that was proposed and approved between two scrapes.
         expr: >
           max by (job) (holdfast_changes_pending) > 0
           or max by (job) (holdfast_changes_proposed) > max by (job) (holdfast_changes_proposed offset 1h)
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
-          summary: "An administrator has proposed to loosen a control. Unless it is cancelled, the change may take effect within 24 hours."
-          runbook: "troubleshoot/alerts.html#holdfastcontrolloosening"
+          summary: "A change waits for a second administrator, or will destroy data unless it is cancelled."
+          runbook: "troubleshoot/alerts.html#holdfastchangepending"
       - alert: HoldfastDeletionScheduled
         expr: max by (job) (holdfast_deletions_scheduled) > 0
         labels: { severity: ticket }

@@ -98,23 +98,23 @@ tests:
       - { series: 'holdfast_changes_pending{job="holdfast", instance="a"}', values: "0x69 1x119 0x200" }
       - { series: 'holdfast_changes_proposed{job="holdfast", instance="a"}', values: "4x69 5x179 6x140" }
     alert_rule_test:
-      - { eval_time: 69m, alertname: HoldfastControlLoosening }
+      - { eval_time: 69m, alertname: HoldfastChangePending }
       - eval_time: 189m
-        alertname: HoldfastControlLoosening
+        alertname: HoldfastChangePending
         exp_alerts:
-          - exp_labels: { severity: page, job: holdfast }
+          - exp_labels: { severity: ticket, job: holdfast }
             exp_annotations:
-              summary: "An administrator has proposed to loosen a control. Unless it is cancelled, the change may take effect within 24 hours."
-              runbook: "troubleshoot/alerts.html#holdfastcontrolloosening"
-      - { eval_time: 190m, alertname: HoldfastControlLoosening }
+              summary: "A change waits for a second administrator, or will destroy data unless it is cancelled."
+              runbook: "troubleshoot/alerts.html#holdfastchangepending"
+      - { eval_time: 190m, alertname: HoldfastChangePending }
       - eval_time: 250m
-        alertname: HoldfastControlLoosening
+        alertname: HoldfastChangePending
         exp_alerts:
-          - exp_labels: { severity: page, job: holdfast }
+          - exp_labels: { severity: ticket, job: holdfast }
             exp_annotations:
-              summary: "An administrator has proposed to loosen a control. Unless it is cancelled, the change may take effect within 24 hours."
-              runbook: "troubleshoot/alerts.html#holdfastcontrolloosening"
-      - { eval_time: 310m, alertname: HoldfastControlLoosening }
+              summary: "A change waits for a second administrator, or will destroy data unless it is cancelled."
+              runbook: "troubleshoot/alerts.html#holdfastchangepending"
+      - { eval_time: 310m, alertname: HoldfastChangePending }
 
   - name: one of two sync services sees half of the keys
     interval: 1m

@@ -63,13 +63,16 @@ detection:
   condition: disclosed and at_night
 level: medium
 ---
-title: An administrator proposed to loosen a control
+title: An administrator made or proposed a sensitive change
 id: 0d0c1c70-5a0a-4d3a-a6c1-3f7d4b1f6a06
-description: The change takes effect after 24 hours unless an administrator cancels it
+description: The change needs two administrators in two-person mode, or destroys data
   (holdfast approval change list).
 status: stable
 logsource: { product: holdfast, service: audit }
 detection:
-  proposed: { action: change-propose, outcome: ok }
-  condition: proposed
+  changed:
+    - { action: change-propose, outcome: ok }
+    - { details.sensitive: true }
+    - { details.root_key: true }
+  condition: changed
 level: high

@@ -10,7 +10,7 @@ mod merge;
 mod model;
 
 /// Approves the newest proposal as the second administrator.
-fn approve_last(rig: &mut Rig) {
+pub(super) fn approve_last(rig: &mut Rig) {
     rig.accept(operator(RUTH), CommandBody::ApproveChange(rig.machine.meta().changes_proposed));
 }
 

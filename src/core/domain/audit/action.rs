@@ -104,7 +104,7 @@ pub enum AuditAction {
     ModeChange,
     /// An administrator ended the mass recovery.
     MassRecoveryEnd,
-    /// A command that loosens a control was stored as a pending change.
+    /// A command was stored as a pending change.
     ChangePropose,
     /// A second administrator approved a pending change.
     ChangeApprove,

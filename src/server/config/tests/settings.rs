@@ -215,15 +215,17 @@ fn settings_reference_is_current() {
         These settings are replicated to all servers. [Change the cluster's\n\
         settings](../operate/settings.md) explains how to set them. A file or a secret is read\n\
         from the path that you give as `NAME_file`. \"Required\" applies once any setting of the\n\
-        same feature is set.\n"
+        same feature is set. The class states [what a change\n\
+        needs](../operate/settings.md#changes-that-wait).\n"
         .to_owned();
     for group in SettingGroup::ALL {
         page += &format!("\n## The group `{}`\n\n", group.as_str());
-        page += &reference::header(&["Setting", "Kind", "Default", "Description"]);
+        page += &reference::header(&["Setting", "Kind", "Default", "Class", "Description"]);
         for one in SETTINGS.iter().filter(|one| one.group == group) {
             let (name, kind) = (format!("`{}`", one.name), one.kind.to_string());
             let default = if one.default.is_empty() { "none" } else { one.default };
-            page += &reference::row(&[&name, &kind, default, one.description]);
+            let class = format!("{:?}", one.class).to_lowercase();
+            page += &reference::row(&[&name, &kind, default, &class, one.description]);
         }
     }
     reference::assert_current("settings.md", &page);
