@@ -36,8 +36,10 @@ pub(super) struct ConsoleSession {
     pub(super) user: User,
     /// The start of the session; `None` if the operating system does not report it.
     pub(super) started: Option<Timestamp>,
-    /// Whether the session is in the foreground and not locked.
+    /// Whether the session is in the foreground, and neither locked nor idle.
     pub(super) is_active: bool,
+    /// A value that changes when the operating system notices input; empty if there is none.
+    pub(super) input_marker: String,
     /// The reason why it is unknown whether the session is locked. It then counts as not locked.
     pub(super) lock_error: Option<String>,
 }
@@ -88,7 +90,9 @@ struct History {
     /// The sessions at the last observation.
     present: Vec<ConsoleSession>,
     observed_at: Timestamp,
-    /// The milliseconds for which each user has been active on the day of the last observation.
+    /// The day that `active_ms` is about.
+    day: u64,
+    /// The users with input on that day, and the milliseconds for which each has been active since.
     active_ms: Vec<(User, u64)>,
     /// True if the file lacks a change.
     is_unsaved: bool,
@@ -112,6 +116,7 @@ impl LoginHistory {
             logins,
             present: Vec::new(),
             observed_at: Timestamp::default(),
+            day: 0,
             active_ms: Vec::new(),
             is_unsaved: false,
             observe_error: None,
@@ -179,8 +184,8 @@ impl LoginHistory {
             state.merge(sessions, now);
         }
         if state.observe_error.is_some() {
-            // The time until the next observation must not count for sessions that may have ended.
-            state.present.iter_mut().for_each(|session| session.is_active = false);
+            // The time since the last observation must not count for sessions that may have ended.
+            state.observed_at = now;
         }
         if !state.is_unsaved {
             return;
@@ -230,30 +235,44 @@ impl History {
         self.is_unsaved |= self.logins != before;
     }
 
-    /// Adds the time since the last observation to the users who were active then and are now. A
-    /// user's day is counted once that time reaches [`limits::MIN_ACTIVE_MS_PER_DAY`].
+    /// Returns true if a person has done something in a session since the last observation. A
+    /// session that merely stays unlocked proves nothing, because many desktops never report idleness.
+    fn has_input(&self, session: &ConsoleSession) -> bool {
+        let is_same =
+            |one: &&ConsoleSession| one.user == session.user && one.started == session.started;
+        match self.present.iter().find(is_same) {
+            None => session.started.is_none_or(|at| at.as_millis() / DAY_MS == self.day),
+            Some(earlier) if earlier.lock_error.is_some() || session.lock_error.is_some() => false,
+            Some(earlier) => !earlier.is_active || earlier.input_marker != session.input_marker,
+        }
+    }
+
+    /// Adds the time since the last observation to the users with input today who were active then
+    /// and are now. A day is counted once that time reaches [`limits::MIN_ACTIVE_MS_PER_DAY`].
     fn count_activity(&mut self, sessions: &[ConsoleSession], now: Timestamp) {
         let today = now.as_millis() / DAY_MS;
-        if self.observed_at.as_millis() / DAY_MS != today {
+        if std::mem::replace(&mut self.day, today) != today {
             self.active_ms.clear();
         }
         let passed_ms = now.as_millis().saturating_sub(self.observed_at.as_millis());
-        for UserHistory { login, last_active_day } in &mut self.logins {
+        for (user, total_ms) in &mut self.active_ms {
             let is_active = |all: &[ConsoleSession]| {
-                all.iter().any(|session| session.is_active && session.user.is_same(&login.user))
+                all.iter().any(|session| session.is_active && session.user.is_same(user))
             };
-            if *last_active_day == Some(today) || !is_active(&self.present) || !is_active(sessions)
-            {
-                continue;
+            if is_active(&self.present) && is_active(sessions) {
+                *total_ms = total_ms.saturating_add(passed_ms);
             }
-            let earlier = self.active_ms.iter().position(|(user, _)| user.is_same(&login.user));
-            let earlier_ms = earlier.map_or(0, |index| self.active_ms.swap_remove(index).1);
-            let total_ms = earlier_ms.saturating_add(passed_ms);
-            if total_ms < limits::MIN_ACTIVE_MS_PER_DAY {
-                self.active_ms.push((login.user.clone(), total_ms));
-            } else {
-                login.active_days = login.active_days.saturating_add(1);
-                *last_active_day = Some(today);
+            if *total_ms >= limits::MIN_ACTIVE_MS_PER_DAY
+                && let Some(known) = self.logins.iter_mut().find(|one| one.login.user.is_same(user))
+                && known.last_active_day.replace(today) != Some(today)
+            {
+                known.login.active_days = known.login.active_days.saturating_add(1);
+            }
+        }
+        for session in sessions.iter().filter(|session| session.is_active) {
+            let is_counting = self.active_ms.iter().any(|(user, _)| user.is_same(&session.user));
+            if !is_counting && self.has_input(session) {
+                self.active_ms.push((session.user.clone(), 0));
             }
         }
     }

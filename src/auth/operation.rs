@@ -111,6 +111,7 @@ operations! {
 
     GetDevice: Has(ReadDevices);
     ListDevices: Has(ReadDevices);
+    ResolveDevice: Has(ReadDevices);
     ListDeviceGroups: Has(ReadDevices);
     AddDeviceToGroup: Has(ChangeGroups);
     RemoveDeviceFromGroup: Has(ChangeGroups);

@@ -108,7 +108,7 @@ pub enum DeviceCommand {
     /// List, assign and remove the users of a device
     #[command(subcommand)]
     User(device_user::DeviceUserCommand),
-    /// Manage the group membership of devices
+    /// Manage device groups and their members
     #[command(subcommand)]
     Group(group::GroupCommand),
     /// Send a compliance report for a device's volumes, as its agent does

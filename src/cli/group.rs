@@ -4,6 +4,7 @@
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
+use holdfast_client::views::ChangedView;
 use holdfast_core::domain::{Fingerprint, GroupName};
 use serde::Serialize;
 
@@ -13,6 +14,20 @@ use crate::named::{self, NamedDevice};
 /// Subcommands of `holdfast device group`.
 #[derive(Debug, clap::Subcommand)]
 pub enum GroupCommand {
+    /// Create groups
+    ///
+    /// Devices, tokens, grants, the policy and dual control can name only a group that exists. Two
+    /// names must differ in more than their case.
+    Create {
+        /// Group names: 1 to 64 letters, digits and any of . - _
+        #[arg(required = true)]
+        groups: Vec<GroupName>,
+    },
+    /// Delete a group that nothing uses
+    Delete {
+        /// Group name
+        group: GroupName,
+    },
     /// Add devices to a group
     ///
     /// This also works for devices that have not checked in yet. After a restore, it places an
@@ -31,13 +46,13 @@ pub enum GroupCommand {
     ///
     /// This works whether an administrator or an enrolment added them.
     Remove(GroupArgs),
-    /// List the groups of a device
+    /// List all groups, or those of a device
     ///
     /// This also works for a device that has not checked in yet.
     List {
         /// Device id, or host name if the device has checked in
         #[arg(value_parser = named::device)]
-        device: NamedDevice,
+        device: Option<NamedDevice>,
     },
 }
 
@@ -61,10 +76,27 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResu
             return change(context, &client, args, true, installation).await;
         }
         GroupCommand::Remove(args) => return change(context, &client, args, false, None).await,
-        GroupCommand::List { device } => {
+        GroupCommand::Create { groups } => {
+            let mut changed = false;
+            for group in &groups {
+                changed |= client.create_group(group).await?;
+            }
+            let names: Vec<_> = groups.iter().map(GroupName::as_str).collect();
+            let what = format!("created: {}", names.join(", "));
+            context.printer.print(&ChangedView { what, changed })?;
+        }
+        GroupCommand::Delete { group } => {
+            let changed = client.delete_group(&group).await?;
+            context.printer.print(&ChangedView { what: format!("deleted: {group}"), changed })?;
+        }
+        GroupCommand::List { device: None } => {
+            let groups = client.groups().await?.into_iter().map(|group| group.name).collect();
+            context.printer.print(&GroupsView { device_id: None, groups })?;
+        }
+        GroupCommand::List { device: Some(device) } => {
             let device = device.id_to_read(context, &client).await?;
             let groups = client.device_groups(device).await?;
-            context.printer.print(&GroupsView { device_id: device.to_string(), groups })?;
+            context.printer.print(&GroupsView { device_id: Some(device.to_string()), groups })?;
         }
     }
     Ok(Exit::Ok)
@@ -141,10 +173,11 @@ impl Show for ChangesView {
     }
 }
 
-/// Output of `holdfast device group list`: the groups that a device belongs to.
+/// Output of `holdfast device group list`: all groups, or those of one device.
 #[derive(Debug, Serialize)]
 struct GroupsView {
-    device_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    device_id: Option<String>,
     groups: Vec<String>,
 }
 

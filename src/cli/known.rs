@@ -5,13 +5,13 @@
 use holdfast_client::console::{CliError, Show, TextOutput};
 use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, ClientError, ErrorKind};
-use holdfast_core::domain::{Actor, DenialSubject, DeviceId, GroupName};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId};
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::Context;
 
-/// An identity or group name that was given in a command but that the cluster does not know.
+/// An identity that was given in a command but that the cluster does not know.
 #[derive(Debug, Serialize)]
 pub(crate) struct UnknownName {
     name: String,
@@ -107,39 +107,6 @@ async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientE
     }
     let id = device.to_string();
     Ok(client.tokens().await?.iter().any(|token| token.device_id == id))
-}
-
-/// Returns a warning for each of the given groups that contains no device that has checked in.
-pub(crate) async fn unknown_groups(
-    client: &Client,
-    groups: impl IntoIterator<Item = &GroupName>,
-) -> Result<Vec<UnknownName>, ClientError> {
-    let mut unknown = Vec::new();
-    for group in groups {
-        if !has_device(client, group).await? {
-            let name = group.to_string();
-            let note = format!("no device in group {name} has checked in: check the name");
-            unknown.push(UnknownName { name, note });
-        }
-    }
-    Ok(unknown)
-}
-
-async fn has_device(client: &Client, group: &GroupName) -> Result<bool, ClientError> {
-    let mut page_token = String::new();
-    loop {
-        let group = group.to_string();
-        let message =
-            v1::ListDevicesRequest { page_size: 1, page_token, group, ..Default::default() };
-        let page = client.devices_page(message).await?;
-        if !page.devices.is_empty() {
-            return Ok(true);
-        }
-        if page.next_page_token.is_empty() {
-            return Ok(false);
-        }
-        page_token = page.next_page_token;
-    }
 }
 
 #[cfg(test)]

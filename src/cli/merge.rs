@@ -4,7 +4,7 @@
 //! gives access to keys.
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
-use holdfast_client::{Client, ClientError, ErrorReason};
+use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -73,28 +73,9 @@ pub(crate) async fn run(context: &Context, args: MergeArgs) -> CommandResult {
 
 pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs) -> CommandResult {
     let client = context.connection.client()?;
-    let id = match &old {
-        NamedDevice::Id(id) => *id,
-        NamedDevice::Term(term) => {
-            let mut found = client.search_devices(term).await?;
-            found.retain(|device| device.state() == v1::DeviceState::Merged);
-            match found.as_slice() {
-                [only] => response_id(&only.device_id)?,
-                // A search omits a merged record if its new device has the same name.
-                _ => DeviceId::of_name(term.as_str()),
-            }
-        }
-    };
-    // The servers always answer with a pending change, which is reported like an error.
-    match (client.unmerge_device(id).await, old) {
-        (Err(error), NamedDevice::Term(name)) if error.has_reason(ErrorReason::UnknownDevice) => {
-            let what = format!(
-                "\"{name}\" does not identify one merged record: give its id, which `holdfast device show` lists for the device that it was merged into"
-            );
-            Err(CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"))
-        }
-        (proposed, _) => Ok(proposed.map(|()| Exit::Ok)?),
-    }
+    let (id, _) = old.resolve(&client, v1::NamePurpose::Unmerge).await?;
+    client.unmerge_device(id).await?;
+    Ok(Exit::Ok)
 }
 
 /// What happened to one match of an imported and an enrolled device.

@@ -5,9 +5,9 @@ use std::str::FromStr as _;
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_client::people::PersonName;
-use holdfast_client::views::{DeviceMatchView, describe_installation};
+use holdfast_client::views::DeviceMatchView;
 use holdfast_client::{Client, ClientError};
-use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm, Text};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm};
 use holdfast_proto::v1;
 
 use crate::values::guid;
@@ -37,16 +37,9 @@ pub(crate) fn device(text: &str) -> Result<NamedDevice, String> {
 }
 
 impl NamedDevice {
-    /// Returns the id of the device for a command that changes it. Any device can claim any name,
-    /// so a term must match exactly one device in the caller's scope, and by a current attribute.
+    /// Returns the id of the device for a command that changes it.
     pub(crate) async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
-        let term = match self {
-            Self::Id(id) => return Ok(*id),
-            Self::Term(term) => term,
-        };
-        let id = id_of(device_to_change(term, &client.search_devices(term).await?)?)?;
-        check_installations(term, id, &client.device_users(id).await?)?;
-        Ok(id)
+        Ok(self.resolve(client, v1::NamePurpose::Change).await?.0)
     }
 
     /// Returns the id of the device for a command that only reads. Unless a host name matches one
@@ -56,111 +49,59 @@ impl NamedDevice {
         context: &Context,
         client: &Client,
     ) -> Result<DeviceId, CliError> {
-        let term = match self {
-            Self::Id(id) => return Ok(*id),
-            Self::Term(term) => term,
-        };
-        let found = client.search_devices(term).await?;
-        let device = device_to_read(term, &found)?;
-        if found.len() > 1 || device.matched_by() != v1::MatchKind::HostName {
+        let (id, found) = self.resolve(client, v1::NamePurpose::Read).await?;
+        if found.len() > 1 || found.iter().any(|one| one.matched_by() != v1::MatchKind::HostName) {
             context.printer.progress(describe(&found));
         }
-        id_of(device)
+        Ok(id)
     }
-}
 
-fn id_of(device: &v1::Device) -> Result<DeviceId, CliError> {
-    let id: Result<DeviceId, _> = device.device_id.parse();
-    Ok(id.map_err(|error| ClientError::BadResponse(format!("{error}")))?)
-}
-
-/// Returns true if the device matches only by something that it was: a former host name, or an
-/// attribute of a record that has been merged into another, or whose machines have left its id.
-fn is_former(device: &v1::Device) -> bool {
-    device.matched_by() == v1::MatchKind::FormerHostName
-        || device.state() == v1::DeviceState::Merged
-        || (device.shared && device.state() == v1::DeviceState::Retired)
-}
-
-/// Returns the only device in `found`, the matches of `term`, unless it is a former match.
-fn device_to_change<'a>(
-    term: &SearchTerm,
-    found: &'a [v1::Device],
-) -> Result<&'a v1::Device, CliError> {
-    match found {
-        [device] if !is_former(device) => Ok(device),
-        [_] => {
-            let what = format!(
-                "\"{term}\" is only a former name of a device, or names a merged record, so give the id: {}",
-                describe(found)
-            );
-            Err(CliError::new(Exit::Conflict, what))
+    /// Returns the device that the servers select, and all records that match.
+    pub(crate) async fn resolve(
+        &self,
+        client: &Client,
+        purpose: v1::NamePurpose,
+    ) -> Result<(DeviceId, Vec<v1::Device>), CliError> {
+        let term = match self {
+            Self::Id(id) => return Ok((*id, Vec::new())),
+            Self::Term(term) => term,
+        };
+        let found = client.resolve_device(term, purpose).await?;
+        if found.device_id.is_empty() {
+            return Err(not_selected(term, purpose, &found.matches));
         }
-        _ => Err(not_unique(term, found)),
+        let id = found.device_id.parse::<DeviceId>();
+        Ok((id.map_err(|error| ClientError::BadResponse(error.to_string()))?, found.matches))
     }
 }
 
-/// Refuses a term for a device with several installations, unless it is the host name of each. Any
-/// token holder can enrol under another machine's id, and report their own name or serial number.
-fn check_installations(
-    term: &SearchTerm,
-    id: DeviceId,
-    installations: &[v1::Installation],
-) -> Result<(), CliError> {
-    let has_name = |one: &v1::Installation| {
-        Text::name("host_name", &*one.host_name).is_ok_and(|name| term.matches_host_name(&name))
-    };
-    if installations.len() <= 1 || installations.iter().all(has_name) {
-        return Ok(());
-    }
-    let each: Vec<_> =
-        installations.iter().take(MAX_DESCRIBED).map(describe_installation).collect();
-    let what = format!(
-        "\"{term}\" matches device {id}, whose installations may be different machines: {}. If this is the device that you mean, give its id",
-        each.join("; ")
-    );
-    Err(CliError::new(Exit::Conflict, what))
-}
-
-/// Returns the only device in `found`, the matches of `term`, that is not outdated, or else the
-/// only device of all.
-fn device_to_read<'a>(
-    term: &SearchTerm,
-    found: &'a [v1::Device],
-) -> Result<&'a v1::Device, CliError> {
-    // An id that several machines shared keeps the host name of one of them, which has its own id
-    // by now.
-    let current: Vec<_> = found.iter().filter(|one| !one.shared && !is_former(one)).collect();
-    match (found, current.as_slice()) {
-        ([device], _) | (_, &[device]) => Ok(device),
-        _ => Err(not_unique(term, found)),
-    }
-}
-
-/// Returns the error for a term that matches no device, or several.
-fn not_unique(term: &SearchTerm, found: &[v1::Device]) -> CliError {
-    if found.is_empty() {
-        let what = format!(
+/// Returns the error for a term that selects none of its matches.
+fn not_selected(term: &SearchTerm, purpose: v1::NamePurpose, found: &[v1::Device]) -> CliError {
+    let each = describe(found);
+    let what = match found.len() {
+        0 if purpose == v1::NamePurpose::Unmerge => format!(
+            "\"{term}\" does not identify one merged record: give its id, which `holdfast device show` lists for the device that it was merged into"
+        ),
+        0 => format!(
             "no device that you may see has the host name, serial number or volume id \"{term}\"; `holdfast device list` shows their names"
-        );
-        return CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE");
+        ),
+        1 => format!(
+            "\"{term}\" is only a former name of a device, or names a merged record, so give the id: {each}"
+        ),
+        count => format!(
+            "{count} devices match \"{term}\", give the id: {each}. If one has replaced the others, retire those (`holdfast report replaced-devices`)"
+        ),
+    };
+    match found {
+        [] => CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"),
+        _ => CliError::new(Exit::Conflict, what),
     }
-    let what = format!(
-        "{} devices match \"{term}\", give the id: {}. If they are the same machine, merge them (`holdfast device merge`)",
-        found.len(),
-        describe(found)
-    );
-    CliError::new(Exit::Conflict, what)
 }
 
-/// Describes the matching devices. The longest-known device comes first, because a new device
-/// cannot influence that order.
 fn describe(found: &[v1::Device]) -> String {
-    let mut views: Vec<_> = found.iter().map(DeviceMatchView::from).collect();
-    views.sort_by_key(|view| view.first_seen_ms);
-    let mut each: Vec<_> =
-        views.iter().take(MAX_DESCRIBED).map(DeviceMatchView::in_words).collect();
-    if views.len() > MAX_DESCRIBED {
+    let described = found.iter().take(MAX_DESCRIBED);
+    let mut each: Vec<_> = described.map(|one| DeviceMatchView::from(one).in_words()).collect();
+    if found.len() > MAX_DESCRIBED {
         each.push("`holdfast device list --search` lists the others".to_owned());
     }
     each.join("; ")
@@ -212,60 +153,11 @@ mod tests {
 
     const ID: &str = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
 
-    fn known(id: &str, first_seen_ms: u64, kind: v1::MatchKind) -> v1::Device {
-        let (device_id, matched_by) = (id.to_owned(), kind.into());
-        v1::Device { device_id, first_seen_ms, matched_by, ..Default::default() }
-    }
-
-    /// Returns the device that is chosen for a change and for a read, or the exit code.
-    fn chosen(found: &[v1::Device]) -> [Result<&str, Exit>; 2] {
-        let term = SearchTerm::new("device", "PC-123").unwrap();
-        [device_to_change(&term, found), device_to_read(&term, found)]
-            .map(|one| one.map(|device| device.device_id.as_str()).map_err(|error| error.exit()))
-    }
-
     #[test]
-    fn host_name_resolves_only_if_it_matches_one_device() {
-        let id: DeviceId = ID.parse().unwrap();
-        assert_eq!(device(&format!("{{{ID}}}")), Ok(NamedDevice::Id(id)));
+    fn anything_but_an_id_is_a_search_term() {
+        assert_eq!(device(&format!("{{{ID}}}")), Ok(NamedDevice::Id(ID.parse().unwrap())));
         assert!(matches!(device("PC-123"), Ok(NamedDevice::Term(_))));
         assert!(device(" ").is_err());
-        let real = known(ID, 1, v1::MatchKind::HostName);
-        assert_eq!(chosen(std::slice::from_ref(&real)), [Ok(ID); 2]);
-        assert_eq!(chosen(&[]), [Err(Exit::NotFound); 2]);
-        let both = [known("other", 2, v1::MatchKind::SerialNumber), real];
-        assert_eq!(chosen(&both), [Err(Exit::Conflict); 2]);
-        let said = describe(&both);
-        assert!(said.starts_with(ID) && said.ends_with("matches by serial number"), "{said}");
-    }
-
-    #[test]
-    fn outdated_match_is_chosen_only_for_a_read() {
-        let real = known(ID, 1, v1::MatchKind::HostName);
-        let former = known("old", 2, v1::MatchKind::FormerHostName);
-        let named = known("old", 2, v1::MatchKind::HostName);
-        let merged = v1::Device { state: v1::DeviceState::Merged.into(), ..named.clone() };
-        let shared = v1::Device { shared: true, ..named };
-        assert_eq!(chosen(std::slice::from_ref(&shared)), [Ok("old"); 2]);
-        for old in [former.clone(), merged.clone()] {
-            assert_eq!(chosen(&[old]), [Err(Exit::Conflict), Ok("old")]);
-        }
-        for old in [former, merged, shared] {
-            assert_eq!(chosen(&[old, real.clone()]), [Err(Exit::Conflict), Ok(ID)]);
-        }
-    }
-
-    #[test]
-    fn term_is_refused_if_another_installation_of_the_device_has_another_name() {
-        let term = SearchTerm::new("device", "pc-1").unwrap();
-        let accepts = |names: &[&str]| {
-            let named =
-                |name: &&str| v1::Installation { host_name: (*name).into(), ..Default::default() };
-            let installations: Vec<_> = names.iter().map(named).collect();
-            check_installations(&term, ID.parse().unwrap(), &installations).is_ok()
-        };
-        assert!(accepts(&[]) && accepts(&["other"]) && accepts(&["PC-1", "pc-1.corp.example"]));
-        assert!(!accepts(&["victim", "pc-1"]));
     }
 
     #[test]

@@ -43,6 +43,10 @@ pub enum ReportCommand {
     KeyHealth(DeviceArgs),
     /// List devices that several running machines act as, such as the clones of a disk
     IdConflicts(DeviceArgs),
+    /// List devices that a later enrolment of the same machine has probably replaced
+    ///
+    /// Retire each with `holdfast device retire`, or all at once in the console.
+    ReplacedDevices(DeviceArgs),
     /// Show the daily number of compliant devices for the last five years
     ComplianceOverTime(StaleArgs),
     /// List devices that have not checked in for --silent days (default: 1)
@@ -204,6 +208,7 @@ async fn execute(context: &Context, command: ReportCommand) -> CommandResult {
         ReportCommand::DisclosedNotRotated(args) => (Report::NotRotated, args),
         ReportCommand::ExpiredCertificates(args) => (Report::ExpiredCertificates, args),
         ReportCommand::UnknownCertificates(args) => (Report::UnknownCertificates, args),
+        ReportCommand::ReplacedDevices(args) => (Report::ReplacedDevices, args),
         ReportCommand::IdConflicts(args) => (Report::IdConflicts, args),
         ReportCommand::KeyHealth(args) => (Report::KeyHealth, args),
         ReportCommand::ComplianceOverTime(StaleArgs { stale }) => {

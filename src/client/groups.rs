@@ -129,13 +129,33 @@ impl Client {
         .await
     }
 
-    /// Returns all devices in the caller's scope that match a search term.
-    pub async fn search_devices(&self, term: &SearchTerm) -> Result<Vec<v1::Device>, ClientError> {
+    /// Returns the device that a name selects, if any, and the records that match.
+    pub async fn resolve_device(
+        &self,
+        name: &SearchTerm,
+        purpose: v1::NamePurpose,
+    ) -> Result<v1::ResolveDeviceResponse, ClientError> {
+        self.read(v1::ResolveDeviceRequest { name: name.to_string(), purpose: purpose.into() })
+            .await
+    }
+
+    /// Creates a group. Returns false if it exists already.
+    pub async fn create_group(&self, group: &GroupName) -> Result<bool, ClientError> {
+        let (request_id, group) = (new_request_id(), group.to_string());
+        Ok(self.call(v1::CreateGroupRequest { request_id, group }).await?.changed)
+    }
+
+    /// Deletes a group that is not in use. Returns false if it did not exist.
+    pub async fn delete_group(&self, group: &GroupName) -> Result<bool, ClientError> {
+        let (request_id, group) = (new_request_id(), group.to_string());
+        Ok(self.call(v1::DeleteGroupRequest { request_id, group }).await?.changed)
+    }
+
+    /// Returns the groups in the caller's scope, in ascending order.
+    pub async fn groups(&self) -> Result<Vec<v1::Group>, ClientError> {
         pages::all(|page_token| async move {
-            let search = term.to_string();
-            let message = v1::ListDevicesRequest { search, page_token, ..Default::default() };
-            let page = self.devices_page(message).await?;
-            Ok((page.devices, page.next_page_token))
+            let page = self.read(v1::ListGroupsRequest { page_size: 0, page_token }).await?;
+            Ok((page.groups, page.next_page_token))
         })
         .await
     }

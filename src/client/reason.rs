@@ -62,6 +62,7 @@ reasons! {
     UnknownCertificate = "UNKNOWN_CERTIFICATE",
     UnknownDevice = "UNKNOWN_DEVICE",
     UnknownEpoch = "UNKNOWN_EPOCH",
+    UnknownGroup = "UNKNOWN_GROUP",
 }
 
 impl ErrorReason {

@@ -74,7 +74,7 @@ pub use settings::{
 };
 pub use shares::{ShareSet, ShareSetId};
 pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};
-pub use user_domains::{SelfServiceUsers, UserDomains};
+pub use user_domains::{SelfServiceUsers, UserDomains, may_be_same_domain};
 pub use verdict::{
     ComplianceStatus, DevicePosture, Exemption, KeyEvidence, MAX_SILENT_DAYS, MAX_UNVERIFIED_DAYS,
     ReasonCodes, UnlockMethodSet, Verdict, VolumePosture,

@@ -12,7 +12,7 @@ use holdfast_cli::receipt::{failed, open};
 use holdfast_client::console::{CliError, TextOutput, dash, time};
 use holdfast_client::evidence::{RecordReader, SavedLine};
 use holdfast_core::domain::{
-    AuditAction, AuditDetails, AuditOutcome, AuditRecord, ClusterId, Timestamp,
+    AuditAction, AuditDetails, AuditOutcome, AuditRecord, ClusterId, Detail, Timestamp,
 };
 use holdfast_state::{StateMeta, Store, StoreError, query};
 use serde::Serialize;
@@ -118,6 +118,8 @@ impl LostChanges {
         let mut changes: Vec<_> = lost.changes.values().collect();
         changes.sort_by_key(|record| (record.time, record.sequence));
         let mut changes = changes.into_iter().peekable();
+        let mut groups: BTreeSet<_> =
+            query::created_groups(state)?.iter().map(ToString::to_string).collect();
         while let Some(record) = changes.next() {
             let Some(mut remedy) = Remedy::of(record) else { continue };
             let cancels =
@@ -127,6 +129,14 @@ impl LostChanges {
             }
             while let Some(next) = changes.next_if(|next| remedy.is_continued_by(next)) {
                 remedy = remedy.setting(next);
+            }
+            // The files may lack the creation of a group, and 0.1.0 needed none.
+            let named = [Detail::Group, Detail::Groups, Detail::DualControl];
+            for group in named.into_iter().flat_map(|detail| record.details.all(detail)) {
+                if groups.insert(group.to_string()) && record.action != AuditAction::GroupCreate {
+                    let create = Remedy::create_group(record, group.as_str());
+                    self.to_repeat.push(LostChange::new(record, create));
+                }
             }
             self.to_repeat.push(LostChange::new(record, remedy));
         }

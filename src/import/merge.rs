@@ -8,7 +8,7 @@ mod computers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use holdfast_core::domain::{ProtectorId, Timestamp, VolumeId, VolumeKind};
+use holdfast_core::domain::{ProtectorId, Timestamp, VolumeId, VolumeKind, may_be_same_domain};
 
 use super::dates::DateColumn;
 use super::directory::REQUIRED_RIGHTS;
@@ -17,7 +17,7 @@ use super::{
     Computer, FoundKey, ImportResult, IncompleteSource, ListedKey, RefusedKey, SharedKey,
     VolumeName,
 };
-use computers::{SameName, apply_aliases, identifiers_differ, may_be_same_domain};
+use computers::{SameName, apply_aliases, identifiers_differ};
 
 /// The keys of all sources without duplicates, and the findings about them.
 #[derive(Debug, Default)]

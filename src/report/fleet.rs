@@ -434,11 +434,13 @@ impl Fleet {
     ) -> Result<Selected, StoreError> {
         let (filter, within) = (&selection.filter, self.within(&selection.filter, scope));
         let draft = selection.draft.as_ref().map(|draft| self.policies_under(draft));
+        let replacements = (report == Report::ReplacedDevices).then(|| self.replacements(scope));
         let mut found = at_idle_priority(|| {
             self.rows.find(filter, |row| {
                 is_in(&within, &row)
                     && lists_state(report, row.state)
                     && covers(report, &row)
+                    && replacements.as_ref().is_none_or(|all| all.contains_key(&row.id))
                     && self.matching_row(row, filter, draft.as_deref(), now).is_some()
             })
         });
@@ -451,7 +453,7 @@ impl Fleet {
         }
         let total = found.len();
         let devices = at_idle_priority(|| self.rows.sorted(found, selection));
-        Ok(Selected { devices, total, is_upper_bound })
+        Ok(Selected { devices, total, is_upper_bound, replacements })
     }
 
     /// Returns true if a selected device has a line in the report.

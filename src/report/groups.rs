@@ -1,8 +1,8 @@
-//! The list of groups: those that were created, and those that anything names.
+//! The list of groups, with their devices and rules.
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{DeviceScope, GroupName, Timestamp, TokenBinding};
+use holdfast_core::domain::{DeviceScope, GroupName};
 use holdfast_state::{Store, StoreError, query};
 
 use super::fleet::Fleet;
@@ -18,7 +18,7 @@ pub struct GroupSummary {
     pub has_policy: bool,
     /// Whether the group's keys need a second person's approval.
     pub dual_control: bool,
-    has_token_or_grant: bool,
+    has_rule: bool,
 }
 
 impl GroupSummary {
@@ -34,7 +34,6 @@ impl Fleet {
         &self,
         store: &impl Store,
         scope: &DeviceScope,
-        now: Timestamp,
     ) -> Result<BTreeMap<GroupName, GroupSummary>, StoreError> {
         let created = query::created_groups(store)?.into_iter();
         let mut all: BTreeMap<_, _> = created.map(|name| (name, GroupSummary::default())).collect();
@@ -51,18 +50,8 @@ impl Fleet {
         {
             all.entry(name).or_default().dual_control = true;
         }
-        for name in
-            query::grants(store, None, usize::MAX)?.iter().flat_map(|one| one.reach.groups())
-        {
-            all.entry(name.clone()).or_default().has_token_or_grant = true;
-        }
-        for token in query::tokens(store, None, usize::MAX)? {
-            if let TokenBinding::Group { name, .. } = token.binding
-                && !token.revoked
-                && now < token.expires_at
-            {
-                all.entry(name).or_default().has_token_or_grant = true;
-            }
+        for name in query::groups_of_rules(store)? {
+            all.entry(name).or_default().has_rule = true;
         }
         all.retain(|name, _| scope.includes(name));
         Ok(all)

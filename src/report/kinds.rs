@@ -95,7 +95,8 @@ pub fn device_lines(
     let Some(row) = fleet.entry(id, scope) else { return Ok(()) };
     let status = Cell::Compliance(row.status);
     match which {
-        Report::EnterpriseCompliance | Report::OverTime => {}
+        // These reports have their own functions.
+        Report::EnterpriseCompliance | Report::OverTime | Report::ReplacedDevices => {}
         Report::Devices => device(row, row.verdict(), out),
         Report::EnterpriseComplianceDetails => line(row, out, |out| {
             out.text(row.domain());
@@ -338,7 +339,7 @@ fn unknown_certificates(
 }
 
 /// Writes a device's line: its name, the report-specific cells, the last contact and its id.
-fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl FnOnce(&mut L)) {
+pub(crate) fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl FnOnce(&mut L)) {
     if row.is_lost {
         out.cell(Cell::LostDevice(row.host_name().to_owned()));
     } else {

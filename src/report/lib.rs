@@ -18,6 +18,7 @@ mod kinds;
 mod name_matches;
 mod pool;
 mod recovery_audit;
+mod replaced;
 mod row;
 mod rows;
 mod search;
@@ -35,5 +36,6 @@ pub use kinds::{
 };
 pub use name_matches::HostNameMatch;
 pub use recovery_audit::{AUDIT_COLUMNS, KeyType, RecoveryAuditFilter};
+pub use replaced::{Replacements, replaced_line};
 pub use search::{MIN_SEARCH_CHARACTERS, SearchWords};
 pub use selection::{DeviceCursor, Filter, Order, Selected, Selection};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{DeviceId, Timestamp};
+use holdfast_core::domain::{DeviceId, Timestamp, may_be_same_domain};
 
 use super::Fleet;
 use super::row::Entry;
@@ -67,8 +67,7 @@ impl Fleet {
 impl SameNameDevices<'_> {
     fn pairs(&self) -> Vec<HostNameMatch> {
         let fits = |one: &Entry<'_>, other: &Entry<'_>| {
-            let (one, other) = (host_domain(*one), host_domain(*other));
-            one.is_empty() || other.is_empty() || is_same_domain(one, other)
+            may_be_same_domain(host_domain(*one), host_domain(*other))
         };
         // The domains of one machine are equivalent. Two machines in different domains may both
         // match a device that reports no domain.
@@ -96,13 +95,6 @@ impl SameNameDevices<'_> {
             })
             .collect()
     }
-}
-
-/// Compares two domains, each of which may be in short form (`CORP`) or DNS form (`corp.example`).
-fn is_same_domain(one: &str, other: &str) -> bool {
-    let short = |domain: &str| domain.split('.').next().unwrap_or_default().to_ascii_lowercase();
-    one.eq_ignore_ascii_case(other)
-        || (!one.contains('.') || !other.contains('.')) && short(one) == short(other)
 }
 
 /// Returns the domain in the host name, or an empty string. The domain of the device's users is no

@@ -1,6 +1,7 @@
 //! Filtering, sorting and pagination of the devices in a report.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 
 use holdfast_core::domain::{
     CompliancePolicy, ComplianceStatus, DeviceId, GroupName, Timestamp, UserDomains,
@@ -87,6 +88,8 @@ pub struct Selected {
     pub total: usize,
     /// True if some of the counted devices may have no line in the report.
     pub is_upper_bound: bool,
+    /// For the report of replaced devices, the device that has replaced each.
+    pub replacements: Option<BTreeMap<DeviceId, DeviceId>>,
 }
 
 /// The sort key of a device, excluding its name.

@@ -4,3 +4,4 @@ mod device_exemption;
 mod device_state;
 mod key_evidence;
 mod key_status;
+mod replaced;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{CompliancePolicy, DeviceId, GroupName, SearchTerm, Timestamp};
+use holdfast_core::domain::{CompliancePolicy, DeviceId, GroupName, SearchTerm, Timestamp, limits};
 use holdfast_replication::storage::state_store::StateStore;
-use holdfast_state::query::{self, DeviceEvaluation};
+use holdfast_state::query::{self, DeviceEvaluation, NamePurpose};
 use holdfast_state::{Device, DeviceState, StoreError};
 
 use super::context::ReadPoint;
@@ -85,6 +85,29 @@ impl Context {
         Ok((KnownDevice::evaluate(view, &policy, (device, groups), self.cluster_time())?, read))
     }
 
+    /// Returns the device in the caller's scope that a name selects, if any, and the records that
+    /// match. The read is linearizable.
+    pub async fn resolve_device(
+        &self,
+        permit: &Permit,
+        name: SearchTerm,
+        purpose: NamePurpose,
+    ) -> Result<(Option<DeviceId>, Vec<KnownDevice>), ServiceError> {
+        self.read_permitted(permit, false).await?;
+        let (scope, now) = (self.scope(permit)?, self.cluster_time());
+        self.scan(move |view| {
+            let found = query::resolve_device(view, &name, purpose, &scope)?;
+            let (_, policy) = query::compliance_policy(view)?;
+            let mut matches = Vec::new();
+            for device in found.matches.into_iter().take(limits::MAX_REPLY_DEVICES) {
+                let groups = query::groups_of(view, device.id)?;
+                matches.push(KnownDevice::evaluate(view, &policy, (device, groups), now)?);
+            }
+            Ok((found.selected, matches))
+        })
+        .await
+    }
+
     /// Lists at most `limit` devices in the caller's scope, ordered by id and starting after
     /// `after`, optionally filtered by group and search term.
     ///
@@ -101,9 +124,7 @@ impl Context {
         let read = self.read_permitted(permit, stale).await?;
         let scope = self.scope(permit)?;
         let all = group.is_none() && search.is_none() && state.is_none() && !scope.is_limited();
-        if group.as_ref().is_some_and(|group| !scope.includes(group)) {
-            return Err(self.out_of_scope(permit));
-        }
+        self.check_group_filter(permit, group.as_ref())?;
         let matches_groups = move |groups: &BTreeSet<GroupName>| match &group {
             Some(group) => groups.contains(group),
             None => scope.covers(groups),

@@ -93,6 +93,11 @@ pub enum ServiceError {
     AlreadyInitialised,
     #[error("no such device")]
     NoSuchDevice,
+    /// A group was not deleted, because something names it.
+    #[error(
+        "the group is in use: first remove it from its devices, grants, the policy, dual control and self_service.without, revoke its tokens, and cancel the changes that name it"
+    )]
+    GroupInUse,
     /// A node named in a cluster initialisation or membership request is unreachable or cannot
     /// join.
     #[error("node {node}: {why}")]

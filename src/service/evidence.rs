@@ -7,10 +7,10 @@ use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::EvidenceFields;
 use holdfast_core::domain::{
-    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId, RequestId, Timestamp,
-    Verdict, limits,
+    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, MatchKind, NodeId, RequestId,
+    Timestamp, Verdict, limits,
 };
-use holdfast_state::query::{self, DeviceEvidence};
+use holdfast_state::query::{self, DeviceEvidence, SimilarRecord};
 use holdfast_state::{CommandBody, Identity, KeyRef, Mark, Volume};
 use sha2::{Digest as _, Sha256};
 
@@ -110,6 +110,8 @@ fn text_of(
     if device.identity == Identity::Shared {
         lines.push("  Several machines have used this id. A report may be another's.".to_owned());
     }
+    lines.push("\nOTHER RECORDS WITH THIS FIRMWARE UUID, SERIAL NUMBER OR NAME".to_owned());
+    lines.extend(similar_lines(facts));
     lines.push("\nCOMPLIANCE AT THE LAST REPORT".to_owned());
     lines.push(field("Rule", "all fixed volumes are encrypted; no exemption applies"));
     lines.push(field("Last report", date(device.last_report())));
@@ -123,6 +125,36 @@ fn text_of(
     lines.extend(disclosure_lines(facts));
     lines.push("\nThe next line is the signature of the text above.".to_owned());
     lines.join("\n") + "\n"
+}
+
+fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
+    if facts.similar.is_empty() && !facts.has_more_similar {
+        return vec!["  There is none.".to_owned()];
+    }
+    let mut lines = vec![
+        "  WARNING: each may be the same machine, or another that claims to be. This".to_owned(),
+        "  statement does not cover their state. Obtain the evidence about them too.".to_owned(),
+    ];
+    for SimilarRecord { device, shared } in &facts.similar {
+        let shared = shared.iter().map(|kind| match kind {
+            MatchKind::HostName => "host name",
+            MatchKind::SerialNumber => "serial number",
+            MatchKind::VolumeId => "volume id",
+            MatchKind::FormerHostName => "former host name",
+        });
+        lines.push(format!("  Device {}", device.id));
+        let fields = [
+            field("Host name", &device.host_name),
+            field("In common", shared.collect::<Vec<_>>().join(", ")),
+            field("First seen", date(device.first_seen)),
+            field("Last contact", date(device.last_contact)),
+        ];
+        lines.extend(fields.map(|field| format!("  {field}")));
+    }
+    if facts.has_more_similar {
+        lines.push("  There are too many such records to list them all.".to_owned());
+    }
+    lines
 }
 
 fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {

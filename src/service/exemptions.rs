@@ -36,6 +36,11 @@ impl ListedExemption {
 }
 
 impl Context {
+    /// Returns, from the local state, how many more exemptions fit without dropping a decision.
+    pub fn exemption_capacity(&self) -> Result<u64, ServiceError> {
+        Ok(limits::MAX_EXEMPTIONS.saturating_sub(self.state_meta()?.exemptions))
+    }
+
     /// Lists exemptions in the order of [`query::exemptions`], with the sequence number of the
     /// newest audit record before they were read. A caller whose scope is limited to groups sees
     /// only those requested on a device in that scope.

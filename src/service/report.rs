@@ -6,19 +6,20 @@ use std::time::Duration;
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    CompliancePolicy, DAY_MS, DeviceId, DeviceScope, GroupName, Timestamp, limits,
+    CompliancePolicy, DAY_MS, DeviceId, DeviceScope, GroupName, RequestId, Timestamp, limits,
 };
 use holdfast_core::report::{Cell, Figures, LineSink, Report};
 use holdfast_replication::storage::state_store::StateStore;
 use holdfast_report::{
     DeviceCursor, FilterValues, Fleet, GroupSummary, HostNameMatch, KeyHealthInputs, Order,
-    Selection, day_line, device_lines, draft_line, summary_line, trend,
+    Replacements, Selection, day_line, device_lines, draft_line, replaced_line, summary_line,
+    trend,
 };
 use holdfast_state::{CommandBody, DayTotal, StoreError, query};
 use parking_lot::{Mutex, RwLock};
 
 use super::context::{ReadPoint, new_request_id};
-use super::{Context, ServiceError};
+use super::{Changed, Context, ServiceError};
 
 /// Number of devices whose report lines are generated per batch.
 const DEVICES_PER_BATCH: usize = 1000;
@@ -83,6 +84,7 @@ pub struct ReportStream {
     pub filter_values: Option<FilterValues>,
     /// The policy against which the devices are evaluated; `None` for the one in force.
     draft: Option<CompliancePolicy>,
+    replacements: Option<Arc<Replacements>>,
 }
 
 impl ReportService {
@@ -206,13 +208,25 @@ impl ReportService {
         let found = self.context.scan(move |view| {
             let ready = service.catch_up(view, now)?;
             let fleet = service.fleet.read();
-            fleet
-                .as_ref()
-                .filter(|_| ready)
-                .map(|fleet| fleet.groups(view, &scope, now))
-                .transpose()
+            fleet.as_ref().filter(|_| ready).map(|fleet| fleet.groups(view, &scope)).transpose()
         });
         found.await?.ok_or(ServiceError::ReportsNotReady)
+    }
+
+    /// Deletes a group.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::GroupInUse`] while a device or a rule names the group.
+    pub async fn delete_group(
+        self: &Arc<Self>,
+        permit: &Permit,
+        request_id: RequestId,
+        group: GroupName,
+    ) -> Result<Changed, ServiceError> {
+        if self.groups(permit).await?.get(&group).is_some_and(GroupSummary::is_in_use) {
+            return Err(ServiceError::GroupInUse);
+        }
+        self.context.change(permit, request_id, CommandBody::DeleteGroup(group)).await
     }
 
     /// Proposes to retire some of the devices that have been silent for `device.retire_after_days`,
@@ -302,9 +316,7 @@ impl ReportService {
     ) -> Result<ReportStream, ServiceError> {
         let read = self.context.read_permitted(permit, stale).await?;
         let scope = self.context.scope(permit)?;
-        if selection.filter.group.as_ref().is_some_and(|group| !scope.includes(group)) {
-            return Err(self.context.out_of_scope(permit));
-        }
+        self.context.check_group_filter(permit, selection.filter.group.as_ref())?;
         if report == Report::OverTime {
             self.context.check_unlimited(permit)?;
         }
@@ -329,7 +341,7 @@ impl ReportService {
                 let and_one = Selection { limit: limit.saturating_add(1), ..selection };
                 let selected = fleet.select(report, &and_one, &within, view, time)?;
                 (begun.total, begun.is_upper_bound) = (selected.total, selected.is_upper_bound);
-                begun.devices = selected.devices;
+                (begun.devices, begun.replacements) = (selected.devices, selected.replacements);
                 if begun.devices.len() > limit {
                     begun.devices.truncate(limit);
                     begun.next = begun.devices.last().and_then(|last| fleet.mark(*last));
@@ -356,12 +368,14 @@ impl ReportService {
             figures: begun.figures,
             filter_values: begun.filter_values,
             draft,
+            replacements: begun.replacements.map(Arc::new),
         })
     }
 }
 
 #[derive(Default)]
 struct ReportSetup {
+    replacements: Option<Replacements>,
     filter_values: Option<FilterValues>,
     figures: Figures,
     summary: Option<Vec<Vec<Cell>>>,
@@ -388,11 +402,13 @@ impl ReportStream {
             return Ok(Some(lines));
         }
         let (report, now, draft) = (self.report, self.heading.time, self.draft.clone());
+        let replacements = self.replacements.clone();
         self.next_batch(move |fleet, device, view, lines: &mut L| {
-            let Some(draft) = &draft else {
-                return device_lines(report, fleet, device, view, now, lines);
-            };
-            draft_line(fleet, device, draft, now, lines);
+            match (&replacements, &draft) {
+                (Some(replacements), _) => replaced_line(fleet, device, replacements, lines),
+                (None, Some(draft)) => draft_line(fleet, device, draft, now, lines),
+                (None, None) => device_lines(report, fleet, device, view, now, lines)?,
+            }
             Ok(())
         })
         .await

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_auth::{Caller, Denied, Permit};
-use holdfast_core::domain::{DeviceId, DeviceScope, Grants, Role};
-use holdfast_state::query;
+use holdfast_core::domain::{DeviceId, DeviceScope, Grants, GroupName, Role};
+use holdfast_state::{Rejection, query};
 
 use super::{Context, ServiceError};
 
@@ -57,6 +57,23 @@ impl Context {
         if scope.is_limited() && !scope.covers(&query::groups_of(view, device)?) {
             self.check_can_deny()?;
             return Err(self.out_of_scope(permit));
+        }
+        Ok(())
+    }
+
+    /// Refuses a filter by a group that is outside the caller's scope or does not exist. A
+    /// mistyped name must not appear to have no findings.
+    pub(super) fn check_group_filter(
+        &self,
+        permit: &Permit,
+        group: Option<&GroupName>,
+    ) -> Result<(), ServiceError> {
+        let Some(group) = group else { return Ok(()) };
+        if !self.scope(permit)?.includes(group) {
+            return Err(self.out_of_scope(permit));
+        }
+        if !query::created_groups(self.consensus().state_store())?.contains(group) {
+            return Err(Rejection::UnknownGroup(group.clone()).into());
         }
         Ok(())
     }

@@ -310,7 +310,17 @@ impl Bench {
         self.grant_for(n, operator, role, DeviceScope::ALL).await;
     }
 
+    /// Creates those of the groups that do not exist.
+    pub async fn create_groups(&self, names: impl IntoIterator<Item: ToString>) {
+        let permit = self.permit(&alice(), Operation::CreateGroup).unwrap();
+        for name in names {
+            let create = CommandBody::CreateGroup(name.to_string().parse().unwrap());
+            self.context.change(&permit, crate::context::new_request_id(), create).await.unwrap();
+        }
+    }
+
     pub async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: DeviceScope) {
+        self.create_groups(reach.groups().cloned().collect::<Vec<_>>()).await;
         let permit = self.permit(&alice(), Operation::GrantRole).unwrap();
         let grant = CommandBody::Grant { grantee: operator.parse().unwrap(), role, reach };
         self.context.change(&permit, request(n), grant).await.unwrap();

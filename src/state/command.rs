@@ -240,7 +240,7 @@ pub enum CommandBody {
         device: DeviceId,
         group: GroupName,
     },
-    /// Creates a group, so that it is listed before anything uses it.
+    /// Creates a group, so that other commands can name it.
     CreateGroup(GroupName),
     /// Deletes the record that [`Self::CreateGroup`] has written.
     DeleteGroup(GroupName),

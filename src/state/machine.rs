@@ -107,6 +107,23 @@ impl<S: Store> Machine<S> {
         self
     }
 
+    /// Creates groups without a log entry, so that a test's log indexes and audit records are only
+    /// those of its subject.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn seed_groups(
+        &mut self,
+        groups: BTreeSet<holdfast_core::domain::GroupName>,
+    ) -> Result<(), StoreError> {
+        if groups.is_empty() {
+            return Ok(());
+        }
+        let mut txn = crate::txn::Txn::new(self.store.as_ref());
+        for group in &groups {
+            txn.put(Table::Controls, &crate::records::keys::group(group), Bytes::new())?;
+        }
+        txn.commit(&mut self.meta)
+    }
+
     /// Returns the current state metadata.
     pub const fn meta(&self) -> &StateMeta {
         &self.meta

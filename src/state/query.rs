@@ -25,6 +25,8 @@ mod key_evidence;
 mod keyring;
 mod links;
 mod merged;
+mod named_groups;
+mod names;
 mod ownership;
 mod people;
 mod person_names;
@@ -116,6 +118,9 @@ pub use links::{Link, merge_targets};
 pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holders, with_merged};
 pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
+pub use named_groups::groups_of_rules;
+pub(super) use named_groups::{groups_of_rules_from, groups_with_members};
+pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;
 pub(super) use ownership::{
     device_ids_of, installation_from, installation_records, is_in_scope, key_scope,

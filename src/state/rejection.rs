@@ -3,8 +3,8 @@
 use std::fmt;
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, CipherSuite, DeviceId, Epoch, KeyVersion, QuotaScope,
-    Timestamp, ca_withdrawn_message, denied_message,
+    Actor, ApprovalId, AuditAction, CipherSuite, DeviceId, Epoch, GroupName, KeyVersion,
+    QuotaScope, Timestamp, ca_withdrawn_message, denied_message,
 };
 
 /// The category of a rejection. The transport layer maps it to status codes and error details.
@@ -274,6 +274,12 @@ rejections! {
     /// The device would be in more groups than allowed.
     #[error("the device is in {0} groups, the maximum")]
     TooManyGroups(count: usize) => "TOO_MANY_GROUPS", Limit("groups");
+    /// The command names a group that has not been created.
+    #[error("\"{0}\" does not exist: check its spelling and case, or create the group first")]
+    UnknownGroup(group: GroupName) => "UNKNOWN_GROUP", Field("group"), "group": group;
+    /// The name of a new group differs only in case from that of this group.
+    #[error("exists already as {0}: use that group, or choose another name")]
+    SimilarGroup(group: GroupName) => "SIMILAR_GROUP", Field("group"), "group": group;
     /// The maximum number of groups has been created.
     #[error("{0} groups have been created, the maximum: delete those that are not needed")]
     TooManyCreatedGroups(count: usize) => "TOO_MANY_CREATED_GROUPS", Limit("groups");
@@ -601,6 +607,7 @@ mod samples {
         CipherSuite = Self::XWing;
         DeviceId = Self::from_bytes([7; 16]);
         Epoch = Self::new(9);
+        GroupName = "finance".parse().unwrap();
         KeyVersion = Self::new(1);
         QuotaScope = Self::ClusterHour;
         Timestamp = Self::from_millis(7);

@@ -16,6 +16,7 @@ mod audit_actions;
 mod blocking;
 mod build_graph;
 mod cycles;
+mod front_ends;
 mod manual;
 mod packages;
 mod supply_chain;

@@ -137,6 +137,7 @@ def new_installation(devices):
         eventually(Path("cluster/dev.json").exists)
         description = json.loads(Path("cluster/dev.json").read_text())
         Path("cluster.json").write_text(json.dumps({**description, "program": "holdfast"}))
+        holdfast("device", "group", "create", "laptops")
         holdfast("token", "create", "--group", "laptops", "--count", "1", "--out", "setup.toml")
         Path("agent.toml").write_text(AGENT_CONFIG.format(
             servers=json.dumps(addresses()), node_ca=cluster()["node_ca"], home=HOME, host_name=HOST_NAME))

@@ -35,6 +35,7 @@ install_agent() {
     install -d /etc/holdfast && install -m 0644 deploy/examples/agent.toml /etc/holdfast/
     as admin
     holdfast cert agent-ca create
+    holdfast device group create clients
     holdfast token create --group clients --count 1 --out "$secrets/token"
     holdfast-agent enrol "$secrets/token"
     systemctl enable --now holdfast-agent

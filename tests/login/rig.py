@@ -113,6 +113,7 @@ class Cluster:
             print(self.command("admin", "cluster", "status").stdout, *logs, sep="\n", file=sys.stderr)
             raise
         self.apply_settings()
+        self.command("admin", "device", "group", "create", "berlin").check_returncode()
         for grant in GRANTS:
             done = self.command("admin", "user", "grant", *grant, "-o", "json")
             assert done.returncode == 0, done

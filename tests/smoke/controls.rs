@@ -169,6 +169,7 @@ async fn mass_recovery_needs_two_administrators_and_lifts_quotas_until_ended() {
 async fn dual_control_device_requires_approval_on_every_node() {
     let (harness, protector, key, ruth) = start_with_quota().await;
     let device = harness.device.to_string();
+    harness.run(&harness.administrator, &["device", "group", "create", "vip"]).await.assert_code(0);
     let add = ["device", "group", "add", "vip", &device];
     harness.run(&harness.administrator, &add).await.assert_code(0);
     let mark = ["key", "controls", "set", "--dual-control", "vip"];

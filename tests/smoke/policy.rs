@@ -9,6 +9,14 @@ async fn dry_run_warns_of_an_unsatisfiable_policy_and_changes_nothing() {
     let report = ["device", "report", "--device", &device, "--volume", &volume];
     harness.run(&harness.agent, &report).await.assert_code(0);
     let run = async |args: &[&str]| harness.run(&harness.administrator, args).await.assert_code(0);
+    run(&["device", "group", "create", "lab", "lba"]).await;
+    for mistyped in [
+        ["device", "group", "add", "Lab", &device].as_slice(),
+        &["device", "list", "--group", "Lab"],
+    ] {
+        let refused = harness.run(&harness.administrator, mistyped).await.assert_code(2).stderr();
+        assert!(refused.contains("holdfast device group create"), "{refused}");
+    }
     run(&["device", "group", "add", "lab", &device]).await;
     let file = harness.cluster.dir().join("policy.toml");
     let warnings = async |policy: &str| {

@@ -65,6 +65,7 @@ class Servers:
         self.dev = json.loads(described.read_text())
         self.token = self.directory / "token"
         self.ask("admin", "cert", "agent-ca", "create", exits=(0, 6))
+        self.ask("admin", "device", "group", "create", "wine")
         self.ask("admin", "token", "create", "--group", "wine", "--count", "100", "--ttl", "1d", "--out", self.token)
         self.ask("admin", "user", "grant", "admin", "data-migration")
         self.set_policy()

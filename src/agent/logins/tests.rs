@@ -11,6 +11,7 @@ fn observe(history: &LoginHistory, sessions: &[(&str, Option<u64>)], now: u64) {
         user: user.parse().unwrap(),
         started: started.map(Timestamp::from_millis),
         is_active: true,
+        input_marker: String::new(),
         lock_error: None,
     };
     history.observe(Ok(sessions.iter().map(session).collect()), Timestamp::from_millis(now));
@@ -103,6 +104,7 @@ fn observe_activity(history: &LoginHistory, sessions: &[(&str, bool)], now: u64)
         user: user.parse().unwrap(),
         started: Some(Timestamp::default()),
         is_active: *is_active,
+        input_marker: String::new(),
         lock_error: None,
     };
     history.observe(Ok(sessions.iter().map(session).collect()), Timestamp::from_millis(now));
@@ -113,7 +115,7 @@ fn active_days(history: &LoginHistory, name: &str) -> u32 {
 }
 
 #[test]
-fn open_session_counts_every_day_and_short_or_inactive_sessions_count_none() {
+fn session_in_use_counts_every_day_and_short_or_inactive_sessions_count_none() {
     let dir = tempfile::tempdir().unwrap();
     let history = LoginHistory::open(dir.path(), DEVICE);
     for now in (0..20 * DAY_MS).step_by(5 * 60_000) {
@@ -125,14 +127,14 @@ fn open_session_counts_every_day_and_short_or_inactive_sessions_count_none() {
     }
     let history = LoginHistory::open(dir.path(), DEVICE);
     assert_eq!(["ivan", "locked", "eve"].map(|name| active_days(&history, name)), [20, 0, 0]);
-    for minute in [60, 30] {
-        observe_activity(&history, &[("ivan", true)], 20 * DAY_MS - minute * MINUTE_MS);
+    for minute in [90, 60, 30] {
+        observe_activity(&history, &[("ivan", minute < 90)], 20 * DAY_MS - minute * MINUTE_MS);
     }
     assert_eq!(active_days(&history, "ivan"), 20, "a restart does not count a day again");
 }
 
 #[test]
-fn day_needs_15_observed_minutes_and_a_jump_of_the_clock_adds_one_day() {
+fn day_needs_15_observed_minutes_and_a_jump_of_the_clock_adds_none() {
     let dir = tempfile::tempdir().unwrap();
     let history = LoginHistory::open(dir.path(), DEVICE);
     let days_at = |is_active, now| {
@@ -143,9 +145,9 @@ fn day_needs_15_observed_minutes_and_a_jump_of_the_clock_adds_one_day() {
         assert_eq!(days_at(is_active, minute * MINUTE_MS), 0);
     }
     assert_eq!([days_at(true, 55 * MINUTE_MS - 1), days_at(true, 55 * MINUTE_MS)], [0, 1]);
-    assert_eq!([days_at(true, 30 * DAY_MS), days_at(true, DAY_MS)], [2, 2]);
+    assert_eq!([days_at(true, 30 * DAY_MS), days_at(true, DAY_MS)], [1, 1]);
     history.observe(Err(io::Error::other("no logind")), Timestamp::from_millis(DAY_MS));
-    assert_eq!(days_at(true, 2 * DAY_MS), 2, "the session may have been locked meanwhile");
+    assert_eq!(days_at(true, DAY_MS + 20 * MINUTE_MS), 1, "a failed observation is no input");
 }
 
 #[test]
@@ -166,5 +168,28 @@ fn only_the_lock_of_the_session_at_the_windows_console_counts() {
     ] {
         console.apply(session, event);
         assert_eq!(console.is_locked(), is_locked, "{session} {event:?}");
+    }
+}
+
+#[test]
+fn session_that_stays_unlocked_counts_only_the_days_with_input() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut history = LoginHistory::open(dir.path(), DEVICE);
+    for (day, marker, expected) in [(0, "a", 1), (1, "a", 1), (2, "a", 1), (3, "b", 2), (4, "b", 2)]
+    {
+        if day == 2 {
+            history = LoginHistory::open(dir.path(), DEVICE);
+        }
+        for now in (day * DAY_MS..(day + 1) * DAY_MS).step_by(5 * 60_000) {
+            let session = ConsoleSession {
+                user: "eve".parse().unwrap(),
+                started: Some(Timestamp::default()),
+                is_active: true,
+                input_marker: marker.to_owned(),
+                lock_error: None,
+            };
+            history.observe(Ok(vec![session]), Timestamp::from_millis(now));
+        }
+        assert_eq!(active_days(&history, "eve"), expected, "day {day}");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! logind publishes one file per session, which is what `sd_get_sessions` and `sd_login_monitor`
 //! read and watch. Using the files directly needs neither libsystemd nor a D-Bus connection. Only
-//! whether a session is locked is not in them, and is read with `loginctl`.
+//! whether a session is locked or idle is not in them, and is read with `loginctl`.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -18,6 +18,8 @@ use crate::dependencies;
 use crate::logins::ConsoleSession;
 
 const SESSIONS_DIR: &str = "/run/systemd/sessions";
+/// The number of times that the machine has woken from sleep.
+const WAKE_UPS: &str = "/sys/power/suspend_stats/success";
 const LOGINCTL: &str = "loginctl";
 /// Timeout for one run of `loginctl`.
 const LOGINCTL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,8 +39,8 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     let found = sessions_in(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)?;
     for (id, mut session) in found {
         if session.is_active {
-            match dependencies::call(LOGINCTL, LOGINCTL_TIMEOUT, move || is_locked(&id)).await {
-                Ok(is_locked) => session.is_active = !is_locked,
+            match dependencies::call(LOGINCTL, LOGINCTL_TIMEOUT, move || hints(&id)).await {
+                Ok(hints) => (session.is_active, session.input_marker) = hints,
                 // Otherwise a broken D-Bus would leave every user without self-service.
                 Err(error) => session.lock_error = Some(format!("{LOGINCTL} failed: {error}")),
             }
@@ -48,19 +50,25 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     Ok(sessions)
 }
 
-/// Returns a session's `LockedHint`, which the desktop's screen locker sets.
-fn is_locked(id: &str) -> io::Result<bool> {
-    let args = ["show-session", "--property=LockedHint", "--value", id];
+/// Returns whether a session is neither locked nor idle, and its input marker.
+///
+/// `IdleSinceHint` is the time of the last input on a text console, and that of the last change
+/// between idle and busy on a desktop. The marker includes the wake-ups, because no observation
+/// sees the lock between closing and opening the lid.
+fn hints(id: &str) -> io::Result<(bool, String)> {
+    let args = ["show-session", "-pLockedHint", "-pIdleHint", "-pIdleSinceHint", id];
     let mut command = Command::new(LOGINCTL);
     // loginctl would report its exit status to the service manager, which logs a warning for that.
     let output = command.args(args).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output()?;
-    match output.stdout.trim_ascii() {
-        b"yes" => Ok(true),
-        b"no" => Ok(false),
-        _ => {
-            Err(io::Error::other(String::from_utf8_lossy(output.stderr.trim_ascii()).into_owned()))
-        }
-    }
+    let text = String::from_utf8_lossy(&output.stdout);
+    let value = |name| text.lines().find_map(|line| line.strip_prefix(name));
+    let Some(locked) = value("LockedHint=") else {
+        let error = String::from_utf8_lossy(output.stderr.trim_ascii());
+        return Err(io::Error::other(error.into_owned()));
+    };
+    let wake_ups = read_text(Path::new(WAKE_UPS))?.unwrap_or_default();
+    let marker = format!("{} {wake_ups}", value("IdleSinceHint=").unwrap_or_default());
+    Ok((locked == "no" && value("IdleHint=") != Some("yes"), marker))
 }
 
 fn with_context(error: io::Error) -> io::Error {
@@ -141,7 +149,7 @@ fn console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
     // A session is "closing" after the logout for as long as any of its processes runs.
     let is_active = value("ACTIVE") != Some("0") && value("STATE") != Some("closing");
     let user = unquote(value("USER")?).parse().ok()?;
-    Some(ConsoleSession { user, started, is_active, lock_error: None })
+    Some(ConsoleSession { user, started, is_active, input_marker: String::new(), lock_error: None })
 }
 
 /// Removes the quoting that recent versions of logind apply to a value such as `CORP\ivan`.

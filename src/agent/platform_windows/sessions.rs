@@ -36,8 +36,15 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     let names = systems.into_iter().filter_map(|system| system.user_name);
     let users = names.filter_map(|name| name.parse::<User>().ok());
     let people = users.filter(|user| !is_windows_system_account(user));
+    // A service cannot see the input of a desktop, so only a logon and an unlock count as input.
     let is_active = !is_console_locked();
-    let session = |user| ConsoleSession { user, started: None, is_active, lock_error: None };
+    let session = |user| ConsoleSession {
+        user,
+        started: None,
+        is_active,
+        input_marker: String::new(),
+        lock_error: None,
+    };
     Ok(people.map(session).collect())
 }
 

@@ -43,6 +43,7 @@ const ADMINISTRATOR: [&str; 84] = [
     "PreviewErasure",
     "GetDevice",
     "ListDevices",
+    "ResolveDevice",
     "AddDeviceToGroup",
     "RemoveDeviceFromGroup",
     "CreateGroup",
@@ -123,6 +124,7 @@ fn each_role_permits_exactly_its_operations() {
     let devices = [
         "GetDevice",
         "ListDevices",
+        "ResolveDevice",
         "ListDeviceGroups",
         "ListGroups",
         "ListDeviceUsers",

@@ -11,8 +11,8 @@ use holdfast_core::named_enum;
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use crate::Context;
 use crate::token::ttl;
-use crate::{Context, known};
 
 /// Subcommands of `holdfast key controls`.
 #[derive(Debug, clap::Subcommand)]
@@ -104,11 +104,9 @@ pub(super) async fn run(context: &Context, command: ControlsCommand) -> CommandR
         ControlsCommand::Set(args) => {
             let status = client.disclosure_status().await?;
             let old = wire::parse_policy(&status.policy.ok_or_else(no_policy)?)?;
-            let named = args.dual_control.clone().unwrap_or_default();
             let policy = args.apply_to(&old)?;
             let changed = client.set_disclosure_policy(status.revision, &policy).await?;
-            let unknown = known::unknown_groups(&client, &named).await;
-            known::print(context, ChangedView { what: policy.to_string(), changed }, unknown)?;
+            context.printer.print(&ChangedView { what: policy.to_string(), changed })?;
         }
     }
     Ok(Exit::Ok)

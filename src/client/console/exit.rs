@@ -215,6 +215,9 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             ErrorKind::Denied if refusal.has_reason(ErrorReason::OutsideGroups) => Some(
                 "check the digits; an administrator grants the role again, listing all of its groups (`holdfast user grant NAME ROLE --group GROUP...`), or puts the device into a group with `holdfast device group add`",
             ),
+            ErrorKind::Invalid if refusal.has_reason(ErrorReason::UnknownGroup) => Some(
+                "`holdfast device group list` lists the groups, and `holdfast device group create NAME` creates one",
+            ),
             ErrorKind::Invalid
                 if refusal.fields.iter().any(|(field, _)| field == "reason.code") =>
             {

@@ -90,15 +90,15 @@ pub const RECENT_LOGIN_DAYS: u32 = 90;
 pub const MIN_ACTIVE_MS_PER_DAY: u64 = 15 * 60_000;
 /// Length of the sliding window in which the active days of a user are counted, in days.
 pub const ACTIVITY_WINDOW_DAYS: u32 = 30;
-/// Minimum number of active days of an installation's first primary user.
+/// Minimum number of active days of a primary user who is the only user that a device knows.
 pub const MIN_FIRST_PRIMARY_USER_DAYS: u32 = 3;
-/// Minimum number of active days of a user who replaces the primary user.
+/// Minimum number of active days of any other primary user.
 pub const MIN_NEXT_PRIMARY_USER_DAYS: u32 = 10;
 /// Minimum ratio between the active days of a new primary user and those of every other user.
 pub const MIN_PRIMARY_USER_LEAD: u32 = 2;
-/// Delay between the announcement of an installation's first primary user and its effect, in days.
+/// Delay between the announcement of a device's only user as primary and its effect, in days.
 pub const FIRST_PRIMARY_USER_DELAY_DAYS: u32 = 1;
-/// Delay between the announcement that a primary user is replaced and its effect, in days.
+/// Delay between the announcement of any other primary user and its effect, in days.
 pub const NEXT_PRIMARY_USER_DELAY_DAYS: u32 = 7;
 /// Maximum number of items on a page or in a streamed message.
 pub const MAX_PAGE_ITEMS: usize = 1000;
@@ -154,7 +154,7 @@ pub const MAX_GROUP_NAME_BYTES: usize = 64;
 pub const MAX_DEVICE_GROUPS: usize = 16;
 /// Maximum number of groups in a grant's scope: as many as fit in an audit record.
 pub const MAX_GRANT_GROUPS: usize = 10;
-/// Maximum number of groups that are created explicitly, and not by their first use.
+/// Maximum number of groups.
 pub const MAX_CREATED_GROUPS: usize = 1000;
 /// Maximum number of enrolment tokens. At the limit, expired tokens are evicted for a new one.
 pub const MAX_TOKENS: u64 = 10_000;

@@ -112,11 +112,7 @@ impl UserDomains {
 
     fn is_same_domain(&self, one: &str, other: &str) -> bool {
         match (self.position(one), self.position(other)) {
-            (None, None) => {
-                one.eq_ignore_ascii_case(other)
-                    || is_first_label(one, other)
-                    || is_first_label(other, one)
-            }
+            (None, None) => is_same_domain(one, other),
             (one, other) => one == other,
         }
     }
@@ -131,6 +127,17 @@ impl UserDomains {
         };
         self.domains.iter().position(lists).or_else(|| self.domains.iter().position(implies))
     }
+}
+
+/// Returns true if two names denote one domain: they are equal apart from the case of ASCII
+/// letters, or one is the first label of the other, as with `CORP` and `corp.example`.
+fn is_same_domain(one: &str, other: &str) -> bool {
+    one.eq_ignore_ascii_case(other) || is_first_label(one, other) || is_first_label(other, one)
+}
+
+/// Returns true if two names denote one domain, or if one of them is omitted.
+pub fn may_be_same_domain(one: &str, other: &str) -> bool {
+    one.is_empty() || other.is_empty() || is_same_domain(one, other)
 }
 
 fn is_first_label(label: &str, dns_name: &str) -> bool {

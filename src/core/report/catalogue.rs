@@ -58,6 +58,9 @@ named_enum! {
         RecoveryKeyId = "Recovery Key ID",
         RecoveryKeyIds = "Recovery Key IDs",
         RenewableUntil = "Renewable Until",
+        ReplacedBy = "Replaced By",
+        ReplacedById = "Replaced By ID",
+        ReplacedOn = "Replaced",
         Replacement = "Replacement",
         ReportedName = "Reported Name",
         Retired = "Retired",
@@ -153,6 +156,11 @@ reports! {
     /// The report that lists devices whose id several running machines use at the same time.
     IdConflicts: "id-conflicts" [
         ComputerName, SerialNumber, LastDetected, DeviceUsers, LastContact, DeviceId,
+    ];
+    /// The report that lists devices that have been silent since their machine enrolled again.
+    ReplacedDevices: "replaced-devices" [
+        ComputerName, SerialNumber, DeviceUsers, ReplacedBy, ReplacedById, ReplacedOn, LastContact,
+        DeviceId,
     ];
     /// The report that lists devices that have not checked in for a long time, with the longest
     /// silence last.

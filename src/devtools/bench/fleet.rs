@@ -163,6 +163,7 @@ async fn local(
         administrator.create_agent_ca(1).await?;
     }
     let token = EnrolmentToken::generate(&mut system_rng());
+    administrator.create_group(&"bench".parse()?).await?;
     let binding = TokenBinding::Group { name: "bench".parse()?, count: args.devices };
     let new = NewToken { token, binding, ttl: Duration::from_secs(24 * 3600) };
     let token = administrator.issue_token(new).await?.setup.token;

@@ -35,7 +35,8 @@ encrypt_fixed_data = \"required\"
 tpm = \"with-pin\"
 ";
 /// The groups of the offices, with the prefixes of their host names.
-const OFFICES: [(&str, &str); 3] = [("berlin", "BER"), ("lyon", "LYS"), ("seoul", "SEL")];
+pub(super) const OFFICES: [(&str, &str); 3] =
+    [("berlin", "BER"), ("lyon", "LYS"), ("seoul", "SEL")];
 const GIVEN_NAMES: [&str; 17] = [
     "amara", "ben", "chloe", "daniel", "elif", "felix", "grace", "hana", "ivan", "jisoo", "karim",
     "lena", "mateo", "nora", "omar", "priya", "sofia",

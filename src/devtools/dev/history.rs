@@ -17,7 +17,7 @@ use holdfast_proto::v1;
 use holdfast_proto::v1::report_cell::Value;
 
 use super::Identities;
-use super::fleet::{Device, POLICY, STEP_AGES_H};
+use super::fleet::{Device, OFFICES, POLICY, STEP_AGES_H};
 use crate::local_cluster::{LocalCluster, SECOND_ADMINISTRATOR, ago, wait_for};
 
 const HOUR_MS: u64 = 3_600_000;
@@ -55,6 +55,9 @@ async fn run_steps(cluster: &LocalCluster, clock: &PastClock, count: u16) -> Res
     mark_help_desk_without_login(cluster).await?;
     // Without this CA, no device could enrol with a set-up file from the console.
     administrator.create_agent_ca(1).await?;
+    for group in OFFICES.map(|(group, _)| group).into_iter().chain(["finance"]) {
+        administrator.create_group(&group.parse()?).await?;
+    }
     administrator.set_compliance_policy(0, POLICY).await?;
     // The devices never call again, so their certificates are not kept.
     let scratch = tempfile::tempdir_in(cluster.dir())

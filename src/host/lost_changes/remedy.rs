@@ -40,7 +40,8 @@ impl<'a> Remedy<'a> {
             LoginLink | LoginUnlock | Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
             | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose
             | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel
-            | OperatorRenew | GrantConfirm | UnlockChange | TpmOrder | GroupCreate | GroupDelete
+            | OperatorRenew | GrantConfirm | UnlockChange | TpmOrder | ApprovalDeny
+            | MassRecoveryConfirm | MassRecoveryEnd
             // These precede every backup, are refusals, or are consequences of another record.
             | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
             | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure
@@ -75,6 +76,8 @@ impl<'a> Remedy<'a> {
                 .options("--count", details.get(Detail::Devices))
                 .duration("--ttl", Detail::Seconds),
             Enrol | EnrolAgain | GroupAdd => run("device group add").placement(),
+            GroupCreate => run("device group create").detail(Detail::Group),
+            GroupDelete => run("device group delete").detail(Detail::Group),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
             UserAssign => run("device user add").installation_user(),
             UserRemove => run("device user remove").device().required("user", record.user.as_ref()),
@@ -84,9 +87,6 @@ impl<'a> Remedy<'a> {
                 let volume = record.volume.filter(|_| record.version != KeyVersion::IMPORTED);
                 run("device rotate").device().options("--volume", volume)
             }
-            ApprovalDeny => run("approval key deny")
-                .detail(Detail::Approval)
-                .options("--reason", details.get(Detail::Reason)),
             DisclosurePolicy => run("key controls set")
                 .options("--per-hour", details.get(Detail::RequesterPerHour))
                 .options("--per-day", details.get(Detail::RequesterPerDay))
@@ -94,10 +94,6 @@ impl<'a> Remedy<'a> {
                 .duration("--approval-ttl", Detail::ApprovalSeconds)
                 .options("--dual-control", details.all(Detail::DualControl))
                 .flag("--no-dual-control", !details.has(Detail::DualControl)),
-            MassRecoveryConfirm => {
-                run("key mass-recovery propose").duration("--for", Detail::Seconds).reason()
-            }
-            MassRecoveryEnd => run("key mass-recovery end"),
             CompliancePolicy => {
                 let digest = details.get(Detail::PolicyDigest).unwrap_or_default();
                 run("policy set")
@@ -149,6 +145,11 @@ impl<'a> Remedy<'a> {
             SettingChange if details.has(Detail::Settings) => return None,
             SettingChange => run("settings set").setting(record),
         })
+    }
+
+    /// Returns the command that creates a group which the record names.
+    pub(super) fn create_group(record: &'a AuditRecord, group: &str) -> Self {
+        Self::new(record, "device group create").argument(group)
     }
 
     /// Returns true if one command changed the setting of `next` together with this remedy's. They

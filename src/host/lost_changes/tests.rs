@@ -56,6 +56,7 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
     let found = find(&backup(), &[&lines[lines.len() - 5..], &lines[..lines.len() - 3]]);
     let enrolled = |fill| holdfast_core::domain::Fingerprint::of(&[fill; 10]);
     let expected = [
+        "holdfast device group create berlin".to_owned(),
         "holdfast token create --group berlin --count 5 --ttl 1h".to_owned(),
         format!("holdfast device group add vip {} --installation {}", device(1), enrolled(1)),
         format!("holdfast device group add berlin {} --installation {}", device(2), enrolled(2)),
@@ -93,7 +94,7 @@ fn changes_that_an_earlier_restore_undid_are_listed_until_it_is_confirmed() {
     restored.now += 1000;
     let restore = CommandBody::Restore { details: note("backup"), state_time, devices: 0 };
     restored.accept(operator(ROOT), restore);
-    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 5);
+    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 6);
     restored.accept(operator(ROOT), CommandBody::ConfirmRestore);
     assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 0);
 }
@@ -170,10 +171,10 @@ fn repeatable_records() -> Vec<AuditRecord> {
         Body::AssignUser(assignment),
         Body::RemoveUser(UserRemoval { device: device(1), user: eve.clone() }),
         Body::OrderRotation { device: device(1), volume: None },
-        decide_approval(1, false),
         set_policy(1, |_| {}),
         set_policy(1, |parts| parts.dual_control = ["a", "b"].map(group_name).into()),
-        Body::EndMassRecovery(1),
+        Body::CreateGroup(group_name("-lab")),
+        Body::DeleteGroup(group_name("lab")),
         Body::ForgetSync(name("corp.example")),
         Body::SetCompliancePolicy(SetCompliancePolicy {
             replaces: 0,

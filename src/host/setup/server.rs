@@ -232,6 +232,8 @@ async fn first(
     host::wait_until_ready().await?;
     grant(&client, &args.admin).await?;
     client.create_agent_ca(1).await?;
+    // Every token needs a group.
+    client.create_group(&"laptops".parse()?).await?;
     let portal = format!("https://{}", host_and_port(&args.host, host::PORTAL_PORT));
     let first = Some(FirstServerView { portal });
     Ok(SetupView { node_id: 1, cluster_id: pki.cluster().to_string(), first })
@@ -353,7 +355,7 @@ impl Show for SetupView {
             .line("To log in there, run `holdfast user login-link` on this host.")
             .line("Next:")
             .line("  1. `holdfast cluster invite --host NAME --host NAME`: admits the other two hosts.")
-            .line("  2. `holdfast token create --group NAME --count N`: creates the set-up file for your devices.")
+            .line("  2. `holdfast token create --group laptops --count N`: creates the set-up file for your devices.")
             .line("  3. Keep a copy of the root key in a safe: without it no key can ever be opened again.")
             .line("  4. Move /etc/holdfast/pki to a machine that is not a server, with a copy of server.toml: its keys can be used to impersonate any user or device.")
     }

@@ -148,14 +148,3 @@ pub(super) fn identifiers_differ(one: [&String; 3], other: [&String; 3]) -> bool
 fn first_label(domain: &str) -> String {
     domain.split('.').next().unwrap_or_default().to_lowercase()
 }
-
-/// Returns true if two domains in lower case may be the same: one is omitted, or is the short name
-/// of the other.
-pub(super) fn may_be_same_domain(one: &str, other: &str) -> bool {
-    let is_short = |short: &str, long: &str| long.split('.').next() == Some(short);
-    one == other
-        || one.is_empty()
-        || other.is_empty()
-        || is_short(one, other)
-        || is_short(other, one)
-}

@@ -7,7 +7,7 @@ use holdfast_core::domain::{
 };
 use holdfast_proto::v1;
 use holdfast_report::{GroupSummary, HostNameMatch};
-use holdfast_state::query::{self, DeviceEvaluation};
+use holdfast_state::query::{self, DeviceEvaluation, NamePurpose};
 use holdfast_state::{CommandBody, Denial, Identity, Volume};
 
 use super::api::{Api, handlers};
@@ -22,6 +22,7 @@ handlers! {
     ListDenials(ListDenialsRequest) => denials;
     GetDevice(GetDeviceRequest) => device;
     ListDevices(ListDevicesRequest) => devices;
+    ResolveDevice(ResolveDeviceRequest) => resolve_device;
     AddDeviceToGroup(AddDeviceToGroupRequest);
     RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
     OrderRotation(OrderRotationRequest);
@@ -31,7 +32,7 @@ handlers! {
     ListDeviceGroups(ListDeviceGroupsRequest) => groups;
     ListGroups(ListGroupsRequest) => list_groups;
     CreateGroup(CreateGroupRequest);
-    DeleteGroup(DeleteGroupRequest);
+    DeleteGroup(DeleteGroupRequest) => delete_group;
 }
 
 impl Api {
@@ -97,6 +98,32 @@ impl Api {
         };
         let (groups, next_page_token) = page.cut(&found, encode, |(name, _)| name.clone());
         Ok(v1::ListGroupsResponse { groups, next_page_token })
+    }
+
+    async fn delete_group(
+        &self,
+        permit: Permit,
+        (id, group): (RequestId, GroupName),
+    ) -> Result<v1::DeleteGroupResponse, ServiceError> {
+        let Changed { changed, position } = self.reports.delete_group(&permit, id, group).await?;
+        Ok(v1::DeleteGroupResponse { changed, position: Some(encode::position(position)) })
+    }
+
+    async fn resolve_device(
+        &self,
+        permit: Permit,
+        (name, purpose): (SearchTerm, NamePurpose),
+    ) -> Result<v1::ResolveDeviceResponse, ServiceError> {
+        let (selected, found) = self.context.resolve_device(&permit, name.clone(), purpose).await?;
+        let encode = |known: &KnownDevice| v1::Device {
+            matched_by: encode::match_kind(known.device.matched_by(&name)).into(),
+            volumes: Vec::new(),
+            ..encode_device(known)
+        };
+        Ok(v1::ResolveDeviceResponse {
+            device_id: selected.map(|id| id.to_string()).unwrap_or_default(),
+            matches: found.iter().map(encode).collect(),
+        })
     }
 
     async fn host_name_matches(
@@ -222,9 +249,21 @@ parser!(v1::CreateGroupRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::CreateGroup(decode::id("group", &request.group)?)))
 });
 
-parser!(v1::DeleteGroupRequest, ChangeRequest, |request| {
+parser!(v1::ResolveDeviceRequest, (SearchTerm, NamePurpose), |request| {
+    let purpose = match request.purpose() {
+        v1::NamePurpose::Change => NamePurpose::Change,
+        v1::NamePurpose::Read => NamePurpose::Read,
+        v1::NamePurpose::Unmerge => NamePurpose::Unmerge,
+        v1::NamePurpose::Unspecified => {
+            return Err(FieldError::new("purpose", "must be one of the named values").into());
+        }
+    };
+    Ok((SearchTerm::new("name", &request.name)?, purpose))
+});
+
+parser!(v1::DeleteGroupRequest, (RequestId, GroupName), |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, CommandBody::DeleteGroup(decode::id("group", &request.group)?)))
+    Ok((id, decode::id("group", &request.group)?))
 });
 
 fn membership(

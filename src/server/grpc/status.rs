@@ -195,6 +195,7 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         ServiceError::AlreadyInitialised => {
             StatusBuilder::precondition("CLUSTER_ALREADY_INITIALISED", "cluster", error)
         }
+        ServiceError::GroupInUse => StatusBuilder::precondition("GROUP_IN_USE", "group", error),
         ServiceError::NoSuchDevice => StatusBuilder::new(Code::NotFound, "UNKNOWN_DEVICE", error),
         ServiceError::Member { node, why: _ } => {
             StatusBuilder::precondition("NODE_NOT_READY", &format!("node/{node}"), error)

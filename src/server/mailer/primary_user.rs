@@ -1,4 +1,4 @@
-//! The mail that announces to a primary user that another user is due to replace them.
+//! The mail that announces a new primary user to the present one, or else to all other users.
 
 use holdfast_client::console::time;
 use holdfast_core::domain::{
@@ -7,13 +7,16 @@ use holdfast_core::domain::{
 
 use super::{Mail, Mailer, computer};
 
-/// Returns true if the record announces that its user is to be replaced as the primary user.
+/// Returns true if the record announces to its user that another is due to be the primary user.
 pub(super) fn is_notified(record: &AuditRecord) -> bool {
     record.action == AuditAction::PrimaryUser
-        && record.details.code(Detail::Event) == Some(AuditCode::PrimaryUserEnding)
+        && matches!(
+            record.details.code(Detail::Event),
+            Some(AuditCode::PrimaryUserEnding | AuditCode::PrimaryUserNotice)
+        )
 }
 
-/// Returns the mail for the user who is to be replaced. It omits the successor's name, which the
+/// Returns the mail for the user of the audit record. It omits the successor's name, which the
 /// device chooses.
 pub(super) fn compose(mailer: &Mailer, record: &AuditRecord, domains: &UserDomains) -> Vec<Mail> {
     let computer = computer(&record.host_name);
@@ -22,11 +25,11 @@ pub(super) fn compose(mailer: &Mailer, record: &AuditRecord, domains: &UserDomai
     let subject = format!("Another person is taking over {computer}");
     let body = format!(
         "Another person has recently used {computer}\n\
-         on many more days than you, and is due to replace you as its primary user.\n\n\
+         on many more days than you, and is due to become its primary user.\n\n\
          Not before: {due}\n\n\
          The recovery key is then replaced. The other person can obtain the new key\n\
-         through self-service, and you may no longer be able to.\n\n\
-         If you have handed the computer over, you need to do nothing. Otherwise, tell\n\
+         through self-service, and you may not be able to.\n\n\
+         If the computer is theirs now, you need to do nothing. Otherwise, tell\n\
          your help desk before that time. An administrator can prevent the change.\n"
     );
     mailer.address_to_each(&subject, &body, record.user.as_slice(), domains)

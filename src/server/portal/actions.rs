@@ -336,11 +336,6 @@ pub(super) async fn submit(
     }
     let mut request = Request::new(&portal, &person, &name, values)?;
     portal.require(&person, request.action.operation)?;
-    if let Some(error) =
-        portal.unknown_group(&person, request.action.fields, &request.values).await?
-    {
-        return request.page(&[(String::new(), error.into())]).await;
-    }
     let (mut changed, mut pending, mut errors) = (false, false, Vec::new());
     for (device, result) in request.perform().await {
         match result {

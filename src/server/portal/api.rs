@@ -4,7 +4,7 @@ use futures::TryStreamExt as _;
 use holdfast_auth::Operation;
 use holdfast_client::rpc::{self, OutgoingMessage, ResponseStream};
 use holdfast_client::views::{ApprovalView, StatusView, compliance_counts};
-use holdfast_core::domain::DeviceScope;
+use holdfast_core::domain::{DeviceScope, SearchTerm};
 use holdfast_core::report::{Counts, Report};
 use holdfast_proto::{StreamingRpc, UnaryRpc, v1};
 use tonic::Status;
@@ -144,6 +144,16 @@ impl Portal {
     ) -> Result<Vec<v1::Installation>, Failure> {
         let request = v1::ListDeviceUsersRequest { device_id: device_id.to_owned() };
         Ok(self.call(person, request).await?.installations)
+    }
+
+    /// Returns the device that a name selects for a change, if any, and the records that match.
+    pub(super) async fn resolve_device(
+        &self,
+        person: &PortalUser,
+        name: &SearchTerm,
+    ) -> Result<v1::ResolveDeviceResponse, Failure> {
+        let (name, purpose) = (name.to_string(), v1::NamePurpose::Change.into());
+        Ok(self.call(person, v1::ResolveDeviceRequest { name, purpose }).await?)
     }
 
     /// Runs a report, and returns its first message with all rows and the next page's token.

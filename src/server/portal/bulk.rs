@@ -11,11 +11,9 @@ use axum::response::IntoResponse as _;
 use futures::future::join_all;
 use holdfast_auth::Operation;
 use holdfast_client::ErrorReason;
-use holdfast_core::domain::{DeviceId, FieldError, limits};
+use holdfast_core::domain::FieldError;
 use holdfast_core::report::Report;
 use holdfast_proto::v1;
-use holdfast_service::ServiceError;
-use holdfast_state::query;
 use http::StatusCode;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -111,17 +109,9 @@ impl<'a> BulkAction<'a> {
     pub(super) async fn step(self) -> HandlerResult {
         let mut progress = Progress::parse(self.values.get(Progress::FIELD))?;
         let mut devices = self.matches(progress.after).await?;
-        let unknown = match progress.after {
-            None => {
-                self.portal.unknown_group(self.person, self.action.fields, &self.values).await?
-            }
-            // A group is no longer listed once this action has removed its last device.
-            Some(_) => None,
-        };
-        let stage = match unknown {
-            _ if !progress.covers(&devices, self.now_ms()) => Stage::MatchesChanged,
-            Some(error) => Stage::Stopped(error.into()),
-            None => self.perform(&devices, &mut progress).await,
+        let stage = match progress.covers(&devices, self.now_ms()) {
+            true => self.perform(&devices, &mut progress).await,
+            false => Stage::MatchesChanged,
         };
         devices.retain(|id| Some(id.as_u128()) > progress.after);
         progress.set_remaining(&devices, self.now_ms());
@@ -134,11 +124,8 @@ impl<'a> BulkAction<'a> {
         let mut ids = self.portal.device_ids(self.person, request).await?;
         ids.retain(|id| Some(id.as_u128()) > after);
         if self.action.operation == Operation::DecideExemption {
-            let meta = self.portal.context.state_meta();
-            check_room(
-                ids.len(),
-                meta.map_err(|error| self.portal.bearer.status(&error))?.exemptions,
-            )?;
+            let free = self.portal.context.exemption_capacity();
+            check_room(ids.len(), free.map_err(|error| self.portal.bearer.status(&error))?)?;
         }
         Ok(ids)
     }
@@ -177,28 +164,10 @@ impl<'a> BulkAction<'a> {
     }
 
     async fn call(&self, form_id: &str, device: Uuid) -> Result<Outcome, Failure> {
-        if self.action.operation == Operation::AddDeviceToGroup {
-            self.check_one_installation(device).await?;
-        }
         let (portal, person, device) = (self.portal, self.person, &device.to_string());
         let request_id = request_id_for(form_id, device);
         (self.action.perform)(&Call { portal, person, form: &self.values, request_id, device })
             .await
-    }
-
-    /// Refuses a device with several installations. Any token holder can add one that makes the
-    /// device match a filter, and an assigned group covers the keys of all of them.
-    async fn check_one_installation(&self, device: Uuid) -> Result<(), Failure> {
-        let reported = self.portal.installations(self.person, &device.to_string()).await?;
-        // That list omits an installation that has enrolled and never reported.
-        let store = self.portal.context.consensus().state_store();
-        let enrolment = query::enrolment(store, DeviceId::new(device))
-            .map_err(|error| self.portal.bearer.status(&ServiceError::from(error)))?;
-        if reported.iter().all(|one| one.current) && enrolment.is_none_or(|one| one.times <= 1) {
-            return Ok(());
-        }
-        let message = "It has several installations. Check them, and add it from its own page.";
-        Err(Failure::new(StatusCode::CONFLICT, "CONFLICT", message))
     }
 
     async fn page(&self, progress: &Progress, stage: Stage) -> HandlerResult {
@@ -337,10 +306,9 @@ fn is_about_one_device(failure: &Failure) -> bool {
         || failure.has_reason(ErrorReason::TooManyGroups)
 }
 
-/// Refuses to start more exemptions than fit beside the `stored` ones. A full table would drop its
+/// Refuses to start more exemptions than the `free` number that fit. A full table would drop its
 /// denials to make room, and the action would end half done.
-fn check_room(devices: usize, stored: u64) -> Result<(), Failure> {
-    let free = limits::MAX_EXEMPTIONS.saturating_sub(stored);
+fn check_room(devices: usize, free: u64) -> Result<(), Failure> {
     if devices as u64 <= free {
         return Ok(());
     }
@@ -358,7 +326,6 @@ mod tests {
 
     #[test]
     fn exemptions_must_fit_into_their_table() {
-        let stored = limits::MAX_EXEMPTIONS - 5;
-        assert!(check_room(5, stored).is_ok() && check_room(6, stored).is_err());
+        assert!(check_room(5, 5).is_ok() && check_room(6, 5).is_err());
     }
 }

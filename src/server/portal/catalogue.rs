@@ -253,9 +253,8 @@ actions! {
             "The group is created.";
         GROUP_DELETE "group-delete" DeleteGroup delete_group,
             "Delete" / "Delete the group", [fixed("group", "Group")],
-            "Forms no longer offer the group, unless a device, a set-up file, a role or a rule \
-             uses it.",
-            "The group is listed only while something uses it.";
+            "A group can be deleted only if no device, set-up file, role or rule uses it.",
+            "The group is deleted.";
     }
     "/enrolment" => {
         TOKEN "token" IssueToken issue_group_token,

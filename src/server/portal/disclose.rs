@@ -79,11 +79,12 @@ impl DiscloseForm {
 
     /// Returns a warning if the key is for someone who is not a known user of the device. People
     /// borrow computers, so the warning is shown once and does not block the disclosure.
-    fn warning(&self, frame: &Frame) -> Option<String> {
+    fn warning(&self, frame: &Frame, domains: &UserDomains) -> Option<String> {
         let user = self.user.trim().parse::<User>().ok()?;
         let known: Vec<_> = self.known.lines().collect();
-        let is_known =
-            |line: &&str| line.parse::<User>().is_ok_and(|one| may_be_same_account(&one, &user));
+        let is_known = |line: &&str| {
+            line.parse::<User>().is_ok_and(|one| domains.may_be_same_person(&one, &user))
+        };
         if known.is_empty() || known.iter().any(is_known) || self.stranger == self.user {
             return None;
         }
@@ -132,13 +133,6 @@ impl DiscloseForm {
             approval_id: self.approval_id,
         })
     }
-}
-
-/// Returns whether two names may refer to the same account. People may omit the domain or type its
-/// long name.
-fn may_be_same_account(one: &User, other: &User) -> bool {
-    let domains = UserDomains::default();
-    domains.finds(one, other) || domains.finds(other, one)
 }
 
 /// The position of the disclosure in the Raft log.
@@ -198,7 +192,8 @@ pub(super) async fn key(
     Path(id): Path<String>,
     Submitted(asked): Submitted<DiscloseForm>,
 ) -> HandlerResult {
-    if let Some(warning) = asked.warning(&portal.frame(&person)?) {
+    let domains = portal.context.user_domains().map_err(|error| portal.bearer.status(&error))?;
+    if let Some(warning) = asked.warning(&portal.frame(&person)?, &domains) {
         let key = portal.find_key(&person, &id).await?;
         let stranger = asked.user.clone();
         return portal.key_page(&person, key, (DiscloseForm { stranger, ..asked }, warning)).await;
@@ -314,14 +309,24 @@ mod tests {
         };
         let known = "CORP\\alice\r\nCORP\\bob";
         for user in ["CORP\\Bob", "bob@corp", "bob@corp.example.org", " bob "] {
-            assert_eq!(asked(user, known, "").warning(&Frame::default()), None, "{user}");
+            assert_eq!(
+                asked(user, known, "").warning(&Frame::default(), &UserDomains::default()),
+                None,
+                "{user}"
+            );
         }
         for user in ["CORP\\eve", "OTHER\\bob", "eve"] {
-            let warning = asked(user, known, "CORP\\mallory").warning(&Frame::default()).unwrap();
+            let warning = asked(user, known, "CORP\\mallory")
+                .warning(&Frame::default(), &UserDomains::default())
+                .unwrap();
             assert!(warning.contains(user) && warning.contains("CORP\\alice, CORP\\bob"));
-            assert_eq!(asked(user, known, user).warning(&Frame::default()), None, "{user}");
             assert_eq!(
-                asked(user, "", "").warning(&Frame::default()),
+                asked(user, known, user).warning(&Frame::default(), &UserDomains::default()),
+                None,
+                "{user}"
+            );
+            assert_eq!(
+                asked(user, "", "").warning(&Frame::default(), &UserDomains::default()),
                 None,
                 "nobody is known there"
             );

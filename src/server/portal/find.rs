@@ -11,7 +11,7 @@ use holdfast_client::console::time;
 use holdfast_client::views::{
     DeletedKeyView, DeviceView, KeyView, MissingKeyView, cell_text, key_of_path,
 };
-use holdfast_core::domain::{REASONS, ReasonCode, SearchTerm};
+use holdfast_core::domain::{REASONS, ReasonCode, SearchTerm, limits};
 use holdfast_core::report::{Column, Report};
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query as KeyQuery;
@@ -50,6 +50,12 @@ struct FoundDevice {
     /// Whether the whole search term is one of the device's own names or ids.
     #[serde(skip)]
     is_exact: bool,
+    /// Whether an exact match is retired.
+    #[serde(skip)]
+    is_retired: bool,
+    /// When an exact match was first seen, in milliseconds since the Unix epoch.
+    #[serde(skip)]
+    first_seen_ms: u64,
     last_contact: String,
     /// The time of the last contact in milliseconds since the Unix epoch; 0 for never.
     #[serde(skip)]
@@ -74,6 +80,8 @@ impl FoundDevice {
             serial_number: text(Column::SerialNumber)?,
             lost: is_lost(line),
             is_exact: false,
+            is_retired: false,
+            first_seen_ms: 0,
             last_contact: text(Column::LastContact)?,
             last_contact_ms,
             matched_by,
@@ -88,6 +96,8 @@ impl From<v1::Device> for FoundDevice {
             users: device.users.join(", "),
             lost: device.lost.is_some(),
             is_exact: true,
+            is_retired: device.retired.is_some(),
+            first_seen_ms: device.first_seen_ms,
             serial_number: device.serial_number,
             last_contact: time(device.last_contact_ms),
             last_contact_ms: device.last_contact_ms,
@@ -117,35 +127,47 @@ struct SearchPage {
     /// The total and the URL of the list of all matches, if it has more than the page shows.
     #[serde(skip)]
     more: Option<(u64, String)>,
-    /// The keys whose own id matches, and not only their device.
+    /// Whether a key's own id matches, and not only its device.
     #[serde(skip)]
-    keys_by_id: Vec<KeyView>,
+    has_keys_by_id: bool,
     /// The devices that match exactly, and whose keys are among `keys`.
     #[serde(skip)]
     exact: Vec<v1::DeviceMatch>,
 }
 
 impl SearchPage {
-    /// Returns the device that is shown with its keys, if it is the only exact match.
-    fn owner(&self) -> Option<&FoundDevice> {
-        let [only] = self.exact.as_slice() else { return None };
-        let has_all = self.keys_by_id.iter().all(|key| key.device_id == only.device_id);
-        self.devices.iter().find(|device| has_all && device.device_id == only.device_id)
+    /// Returns the devices that match exactly, newest first, each with its keys.
+    fn owners(&self) -> Vec<(&FoundDevice, Vec<KeyView>)> {
+        let exact = self.devices.iter().filter(|device| self.is_owner(&device.device_id));
+        let keys_of = |device: &FoundDevice| {
+            let keys = self.keys.iter().filter(|key| self.owner_of(key) == device.device_id);
+            keys.cloned().collect()
+        };
+        exact.map(|device| (device, keys_of(device))).collect()
     }
 
-    /// Returns the keys that the page lists. Among several devices, the user first chooses one.
-    fn listed_keys(&self) -> &[KeyView] {
-        if self.devices.is_empty() || self.owner().is_some() {
-            &self.keys
-        } else {
-            &self.keys_by_id
+    fn is_owner(&self, id: &str) -> bool {
+        self.exact.iter().any(|one| one.device_id == id)
+            && self.devices.iter().any(|one| one.device_id == id)
+    }
+
+    /// Returns the id of the device under which a key is shown. If only one device matches, that
+    /// includes the keys of the records that were merged with it.
+    fn owner_of<'a>(&'a self, key: &'a KeyView) -> &'a str {
+        match self.exact.as_slice() {
+            [only] if !self.has_keys_by_id => &only.device_id,
+            _ => &key.device_id,
         }
+    }
+
+    /// Returns the keys that are not shown under a device.
+    fn listed_keys(&self) -> Vec<KeyView> {
+        self.keys.iter().filter(|key| !self.is_owner(self.owner_of(key))).cloned().collect()
     }
 
     /// Returns the devices that the page lists without their keys.
     fn listed_devices(&self) -> Vec<&FoundDevice> {
-        let owner = self.owner().map(|device| &device.device_id);
-        self.devices.iter().filter(|device| Some(&device.device_id) != owner).collect()
+        self.devices.iter().filter(|device| !self.is_owner(&device.device_id)).collect()
     }
 
     fn is_too_short_for_parts(&self) -> bool {
@@ -187,19 +209,6 @@ impl Portal {
         let request_id = holdfast_core::runtime::random_uuid().to_string();
         let request = v1::FindKeysRequest { request_id, query: Some(query) };
         Ok(self.call(person, request).await?)
-    }
-
-    /// Returns the devices that match `term`, and whether more may match.
-    async fn matching_devices(
-        &self,
-        person: &PortalUser,
-        term: &SearchTerm,
-    ) -> Result<(Vec<FoundDevice>, bool), Failure> {
-        let request = v1::ListDevicesRequest { search: term.to_string(), ..Default::default() };
-        let mut page = self.call(person, request).await?;
-        page.devices.sort_by_key(|device| device.first_seen_ms);
-        let devices = page.devices.into_iter().map(FoundDevice::from).collect();
-        Ok((devices, !page.next_page_token.is_empty()))
     }
 
     /// Adds the first devices that have `text` as a user, and then those whose names contain its
@@ -293,7 +302,7 @@ pub(super) async fn search(
         return Ok(Redirect::to(frame.home()).into_response());
     }
     let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
-    let (mut more, mut keys_by_id) = (None, Vec::new());
+    let (mut more, mut has_keys_by_id) = (None, false);
     if !wanted.is_empty() {
         let term = SearchTerm::new("q", &wanted)?;
         // A user who may not find keys gets the API's audited refusal for a key id.
@@ -318,14 +327,12 @@ pub(super) async fn search(
         {
             return portal.key_page(&person, key.clone(), Default::default()).await;
         }
-        keys_by_id = KeyView::in_boot_order(
-            found.keys.iter().filter(|key| has_id(key)).cloned().collect::<Vec<_>>(),
-        );
+        has_keys_by_id = found.keys.iter().any(has_id);
         // A user who may not see devices gets the API's refusal, and not an empty result.
         if !is_by_key_id {
-            let truncated;
-            (devices, truncated) = portal.matching_devices(&person, &term).await?;
-            found.truncated |= truncated;
+            let matches = portal.resolve_device(&person, &term).await?.matches;
+            found.truncated |= matches.len() >= limits::MAX_REPLY_DEVICES;
+            devices = matches.into_iter().map(FoundDevice::from).collect();
             more = portal.add_similar_devices(&person, &wanted, &mut devices).await?;
         }
     }
@@ -348,7 +355,7 @@ pub(super) async fn search(
             deleted,
             devices,
             more,
-            keys_by_id,
+            has_keys_by_id,
             exact,
         },
     ))

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use axum::extract::{Query, State};
 use holdfast_auth::Operation;
-use holdfast_core::domain::FieldError;
 use holdfast_proto::v1;
 
 use super::Portal;
@@ -41,28 +40,6 @@ impl Portal {
             page.buttons(page.frame.action(Action::GROUP_CREATE, [("back", &back)]));
         }
         Ok(form.offer_groups(&self.group_names(person).await?))
-    }
-
-    /// Returns the error for a submitted group that the form does not offer. The API would create
-    /// the group by using it.
-    pub(super) async fn unknown_group(
-        &self,
-        person: &PortalUser,
-        fields: &[Field],
-        values: &Params,
-    ) -> Result<Option<FieldError>, Failure> {
-        for field in fields.iter().filter(|field| field.names_groups()) {
-            let chosen = values.list(field.name);
-            if chosen.is_empty() {
-                continue;
-            }
-            let known = self.group_names(person).await?;
-            if let Some(name) = chosen.iter().find(|name| !known.contains(name)) {
-                let what = format!("“{name}” does not exist. Choose a group, or create it first.");
-                return Ok(Some(FieldError::new(field.name, what)));
-            }
-        }
-        Ok(None)
     }
 }
 

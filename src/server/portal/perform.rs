@@ -5,7 +5,7 @@
 use holdfast_client::setup_file::SetupFile;
 use holdfast_client::wire;
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
-use holdfast_core::domain::{DAY_MS, FieldError, User};
+use holdfast_core::domain::{DAY_MS, FieldError, SearchTerm, User};
 use holdfast_proto::v1;
 use holdfast_proto::v1::issue_token_request::Binding;
 
@@ -85,14 +85,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn create_group(&self) -> Result<bool, Failure> {
-        let (group, names) = (self.form.text("group"), self.portal.group_names(self.person).await?);
-        if names.contains(&group) {
-            return Ok(false);
-        }
-        if let Some(similar) = names.iter().find(|name| name.eq_ignore_ascii_case(&group)) {
-            return Err(FieldError::new("group", format!("exists already as {similar}")).into());
-        }
-        Ok(send!(self, CreateGroupRequest { group }).changed)
+        Ok(send!(self, CreateGroupRequest { group: self.form.text("group") }).changed)
     }
 
     pub(super) async fn delete_group(&self) -> Result<bool, Failure> {
@@ -233,11 +226,10 @@ impl Call<'_> {
 
     /// Returns the devices besides `old` that the field `into` names.
     pub(super) async fn merge_candidates(&self, old: &str) -> Result<Vec<v1::Device>, Failure> {
-        let request =
-            v1::ListDevicesRequest { search: self.form.text("into"), ..Default::default() };
-        let mut found = self.portal.call(self.person, request).await?;
-        found.devices.retain(|device| device.device_id != old);
-        Ok(found.devices)
+        let name = SearchTerm::new("into", self.form.get("into"))?;
+        let mut found = self.portal.resolve_device(self.person, &name).await?.matches;
+        found.retain(|device| device.device_id != old);
+        Ok(found)
     }
 
     /// Returns the id of the device that was chosen in the field `into`. A name only leads to the
@@ -246,9 +238,6 @@ impl Call<'_> {
         let search = self.form.text("into");
         if uuid::Uuid::try_parse(&search).is_ok() {
             return Ok(search);
-        }
-        if search.is_empty() {
-            return Err(FieldError::new("into", "must not be empty").into());
         }
         let problem = match self.merge_candidates(old).await?.as_slice() {
             [] => "no other device has this name or serial number",

@@ -27,7 +27,7 @@ use super::response::{Failure, HandlerResult};
 use super::table::{PAGE_ROWS, Row, Table, counted};
 
 /// The title of each report, and the question that it answers.
-const TITLES: [(Report, &str, &str); 9] = [
+const TITLES: [(Report, &str, &str); 10] = [
     (
         Report::NoKeyHere,
         "Encrypted without a key",
@@ -42,6 +42,11 @@ const TITLES: [(Report, &str, &str); 9] = [
         Report::KeyHealth,
         "Key health",
         "Keys that are no longer on their drives, cannot be decrypted or have not been verified.",
+    ),
+    (
+        Report::ReplacedDevices,
+        "Probably replaced devices",
+        "Devices that have been silent since the same machine enrolled again, as after a reinstallation. The other system of a dual-boot machine is listed until it next reports.",
     ),
     (Report::SilentDevices, "Silent devices", "How long each device has not reported."),
     (
@@ -73,7 +78,8 @@ const DOWNLOADS: [(Report, &str); 3] = [
     (Report::ComputerCompliance, "Computer Compliance"),
 ];
 /// The columns that only programs need. The CSV file and the JSON have them.
-const HIDDEN_COLUMNS: [Column; 3] = [Column::DeviceId, Column::LogIndex, Column::Epoch];
+const HIDDEN_COLUMNS: [Column; 4] =
+    [Column::DeviceId, Column::ReplacedById, Column::LogIndex, Column::Epoch];
 /// The columns that the list of devices shows, with their labels.
 const DEVICE_COLUMNS: [(Column, &str); 6] = [
     (Column::ComputerName, "Computer"),
@@ -153,13 +159,18 @@ fn table(
             false => String::new(),
         };
         let cells = columns.iter().map(|(column, _)| {
-            cell_in(report, line, *column).map(|found| match column {
+            let found = cell_in(report, line, *column)?;
+            Ok(match column {
+                Column::ReplacedBy => {
+                    let id = cell_text(cell_in(report, line, Column::ReplacedById)?);
+                    Cell::device(&cell_text(found), &id)
+                }
                 Column::ComputerName => Cell::device(&cell_text(found), &device),
                 _ => cell(*column, found, now_ms),
             })
         });
         Ok(Row {
-            cells: cells.collect::<Result<_, _>>()?,
+            cells: cells.collect::<Result<_, Failure>>()?,
             actions: Vec::new(),
             device,
             is_lost: is_lost(line),
@@ -314,7 +325,12 @@ pub(super) async fn one(
         return Ok(Redirect::to(&params.url(DEVICES)).into_response());
     }
     let (title, about) = known.map_or(("Report", ""), |(_, title, about)| (*title, *about));
-    let page = Page::new(portal.frame(&person)?, title, about);
+    let mut page = Page::new(portal.frame(&person)?, title, about);
+    if name == Report::ReplacedDevices.name() {
+        let list = params.url(&page.frame.path);
+        let retire = page.frame.action(Action::RETIRE, [("all", "yes"), ("back", &list)]);
+        page.buttons(retire.map(|link| Link::new("Retire all", link.href)));
+    }
     portal.report_page((&person, page), (&name, None), &params).await
 }
 

@@ -32,6 +32,7 @@ fn escrow_for(bench: &Bench, device: DeviceId) -> v1::EscrowRecoveryKeyRequest {
 /// returns a channel for Bea, who has the help desk and report reader roles for that group.
 async fn running() -> (TestServer, Channel) {
     let running = TestServer::start(100).await;
+    running.bench.create_groups(["berlin"]).await;
     let mut admin = AdminServiceClient::new(running.alice().await);
     let add = v1::AddDeviceToGroupRequest {
         request_id: new_id(),
@@ -203,6 +204,7 @@ async fn group_listing_pages_through_its_devices_among_many() {
         }
     }
     let mut admin = AdminServiceClient::new(running.alice().await);
+    running.bench.create_groups(["x"]).await;
     for device_id in members.clone() {
         let add = v1::AddDeviceToGroupRequest {
             request_id: new_id(),
@@ -233,6 +235,7 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
     use v1::policy_service_client::PolicyServiceClient;
     let (running, bea) = running().await;
     let alice = running.alice().await;
+    running.bench.create_groups(["munich", "berlin.lab", "board"]).await;
     let text = "[all]\ngrace_days = 7\n# The board is in Munich.\n[groups.munich]\ngrace_days = 1\n\
                 [groups.berlin]\ngrace_days = 2\n[groups.\"berlin.lab\"]\ngrace_days = 3\n";
     let set =

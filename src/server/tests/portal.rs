@@ -82,6 +82,9 @@ impl Portal {
         let key = TestKey::ed("k1");
         let shown = TestProvider::start(&[&key]).await;
         let bench = Bench::ready().await;
+        if more.contains("'board'") {
+            bench.create_groups(["board"]).await;
+        }
         let own = format!(
             "self_service.claims.CORP = 'account'\n[portal]\nurl = {URL:?}\nclient_id = 'portal'\n\
              help_desk = '+49 30 1234'\ncolor = '#7a1fa2'"
@@ -306,6 +309,7 @@ async fn cross_site_forms_and_requests_for_another_host_are_rejected() {
 async fn dual_control_page_waits_for_approval_and_then_continues() {
     let portal = Portal::start().await;
     let mut admin = AdminServiceClient::new(portal.running.alice().await);
+    portal.running.bench.create_groups(["board"]).await;
     let add = v1::AddDeviceToGroupRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: DEVICE.to_string(),

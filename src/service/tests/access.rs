@@ -89,6 +89,7 @@ async fn node_permits_match_the_state_machines_authorisation() {
         bench.grant(n, role.as_str(), role).await;
         callers.push(caller(operator(role.as_str())));
     }
+    bench.create_groups(["berlin"]).await;
     let limited = DeviceScope::of(["munich".parse().unwrap()]).unwrap();
     bench.grant_for(70, "mona", Role::DataMigration, limited).await;
     callers.push(caller(operator("mona")));

@@ -243,6 +243,7 @@ async fn new_policy_or_exemption_applies_to_all_devices_immediately() {
     };
     fixture.change(Operation::DecideExemption, CommandBody::DecideExemption(decide)).await;
     assert_eq!(fixture.status_of("pc-b").await, Cell::Compliance(ComplianceStatus::Exempt));
+    fixture.bench.create_groups(["lab"]).await;
     let text =
         PolicyText::new("[all]\n[groups.lab]\nencrypt_operating_system = \"forbidden\"".to_owned());
     let set = SetCompliancePolicy { replaces: 0, text: text.unwrap() };
@@ -306,6 +307,7 @@ async fn a_wrong_clock_neither_hides_a_key_from_key_health_nor_makes_it_old() {
 #[tokio::test]
 async fn group_scoped_caller_sees_no_other_devices() {
     let mut fixture = fleet().await;
+    fixture.bench.create_groups(["lab"]).await;
     let lab = CommandBody::AddToGroup {
         device: id(3),
         group: "lab".parse().unwrap(),

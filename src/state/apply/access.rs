@@ -46,6 +46,8 @@ impl<S: Store> Batch<'_, S> {
     /// revocation, denial or lifted denial), or `None` if the command is new and permitted. A
     /// repeat is answered regardless of the actor's current rights: a node may have proposed the
     /// command twice, and the command may have revoked the actor's own role.
+    ///
+    /// A new command is rejected if it names a group that does not exist.
     pub(super) fn replay_or_authorize(
         &mut self,
         context: &Context<'_>,
@@ -55,6 +57,7 @@ impl<S: Store> Batch<'_, S> {
         let recalled = if context.is_released { Ok(None) } else { self.earlier_request(context) };
         if !matches!(recalled, Ok(Some(_))) {
             self.authorize(context, right)?;
+            self.check_groups_exist(&context.command.body)?;
         }
         Ok(recalled?.map(|request| request.repeated_change_response()))
     }

@@ -8,11 +8,11 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, Detail, GroupName,
+    Actor, ApprovalId, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, GroupName,
     PresentedCertificate, Right, Text, Timestamp, limits,
 };
 
-use super::audit_fields::AuditFields;
+use super::audit_fields::{AuditFields, cause};
 use super::disclosure::check_user_named;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
@@ -232,6 +232,27 @@ impl<S: Store> Batch<'_, S> {
         } else {
             Err(Rejection::ApproverRevoked(approver.clone()).into())
         }
+    }
+
+    /// Deletes all undecided requests and unused approvals, and audits the end of the open ones.
+    pub(super) fn end_approvals(
+        &mut self,
+        context: &Context<'_>,
+        why: AuditCode,
+    ) -> Result<(), StoreError> {
+        for approval in all_approvals(&self.txn)? {
+            // An expired approval would be valid again after a wrong clock is corrected.
+            if matches!(approval.state, ApprovalState::Pending | ApprovalState::Approved) {
+                self.txn.remove(Table::Approvals, &keys::approval(approval.id))?;
+                self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
+            }
+            if approval.is_open(self.meta.time) {
+                let details = cause(why).with(Detail::Approval, approval.id);
+                let fields = (approval.device, details).into();
+                self.record(context, AuditAction::ApprovalDeny, AuditOutcome::Ok, fields);
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn put_approval(&mut self, approval: &Approval) -> Result<(), StoreError> {

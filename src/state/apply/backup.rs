@@ -1,7 +1,9 @@
 //! Scheduled backups and restore tracking. Only one node creates a backup at a time, and every node
 //! knows which files are expected at the backup location.
 
-use holdfast_core::domain::{AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits};
+use holdfast_core::domain::{
+    AuditCode, AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits,
+};
 
 use super::{Batch, Context, RuleResult, generated_text, require_node};
 use crate::query::{backups_from, key_record};
@@ -106,6 +108,7 @@ impl<S: Store> Batch<'_, S> {
         devices: u64,
     ) -> RuleResult<Accepted> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
+        self.create_used_groups()?;
         self.apply_restore_safeguards(context, state_time, devices)?;
         Ok(accepted)
     }
@@ -140,8 +143,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Recorded)
     }
 
-    /// Discards what may have been withdrawn since `state_time`, and prevents unsealing until an
-    /// administrator has confirmed that the lost changes were repeated.
+    /// Discards what may have been used or withdrawn since `state_time`, and prevents unsealing
+    /// until an administrator has confirmed that the lost changes were repeated.
     fn apply_restore_safeguards(
         &mut self,
         context: &Context<'_>,
@@ -161,6 +164,9 @@ impl<S: Store> Batch<'_, S> {
         }
         self.void_all_changes(context)?;
         self.revoke_all_tokens(context)?;
+        self.end_approvals(context, AuditCode::Restore)?;
+        self.end_any_mass_recovery(context, AuditCode::Restore)?;
+        self.end_sessions(|_| true)?;
         // A scheduled backup records itself as running, on a node that no longer exists. The
         // original cluster may have deleted the earlier backups since, so they are not expected.
         if let Some(mut last) = backups_from(&self.txn)? {

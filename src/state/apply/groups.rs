@@ -17,10 +17,31 @@ use crate::query::{
     unplaced_since,
 };
 use crate::records::{DeviceGroups, InstallationGroup, KeyRecord, keys};
-use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Records the name of a group. No rule depends on the record.
+    /// Rejects a command that names an unknown group. A mistyped name would otherwise escape the
+    /// restrictions of the intended group.
+    pub(super) fn check_groups_exist(&mut self, body: &CommandBody) -> RuleResult<()> {
+        for group in body.named_groups() {
+            if self.txn.get(Table::Controls, &keys::group(&group))?.is_none() {
+                return Err(Rejection::UnknownGroup(group).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates the groups that a restored state uses. In 0.1.0, a group needed no record.
+    pub(super) fn create_used_groups(&mut self) -> Result<(), StoreError> {
+        let mut used = crate::query::groups_of_rules_from(&self.txn, &self.meta)?;
+        used.extend(crate::query::groups_with_members(&self.txn)?);
+        for group in &used {
+            self.txn.put(Table::Controls, &keys::group(group), Default::default())?;
+        }
+        Ok(())
+    }
+
+    /// Creates a group, unless its name could be mistaken for that of another.
     pub(super) fn create_group(
         &mut self,
         context: &Context<'_>,
@@ -32,6 +53,10 @@ impl<S: Store> Batch<'_, S> {
         let created = created_groups_from(&self.txn)?;
         let is_new = !created.contains(group);
         if is_new {
+            let is_similar = |one: &&GroupName| one.as_str().eq_ignore_ascii_case(group.as_str());
+            if let Some(similar) = created.iter().find(is_similar) {
+                return Err(Rejection::SimilarGroup(similar.clone()).into());
+            }
             if created.len() >= limits::MAX_CREATED_GROUPS {
                 return Err(Rejection::TooManyCreatedGroups(created.len()).into());
             }
@@ -40,7 +65,9 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, is_new)
     }
 
-    /// Removes the record of a group. Its devices and its rules are not affected.
+    /// Removes the record of a group. The proposing node has checked that it is unused, because
+    /// only its table of devices can tell that without reading them all. A use that arrives in
+    /// between stays in force.
     pub(super) fn delete_group(
         &mut self,
         context: &Context<'_>,

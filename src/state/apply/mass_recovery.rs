@@ -8,9 +8,11 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{AuditAction, AuditOutcome, Detail, Right, Timestamp, limits};
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditOutcome, Detail, Right, Timestamp, limits,
+};
 
-use super::audit_fields::{disclosure_policy, period};
+use super::audit_fields::{cause, disclosure_policy, period};
 use super::{Batch, Context, RuleResult};
 use crate::query::{is_still_administrator, mass_recovery_from, policy_from};
 use crate::records::{MassRecovery, PolicyRecord, RememberedResponse, keys};
@@ -166,6 +168,23 @@ impl<S: Store> Batch<'_, S> {
         self.put_mass_recovery(&MassRecovery { ended, ..recovery })?;
         self.meta.mass_recovery_until = Timestamp::default();
         self.finish_change(context, true)
+    }
+
+    /// Ends the mass recovery that is running or proposed, if there is one.
+    pub(super) fn end_any_mass_recovery(
+        &mut self,
+        context: &Context<'_>,
+        why: AuditCode,
+    ) -> Result<(), StoreError> {
+        let now = self.meta.time;
+        self.meta.mass_recovery_until = Timestamp::default();
+        let is_open =
+            |one: &MassRecovery| one.ended.is_none() && one.until().is_none_or(|until| now < until);
+        let Some(open) = mass_recovery_from(&self.txn)?.filter(is_open) else { return Ok(()) };
+        let fields = cause(why).with(Detail::MassRecovery, open.number).into();
+        self.record(context, AuditAction::MassRecoveryEnd, AuditOutcome::Ok, fields);
+        let ended = Some((context.command.actor.clone(), now));
+        self.put_mass_recovery(&MassRecovery { ended, ..open })
     }
 
     /// Returns the latest mass recovery. Rejects the command unless it has this number and has not

@@ -8,6 +8,7 @@ use holdfast_core::domain::{
 };
 
 use super::DeviceEvaluation;
+use super::names::{SimilarRecord, similar_records};
 use super::{
     SCAN_RECORDS, audit_records, audit_span, device_from, device_restrictions, key_history,
     key_record, merge_family, referenced_key, summary_of,
@@ -25,6 +26,10 @@ pub struct DeviceEvidence {
     pub last_verdict: DeviceEvaluation,
     /// The other records of the same machine.
     pub merged: Vec<Device>,
+    /// The other records with the device's firmware UUID, serial number or name.
+    pub similar: Vec<SimilarRecord>,
+    /// Whether there may be more such records than are listed.
+    pub has_more_similar: bool,
     /// The lost mark that applies to the device, which may be that of a linked record.
     pub lost: Option<Mark>,
     /// The legal hold that applies to the device, which may be that of a linked record.
@@ -81,10 +86,15 @@ pub fn device_evidence(
     }
     let restrictions = device_restrictions(store, id)?;
     let last_verdict = last_verdict(store, device.clone())?;
+    let (mut similar, truncated) = similar_records(store, &device)?;
+    let has_more_similar = truncated || similar.len() > limits::MAX_REPLY_DEVICES;
+    similar.truncate(limits::MAX_REPLY_DEVICES);
     Ok(Some(DeviceEvidence {
         device,
         last_verdict,
         merged,
+        similar,
+        has_more_similar,
         lost: restrictions.lost,
         hold: restrictions.hold,
         newest_keys,

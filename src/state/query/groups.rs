@@ -46,7 +46,7 @@ pub(crate) fn device_groups_from(
     read_record(source, Table::DeviceGroups, &keys::device(device)).map(Option::unwrap_or_default)
 }
 
-/// Returns the groups that administrators have created explicitly.
+/// Returns all groups.
 pub fn created_groups(store: &impl Store) -> Result<BTreeSet<GroupName>, StoreError> {
     created_groups_from(store)
 }

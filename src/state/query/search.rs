@@ -4,6 +4,7 @@
 //! volume holders its volumes. Any device can claim any value, so a search returns every match, or
 //! reports that there may be more.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{
@@ -68,7 +69,7 @@ pub(super) struct Candidates<'a> {
     /// Another installation can push those out of the device record, but not out of the installation's own.
     with_installation: BTreeSet<DeviceId>,
     /// Whether an index has more entries for the term than were read.
-    is_incomplete: bool,
+    pub(super) is_incomplete: bool,
 }
 
 impl<'a> Candidates<'a> {
@@ -125,7 +126,7 @@ impl<'a> Candidates<'a> {
         ids.filter_map(|id| device_from(source, *id).transpose()).take(limit).collect()
     }
 
-    fn matches(&self, device: &Device) -> bool {
+    pub(super) fn matches(&self, device: &Device) -> bool {
         device.matching_text(self.term).is_some()
             || self.with_installation.contains(&device.id)
             || self.devices.get(&device.id).is_some_and(|volumes| !volumes.is_empty())
@@ -158,8 +159,8 @@ pub(crate) struct MatchedDevice {
 }
 
 /// Returns at most [`limits::MAX_REPLY_DEVICES`] devices in `scope` that match `term`, and whether
-/// more may match. Matches by a former host name come last. Otherwise the longest-known device
-/// comes first, because a new device cannot influence that order.
+/// more may match. Matches by a former host name come last. Otherwise the newest device comes
+/// first, which is the present one after a reinstallation.
 pub(crate) fn matching_devices(
     source: &impl Source,
     term: &SearchTerm,
@@ -180,8 +181,15 @@ pub(crate) fn matching_devices(
             found.push(MatchedDevice { device, kind, volume });
         }
     }
-    found.sort_by_key(|one| (one.kind == MatchKind::FormerHostName, one.device.first_seen));
+    found
+        .sort_by_key(|one| (one.kind == MatchKind::FormerHostName, Reverse(one.device.first_seen)));
     let truncated = candidates.is_incomplete || found.len() > limits::MAX_REPLY_DEVICES;
+    // The oldest matches are kept too, so that new devices cannot displace an existing one.
+    let current = found.partition_point(|one| one.kind != MatchKind::FormerHostName);
+    if current > limits::MAX_REPLY_DEVICES {
+        let half = limits::MAX_REPLY_DEVICES / 2;
+        found.drain(half..current - half);
+    }
     found.truncate(limits::MAX_REPLY_DEVICES);
     Ok((found, truncated))
 }

@@ -151,21 +151,30 @@ impl InstallationUsers {
     /// Applies the users of a report.
     ///
     /// A user who gains self-service by a report gets only the keys that are escrowed afterwards.
-    /// The exceptions are the users of the first report, and a primary user before whom no user
-    /// had self-service: no key can then belong to an earlier user.
+    /// The exceptions are the users of the first report, and a primary user who is the only person
+    /// that the device knows: no key can then belong to another user.
     pub(crate) fn update(&mut self, input: &ReportInput<'_>) -> UsersUpdate {
         let is_first_report = self.counted_until_day.is_none();
         let entitled = |users: &Self| -> Vec<User> {
             users.with_self_service(input.who, input.now).map(|one| one.user.clone()).collect()
         };
         let before = entitled(self);
+        let was_shared = self.is_shared(input);
         let active = self.merge(input);
+        let is_shared = self.is_shared(input);
         self.mark_removed(input.removals, input.domains);
-        let events = self.advance_primary_user(&active, input);
+        let mut events = Vec::new();
+        // An announcement under the shorter rule has notified nobody.
+        for entry in self.entries.iter_mut().filter(|_| is_shared && !was_shared) {
+            if entry.primary_due_ms.take().is_some() {
+                events.push((AuditCode::PrimaryUserWithdrawn, entry.user.clone()));
+            }
+        }
+        events.extend(self.advance_primary_user(&active, is_shared, input));
         self.evict(input.today());
         let has_event = |code: AuditCode| events.iter().any(|(event, _)| *event == code);
         let gets_existing_keys =
-            is_first_report || !self.has_had_self_service && has_event(AuditCode::PrimaryUserBegan);
+            is_first_report || !is_shared && has_event(AuditCode::PrimaryUserBegan);
         let mut needs_rotation = has_event(AuditCode::PrimaryUserEnded);
         for user in entitled(self) {
             self.has_had_self_service = true;
@@ -175,6 +184,17 @@ impl InstallationUsers {
             }
         }
         UsersUpdate { events, needs_rotation }
+    }
+
+    /// Returns true if a new primary user would not be the only person that the device knows. A
+    /// user who was removed or erased, or who has had self-service, still counts.
+    fn is_shared(&self, input: &ReportInput<'_>) -> bool {
+        let mut entries = self.entries.iter();
+        let first = entries.next().map(|entry| &entry.user);
+        first.is_some_and(|first| entries.any(|entry| !entry.is_named(first, input.domains)))
+            || self.has_had_self_service
+            || self.erased_until.is_some()
+            || !input.removals.entries.is_empty()
     }
 
     /// Merges the configured users and the logins, and returns the users with a new active day.
@@ -218,16 +238,17 @@ impl InstallationUsers {
     fn advance_primary_user(
         &mut self,
         active: &[User],
+        is_shared: bool,
         input: &ReportInput<'_>,
     ) -> Vec<PrimaryUserEvent> {
-        let successor = self.successor(input.today()).map(|entry| entry.user.clone());
+        let successor = self.successor(input.today(), is_shared).map(|entry| entry.user.clone());
         let primary = self.primary().map(|entry| entry.user.clone());
         let mut events = Vec::new();
         for entry in &mut self.entries {
             let is_successor = successor.as_ref() == Some(&entry.user);
             let (own, replaced) = match entry.primary_due_ms {
                 None if is_successor && active.contains(&entry.user) => {
-                    let delay_ms = delay_ms(primary.is_some());
+                    let delay_ms = delay_ms(is_shared);
                     entry.primary_due_ms = Some(input.verified_ms.saturating_add(delay_ms));
                     (AuditCode::PrimaryUserAnnounced, Some(AuditCode::PrimaryUserEnding))
                 }
@@ -244,6 +265,11 @@ impl InstallationUsers {
             events.push((own, entry.user.clone()));
             events.extend(replaced.zip(primary.clone()));
         }
+        let is_announced = events.iter().any(|(code, _)| *code == AuditCode::PrimaryUserAnnounced);
+        if let Some(first) = successor.filter(|_| is_announced && primary.is_none()) {
+            let others = self.entries.iter().filter(|entry| !entry.is_named(&first, input.domains));
+            events.extend(others.map(|entry| (AuditCode::PrimaryUserNotice, entry.user.clone())));
+        }
         for (_, user) in events.iter().filter(|(code, _)| *code == AuditCode::PrimaryUserEnded) {
             self.change(user, false, |entry| entry.is_primary = false);
         }
@@ -252,12 +278,12 @@ impl InstallationUsers {
 
     /// Returns the user who qualifies as the next primary user. The days of removed users count
     /// against the others, so that an administrator cannot gain the lead by a removal.
-    fn successor(&self, today: u64) -> Option<&InstallationUser> {
+    fn successor(&self, today: u64, is_shared: bool) -> Option<&InstallationUser> {
         let days = |entry: &InstallationUser| entry.active_days.count(today);
         let leader = self.entries.iter().max_by_key(|entry| days(entry))?;
         let others = self.entries.iter().filter(|entry| entry.user != leader.user);
         let other_days = others.map(days).max().unwrap_or(0);
-        let is_qualified = qualifies(days(leader), other_days, self.primary().is_some());
+        let is_qualified = qualifies(days(leader), other_days, is_shared);
         (is_qualified && self.may_become_primary(leader)).then_some(leader)
     }
 

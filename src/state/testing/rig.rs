@@ -10,6 +10,8 @@ pub struct Rig {
     pub now: u64,
     /// The elapsed time that the leader adds to each command, with `now`; `None` adds no reading.
     pub elapsed_ms: Option<u64>,
+    /// Whether the groups that a command names are created before it is applied.
+    pub creates_groups: bool,
 }
 
 impl Rig {
@@ -22,6 +24,7 @@ impl Rig {
             next_request: 1_000_000,
             now: 1_700_000_000_000,
             elapsed_ms: None,
+            creates_groups: true,
         }
     }
 
@@ -56,6 +59,11 @@ impl Rig {
 
     /// Applies one entry.
     pub fn entry(&mut self, entry: Entry) -> Applied {
+        if let Entry::Command(bytes) = &entry
+            && let Ok(command) = codec::decode_command(bytes)
+        {
+            self.create_groups_of(&command.body);
+        }
         let position = Position { term: 1, index: self.next_index };
         self.next_index += 1;
         self.machine.apply([(position, entry)]).unwrap().pop().unwrap()
@@ -109,6 +117,12 @@ impl Rig {
         self.entry(self.command_entry(&command)).outcome
     }
 
+    fn create_groups_of(&mut self, body: &CommandBody) {
+        if self.creates_groups {
+            self.machine.seed_groups(body.named_groups()).unwrap();
+        }
+    }
+
     fn command_entry(&self, command: &Command) -> Entry {
         let bytes = codec::encode_command(command);
         Entry::Command(match self.elapsed_ms {
@@ -126,6 +140,7 @@ impl Rig {
     ) -> Vec<Outcome> {
         let mut batch = Vec::new();
         for (actor, body) in commands {
+            self.create_groups_of(&body);
             let position = Position { term: 1, index: self.next_index };
             self.next_index += 1;
             self.next_request += 1;
@@ -164,6 +179,7 @@ impl Rig {
     }
 
     pub fn refuse_as(&mut self, actor: Actor, id: u64, body: CommandBody) -> Rejection {
+        self.create_groups_of(&body);
         let before = self.records_without_audit();
         let head = self.machine.meta().audit.sequence;
         let applied = self.send(actor.clone(), id, body);

@@ -199,3 +199,29 @@ fn administrators_create_a_limited_number_of_groups_and_deletion_keeps_the_membe
     assert_eq!(query::created_groups(rig.store()).unwrap().len(), max - 1);
     assert_eq!(groups(&rig, 1), ["g0"]);
 }
+
+#[test]
+fn every_command_refuses_a_group_that_was_not_created() {
+    let mut rig = Rig::ready();
+    rig.creates_groups = false;
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    let [known, mistyped] = ["finance", "Finance"].map(group_name);
+    rig.accept(operator(ROOT), CommandBody::CreateGroup(known.clone()));
+    let text = PolicyText::new("[groups.finance]\n[groups.Finance]".to_owned()).unwrap();
+    for body in [
+        add_to_group(1, "Finance"),
+        remove_from_group(1, "Finance"),
+        issue_for(1, group("Finance", 1)),
+        grant_for("bea", Role::HelpDesk, &["finance", "Finance"]),
+        set_policy(0, |parts| parts.dual_control = [mistyped.clone()].into()),
+        CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces: 0, text }),
+        super::settings::edit("self_service.without=finance,Finance"),
+    ] {
+        let unauthorised = rig.refuse(operator(HUGO), body.clone());
+        assert!(matches!(unauthorised, Rejection::NotGranted { .. }), "{unauthorised}");
+        assert_eq!(rig.refuse(operator(ROOT), body), Rejection::UnknownGroup(mistyped.clone()));
+    }
+    let similar = rig.refuse(operator(ROOT), CommandBody::CreateGroup(mistyped));
+    assert_eq!(similar, Rejection::SimilarGroup(known));
+    assert_eq!(rig.run(operator(ROOT), add_to_group(1, "finance")).outcome, CHANGED);
+}

@@ -160,7 +160,9 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
 }
 
 fn machine(store: MemoryStore) -> Machine<MemoryStore> {
-    Machine::open(Arc::new(store)).unwrap().with_max_remembered_requests(MAX_REMEMBERED_REQUESTS)
+    let mut machine = Machine::open(Arc::new(store)).unwrap();
+    machine.seed_groups(super::steps::GROUPS.map(group_name).into()).unwrap();
+    machine.with_max_remembered_requests(MAX_REMEMBERED_REQUESTS)
 }
 
 /// Returns a store with the same records, as if a snapshot had been installed.

@@ -135,13 +135,17 @@ fn hostile_devices_cannot_displace_the_real_one_unnoticed() {
     report_name(&mut rig, 1, "victim");
     for text in ["victim", "04040404"] {
         let (keys, _, truncated) = search(&mut rig, text);
-        assert!(keys[0] == protector(8) && keys.len() <= MAX_REPLY_KEYS && truncated, "{text}");
+        assert!(
+            keys.contains(&protector(8)) && keys.len() <= MAX_REPLY_KEYS && truncated,
+            "{text}"
+        );
     }
     for d in 2..60 {
         report_name(&mut rig, d, "victim");
     }
     let (keys, devices, truncated) = search(&mut rig, "victim");
-    assert_eq!((keys[0], devices[0].0), (protector(8), device(200)));
+    assert_eq!((devices[0].0, devices.last().unwrap().0), (device(59), device(200)));
+    assert_eq!(keys.last(), Some(&protector(8)));
     assert_eq!((devices.len(), truncated), (MAX_REPLY_DEVICES, true));
 }
 

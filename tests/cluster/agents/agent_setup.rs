@@ -23,6 +23,7 @@ async fn enrol(fleet: &Fleet, dir: &Path, device: &str, setup: &str) -> CommandO
 async fn setup_file_is_the_whole_configuration_and_can_be_applied_again() {
     let fleet = Fleet::start().await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["device", "group", "create", "pilot"]).await.assert_code(0);
     let create = ["token", "create", "--group", "pilot", "--count", "1"];
     let setup = fleet.admin(&create).await.assert_code(0).stdout();
     let (dir, device) = (fleet.dir("laptop"), new_device().to_string());

@@ -79,6 +79,7 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     let (fleet, harness) = (&machine.fleet, &machine.fleet.harness);
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
+    fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
     fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
     configure(fleet, &machine.dir, "host_name = \"laptop\"\n[report]\njitter_s = 0\n");
     write_file(&machine.dir.join("machine-id"), Uuid::new_v4().simple().to_string().as_bytes());

@@ -263,16 +263,4 @@ async fn command_on_an_unknown_name_is_applied_with_a_warning() {
     assert!(output.contains("operator/helen, who is NOT denied"), "{output}");
     let known = run(&["cert", "deny", "operator/helen", "--reason", "left", "-o", "json"]).await;
     assert_eq!(known.json()["unknown"].as_array().map(Vec::len), Some(0));
-
-    let policy = ["key", "controls", "set", "--dual-control", "vip,nosuchgroup", "-o", "json"];
-    let device = harness.device.to_string();
-    run(&["device", "group", "add", "vip", &device]).await;
-    harness
-        .client(&harness.agent)
-        .escrow(&new_escrow(harness.device), &new_key(), None)
-        .await
-        .unwrap();
-    let set = run(&policy).await.json();
-    assert_eq!(set["unknown"].as_array().map(Vec::len), Some(1), "{set}");
-    assert_eq!(set["unknown"][0]["name"], "nosuchgroup");
 }

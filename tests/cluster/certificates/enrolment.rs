@@ -55,6 +55,9 @@ impl Fleet {
     pub(crate) async fn token(&self, name: &str, binding: &[&str]) -> (PathBuf, Value) {
         let file = self.dir(name);
         let out = file.to_str().unwrap().to_owned();
+        if let ["--group", group, ..] = binding {
+            self.admin(&["device", "group", "create", group]).await.assert_code(0);
+        }
         let create = ["token", "create", "--out", &out, "-o", "json"];
         let created =
             self.admin(&[create.as_slice(), binding].concat()).await.assert_code(0).json();

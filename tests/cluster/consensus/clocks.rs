@@ -221,6 +221,7 @@ async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
     let (mut site, backups) = (Site::begin(0).await, temporary_dir());
     let settings = format!("[backup]\nto = {:?}\nat = [\"02:00\"]", backups.path());
     site.fleet.harness.set_settings(&settings).await;
+    site.fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
     site.fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
     site.fleet.admin(&["key", "controls", "set", "--no-dual-control"]).await.assert_code(8);
 

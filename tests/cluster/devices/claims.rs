@@ -23,6 +23,7 @@ async fn enrol(fleet: &Fleet, group: &str, device: DeviceId) -> IssuedPaths {
 async fn fleet_with_paul() -> (Fleet, IssuedPaths) {
     let fleet = Fleet::start().await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.admin(&["device", "group", "create", "paris"]).await.assert_code(0);
     fleet.admin(&["user", "grant", "paul", "help-desk", "--group", "paris"]).await.assert_code(0);
     let paul = fleet.harness.cluster.operator(&operator("paul")).unwrap();
     (fleet, paul)
@@ -37,6 +38,7 @@ async fn refusal(fleet: &Fleet, who: &IssuedPaths, key: ProtectorId) -> Option<S
 #[tokio::test(flavor = "multi_thread")]
 async fn enrolment_after_a_restore_does_not_capture_the_key_that_a_device_sends_again() {
     let ((mut fleet, paul), dir) = (fleet_with_paul().await, temporary_dir());
+    fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
     fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
     let backup = dir.path().join("backup");
     fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);

@@ -51,6 +51,7 @@ async fn group_help_desk_gets_only_its_own_keys_even_after_a_leader_kill() {
     let mut harness = Harness::start().await;
     let (berlin, munich) =
         (EscrowedDevice::new(&harness).await, EscrowedDevice::new(&harness).await);
+    admin(&harness, &["device", "group", "create", "berlin", "munich"]).await;
     admin(&harness, &["device", "group", "add", "berlin", &berlin.device.to_string()]).await;
     admin(&harness, &["device", "group", "add", "munich", &munich.device.to_string()]).await;
     admin(&harness, &["user", "grant", "bea", "help-desk", "--group", "berlin"]).await;
@@ -103,6 +104,7 @@ async fn device_enrolled_into_a_group_is_in_scope_of_its_help_desk() {
     let fleet = crate::certificates::enrolment::Fleet::start().await;
     let harness = &fleet.harness;
     admin(harness, &["cert", "agent-ca", "create"]).await;
+    admin(harness, &["device", "group", "create", "berlin"]).await;
     admin(harness, &["user", "grant", "bea", "help-desk", "--group", "berlin"]).await;
     let bea = harness.cluster.operator(&operator("bea")).unwrap();
     let device = DeviceId::new(Uuid::new_v4());
@@ -143,6 +145,7 @@ async fn importer_gets_receipts_for_its_group_and_cannot_read_anything() {
     let harness = Harness::start().await;
     let (inside, outside) = (DeviceId::new(Uuid::new_v4()), DeviceId::new(Uuid::new_v4()));
     // These devices have no agents yet.
+    admin(&harness, &["device", "group", "create", "berlin"]).await;
     admin(&harness, &["device", "group", "add", "berlin", &inside.to_string()]).await;
     admin(&harness, &["user", "grant", "mia", "data-migration", "--group", "berlin"]).await;
     let mia = harness.cluster.operator(&operator("mia")).unwrap();

@@ -92,7 +92,12 @@ async fn replaced_primary_user_is_mailed_before_the_change_and_the_key_is_rotate
             request_id: Uuid::new_v4().to_string(),
             device_id: device.to_string(),
             host_name: "pc-7".to_owned(),
-            logins: ["ivan", "eve"].into_iter().zip(counters).map(login).collect(),
+            logins: ["ivan", "eve"]
+                .into_iter()
+                .zip(counters)
+                .filter(|one| one.1 > 0)
+                .map(login)
+                .collect(),
             ..Default::default()
         };
         !agent.report_compliance(request).await.unwrap().rotation_due_volume_ids.is_empty()

@@ -16,6 +16,7 @@ async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let escrow = new_escrow(harness.device);
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
+    harness.run(&admin, &["device", "group", "create", "vip"]).await.assert_code(0);
     harness.run(&admin, &["device", "group", "add", "vip", &device]).await.assert_code(0);
     harness.run(&admin, &["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
 

@@ -125,6 +125,7 @@ def install(hosts=NAMES):
         run(host, f"holdfast setup server --host {hosts[host]} --join", input=invitation)
     inviter.communicate(timeout=120)
     assert inviter.returncode == 0
+    run(1, "holdfast device group create all")
     run(1, f"holdfast token create --group all --count 1 --out {WORK}/setup.toml; cp -a /etc/holdfast/pki {WORK}")
     return output
 

@@ -7,7 +7,7 @@ cd /test
 export HOME=/root LC_ALL=C.UTF-8
 say() { echo "== $*"; }
 json() { python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }
-token() { rm -f "$1" && holdfast token create --group laptops --count 99 --out "$1" >/dev/null; }
+token() { rm -f "$1" && holdfast device group create laptops >/dev/null && holdfast token create --group laptops --count 99 --out "$1" >/dev/null; }
 has_reported() { holdfast device show "$1" -o json 2>/dev/null | grep -q 'operating_system": *"[^"]'; }
 # Expects a command to fail with this text: refused TEXT COMMAND...
 refused() { ! "${@:2}" >refusal 2>&1 && grep -- "$1" refusal; }

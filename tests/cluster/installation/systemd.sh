@@ -74,16 +74,20 @@ has_active_days() {
     grep -B 4 '"olga"' /var/lib/holdfast-agent/logins.json | grep "\"active_days\": $2,"
 }
 
-# An open session gains a day only while it is unlocked and in the foreground.
+# An open session gains a day only after input, and while it is unlocked and in the foreground.
 active_days() {
     systemd-run --quiet --property=PAMName=test --uid=olga --property="Environment=$1" sleep infinity
     wait_for has_logins ' olga corp.example ivan  anna'
     local session
     session=$(loginctl list-sessions --no-legend | awk '$3 == "olga" { print $1 }')
     loginctl activate "$session"
-    wait_for has_active_days 1 1
     set_locked_hint "$session" true
+    for _ in 1 2 3; do has_active_days 1 0; done
+    set_locked_hint "$session" false
+    wait_for has_active_days 1 1
     for _ in 1 2 3; do has_active_days 2 1; done
+    set_locked_hint "$session" true
+    for _ in 1 2 3; do has_active_days 3 1; done
     set_locked_hint "$session" false
     wait_for has_active_days 3 2
     systemd-run --quiet --property=PAMName=test --uid=anna --property="Environment=$1" sleep infinity

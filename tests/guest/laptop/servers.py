@@ -64,6 +64,7 @@ class Servers:
 
     def setup_file(self, name):
         path = self.directory / f"{name}.toml"
+        self.call("administrator", "device", "group", "create", "laptops")
         self.call("administrator", "token", "create", "--group", "laptops", "--count", "1", "--out", path)
         return path.read_text()
 

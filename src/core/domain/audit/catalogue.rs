@@ -375,6 +375,8 @@ codes! {
     RetentionEnded = "retention-ended", "the device has been retired";
     NoContact = "no-contact", "no contact";
     PrimaryUserAnnounced = "primary-user-announced", "the user is due to become the primary user";
+    PrimaryUserNotice = "primary-user-notice",
+        "another user is due to become the first primary user";
     PrimaryUserEnding = "primary-user-ending",
         "the user is due to be replaced as the primary user";
     PrimaryUserWithdrawn = "primary-user-withdrawn",

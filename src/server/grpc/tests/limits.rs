@@ -79,7 +79,7 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Name of a group of devices", size(MAX_GROUP_NAME_BYTES)),
         ("Groups of a device", MAX_DEVICE_GROUPS.to_string()),
         ("Groups of a grant", MAX_GRANT_GROUPS.to_string()),
-        ("Groups created in the console", MAX_CREATED_GROUPS.to_string()),
+        ("Device groups", MAX_CREATED_GROUPS.to_string()),
         (
             "Volumes in a report, and present volumes of a device that have keys",
             MAX_DEVICE_VOLUMES.to_string(),
@@ -246,11 +246,14 @@ fn of_users() -> Vec<(&'static str, String)> {
             (MIN_ACTIVE_MS_PER_DAY / 60_000).to_string(),
         ),
         ("Days in which active days are counted", ACTIVITY_WINDOW_DAYS.to_string()),
-        ("Active days of the first primary user", MIN_FIRST_PRIMARY_USER_DAYS.to_string()),
-        ("Active days of a later primary user", MIN_NEXT_PRIMARY_USER_DAYS.to_string()),
+        (
+            "Active days of a primary user who is the only user",
+            MIN_FIRST_PRIMARY_USER_DAYS.to_string(),
+        ),
+        ("Active days of any other primary user", MIN_NEXT_PRIMARY_USER_DAYS.to_string()),
         ("Factor by which a new primary user must lead", MIN_PRIMARY_USER_LEAD.to_string()),
-        ("Days for which the first primary user waits", FIRST_PRIMARY_USER_DELAY_DAYS.to_string()),
-        ("Days for which a later primary user waits", NEXT_PRIMARY_USER_DELAY_DAYS.to_string()),
+        ("Days for which the only user waits", FIRST_PRIMARY_USER_DELAY_DAYS.to_string()),
+        ("Days for which any other primary user waits", NEXT_PRIMARY_USER_DELAY_DAYS.to_string()),
     ]
 }
 

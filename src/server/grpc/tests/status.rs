@@ -105,6 +105,7 @@ fn errors() -> Vec<ServiceError> {
         ServiceError::NotInitialised,
         ServiceError::AlreadyInitialised,
         ServiceError::NoSuchDevice,
+        ServiceError::GroupInUse,
         ServiceError::NoAgentCa,
         ServiceError::ReportsNotReady,
         ServiceError::TooManyTests,

@@ -6,7 +6,6 @@ use axum::extract::{Query, State};
 use holdfast_auth::Operation;
 use holdfast_core::domain::{Actor, SettingGroup};
 use holdfast_service::ServiceError;
-use holdfast_state::query;
 
 use crate::mailer::AddressBook;
 use crate::portal::Portal;
@@ -23,8 +22,7 @@ const NO_MAIL: &str = "Mail is not set up, so nobody is told about new requests.
 impl Portal {
     /// Returns the address templates, or `None` if mail is not set up.
     fn address_book(&self) -> Result<Option<AddressBook>, ServiceError> {
-        let settings =
-            query::settings(self.context.consensus().state_store(), &[SettingGroup::Mail])?;
+        let settings = self.context.settings_of(SettingGroup::Mail)?;
         Ok(settings
             .has_group(SettingGroup::Mail)
             .then(|| AddressBook::new(&settings.table("mail.addresses"))))

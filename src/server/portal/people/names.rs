@@ -1,7 +1,7 @@
 //! The translation between the names that administrators read and type, and the API's identities.
 
 use holdfast_client::people::PersonName;
-use holdfast_core::domain::{Actor, DenialSubject, FieldError, Grantee};
+use holdfast_core::domain::{Actor, DenialSubject, FieldError, Grantee, SearchTerm};
 use holdfast_proto::v1;
 use tonic::Code;
 
@@ -116,7 +116,7 @@ impl Portal {
             "fingerprint" => Some(format!("sha256:{}", value.replace(' ', "")))
                 .filter(|subject| is_identity(subject))
                 .ok_or_else(|| FieldError::new(field, "must be 64 hexadecimal digits"))?,
-            "device" => return self.devices_named(person, value).await,
+            "device" => return self.devices_named(person, &SearchTerm::new(field, value)?).await,
             _ => value.to_owned(),
         };
         if let Some(group) = provider_group(&value) {
@@ -138,30 +138,19 @@ impl Portal {
         Ok(found)
     }
 
-    /// Returns the devices that have exactly this computer name or serial number.
+    /// Returns the device that a name selects, or else the matches from which the user chooses.
     async fn devices_named(
         &self,
         person: &PortalUser,
-        name: &str,
+        name: &SearchTerm,
     ) -> Result<Vec<Candidate>, Failure> {
-        let request = v1::ListDevicesRequest { search: name.to_owned(), ..Default::default() };
-        let mut found = Vec::new();
-        for device in self.call(person, request).await?.devices {
-            let names = [&device.host_name, &device.serial_number];
-            if names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
+        let resolved = self.resolve_device(person, name).await?;
+        let (is_uncertain, mut found) = (resolved.device_id.is_empty(), Vec::new());
+        for device in &resolved.matches {
+            if is_uncertain || device.device_id == resolved.device_id {
                 let identity = Actor::Agent(device.device_id.parse()?).to_string();
-                let mut candidate = Candidate::new(identity, device_label(&device));
-                // Any token holder can enrol under another machine's id, and report any name.
-                let installations = self.installations(person, &device.device_id).await?;
-                let reported: Vec<_> = installations.iter().map(|one| &*one.host_name).collect();
-                if reported.len() > 1 && !reported.iter().all(|own| own.eq_ignore_ascii_case(name))
-                {
-                    let reported = reported.join(", ");
-                    candidate.label =
-                        format!("{}, with the installations {reported}", candidate.label);
-                    candidate.is_uncertain = true;
-                }
-                found.push(candidate);
+                let candidate = Candidate::new(identity, device_label(device));
+                found.push(Candidate { is_uncertain, ..candidate });
             }
         }
         Ok(found)

@@ -135,7 +135,7 @@ impl SubjectPage<'_> {
         };
         let mut input = Input::new(field, value);
         if field.names_groups() {
-            // A group that does not exist yet may be excluded already, and must stay so.
+            // A selected group is always offered, so that saving the form cannot drop it.
             let mut names = values.items(key);
             names.extend(self.state.groups.iter().cloned());
             input.options = names.into_iter().map(|name| (name.clone(), name)).collect();

@@ -7,8 +7,8 @@ use super::*;
 
 const ADMINISTRATOR: &[&str] = &["administrator"];
 
-/// Reports the device `lt-N` with an unencrypted drive, and returns its id. The names repeat after
-/// 200.
+/// Reports the device `lt-N` with an unencrypted drive, and returns its id. The names and the serial
+/// numbers repeat after 200.
 async fn report(portal: &Portal, n: u8, user: &str, (system, agent): (&str, &str)) -> String {
     let id = DeviceId::from_bytes([n; 16]);
     let volume = v1::VolumeCompliance {
@@ -26,7 +26,7 @@ async fn report(portal: &Portal, n: u8, user: &str, (system, agent): (&str, &str
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: id.to_string(),
         host_name: format!("lt-{}", n % 200),
-        serial_number: format!("PF3X{n}K9"),
+        serial_number: format!("PF3X{}K9", n % 200),
         operating_system: system.to_owned(),
         agent_version: agent.to_owned(),
         users: vec![v1::User { domain: "CORP".to_owned(), name: user.to_owned() }],
@@ -149,6 +149,7 @@ async fn mistyped_group_gets_no_token_and_a_form_issues_only_one() {
     let again = root.post("/actions/token", &values("berlin")).await;
     root.get(again.location()).await.shows("no second one").shows("1–1 of 1");
     assert_eq!(root.get("/groups").await.body.matches("/actions/group-delete").count(), 1);
+    root.act("group-delete", &[("group", "berlin")]).await.shows("is in use");
     root.act("group-delete", &[("group", "unused")]).await;
     root.get("/groups").await.shows("1–1 of 1");
 }
@@ -200,31 +201,32 @@ async fn action_on_all_matches_states_their_number_and_asks_again_if_they_change
 }
 
 #[tokio::test]
-async fn group_is_not_added_to_a_match_that_has_several_installations() {
+async fn reinstalled_device_is_found_newest_first_and_its_old_record_is_retired_in_one_action() {
     let portal = Portal::start().await;
-    report(&portal, 20, "amara", ("Debian", "1")).await;
-    // Each report has a new certificate, so the device 20 gets a second installation.
-    for n in [20, 21] {
-        report(&portal, n, "al", ("Fedora", "1")).await;
-    }
+    let old = report(&portal, 20, "amara", ("Debian", "1")).await;
+    report(&portal, 21, "al", ("Debian", "1")).await;
+    portal.running.bench.clock.advance(std::time::Duration::from_secs(1));
+    let new = report(&portal, 220, "amara", ("Fedora", "1")).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
-    root.act("group-create", &[("group", "paris")]).await;
-    let form = root.get("/actions/group-add?all=yes&back=/devices%3Fos=Fedora").await;
-    let partly = confirm(&mut root, form, "group-add", ("group", "paris")).await;
-    assert_eq!(listed(partly.shows("several installations")), [20]);
-    assert_eq!(listed(&root.get("/devices?group=paris").await), [21]);
+    assert_eq!(listed(root.get("/reports/replaced-devices").await.shows("Retire all")), [20, 20]);
+    let form = root.get("/actions/retire?all=yes&back=/reports/replaced-devices").await;
+    form.shows("This applies to 1 device");
+    confirm(&mut root, form, "retire", ("reason", "Reinstalled")).await.shows("is complete");
+    root.get("/devices?status=retired").await.shows(&old);
+    root.get("/reports/replaced-devices").await.shows("Nothing matches");
+    let page = portal.logged_in("hugo", DESK).await.get("/?q=lt-20").await;
+    assert!(page.shows("Retired").body.find(&new).unwrap() < page.body.find(&old).unwrap());
 }
 
 #[tokio::test]
-async fn denial_by_a_name_of_one_of_several_installations_needs_a_choice() {
+async fn denial_by_a_name_of_several_devices_needs_a_choice() {
     let portal = Portal::start().await;
     report(&portal, 20, "amara", ("", "")).await;
-    let id = report(&portal, 20, "al", ("", "")).await;
+    let id = report(&portal, 220, "al", ("", "")).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
-    // Only the newest installation's serial number is known.
     let page =
         root.act("deny", &[("kind", "device"), ("subject", "PF3X20K9"), ("reason", "x")]).await;
-    assert_eq!(page.shows("with the installations lt-20, lt-20").status, 400);
+    assert_eq!(page.shows("choose one").shows(&id).status, 400);
     let chosen = root.act("deny", &[("subject", &format!("agent/{id}")), ("reason", "x")]).await;
     assert_eq!(chosen.status, 303, "{}", chosen.body);
 }

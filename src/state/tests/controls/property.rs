@@ -243,7 +243,9 @@ fn positioned(log: &[Entry], first: usize) -> Vec<(Position, Entry)> {
 }
 
 fn machine(store: MemoryStore) -> Machine<MemoryStore> {
-    Machine::open(std::sync::Arc::new(store)).unwrap()
+    let mut machine = Machine::open(std::sync::Arc::new(store)).unwrap();
+    machine.seed_groups([group_name("vip")].into()).unwrap();
+    machine
 }
 
 /// Returns a store with the same records, as if a snapshot had been installed.

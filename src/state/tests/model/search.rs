@@ -60,7 +60,9 @@ impl Model {
             })
         });
         let mut found: Vec<_> = found.collect();
-        found.sort_by_key(|one| (one.kind == MatchKind::FormerHostName, one.first_seen));
+        found.sort_by_key(|one| {
+            (one.kind == MatchKind::FormerHostName, std::cmp::Reverse(one.first_seen))
+        });
         for one in &found {
             let own = self.keys.iter().filter(|k| {
                 k.escrow.device == one.device

@@ -56,9 +56,15 @@ impl Model {
         sets.into_iter().chain(&self.days).any(|set| set.contains(&who))
     }
 
+    fn is_shared(&self) -> bool {
+        self.has_had_self_service
+            || !self.removed.is_empty()
+            || (0..PEOPLE).filter(|who| self.knows(*who)).count() > 1
+    }
+
     fn qualifies(&self, who: usize) -> bool {
         let days = self.count(who, 30);
-        days >= if self.primary.is_some() { 10 } else { 3 }
+        days >= if self.is_shared() { 10 } else { 3 }
             && (0..PEOPLE).all(|other| other == who || days >= 2 * self.count(other, 30))
             && self.primary != Some(who)
             && !self.removed.contains(&who)
@@ -102,11 +108,11 @@ impl Model {
         if let Some((who, _)) = self.announced.take_if(|(_, day)| *day <= today) {
             self.primary = Some(who);
         } else if self.announced.is_none() {
-            let due = today + if primary.is_some() { 7 } else { 1 };
+            let due = today + if self.is_shared() { 7 } else { 1 };
             self.announced = active.iter().find(|who| self.qualifies(**who)).map(|who| (*who, due));
         }
         let mut added = &self.entitled() - &before;
-        if self.primary != primary && !self.has_had_self_service {
+        if self.primary != primary && !self.is_shared() {
             added.clear();
         }
         self.has_had_self_service |= !self.entitled().is_empty();

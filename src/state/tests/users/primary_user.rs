@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use AuditCode::{
-    PrimaryUserAnnounced, PrimaryUserBegan, PrimaryUserEnded, PrimaryUserEnding,
+    PrimaryUserAnnounced, PrimaryUserBegan, PrimaryUserEnded, PrimaryUserEnding, PrimaryUserNotice,
     PrimaryUserWithdrawn,
 };
 
@@ -94,9 +94,8 @@ impl Laptop {
 }
 
 #[test]
-fn first_user_needs_three_days_and_one_of_delay_and_gets_the_existing_key() {
+fn only_user_needs_three_days_and_one_of_delay_and_gets_the_existing_key() {
     let mut laptop = Laptop::new();
-    laptop.work(1, &["CORP\\tech"]);
     laptop.work(2, &[IVAN]);
     laptop.expect(&[]);
     laptop.work(1, &[IVAN]);
@@ -119,7 +118,33 @@ fn shared_device_without_a_clear_lead_has_no_primary_user() {
     laptop.work(9, &[EVE]);
     laptop.expect(&[]);
     laptop.work(1, &[EVE]);
-    laptop.expect(&[(PrimaryUserAnnounced, EVE)]);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
+}
+
+#[test]
+fn first_primary_user_gets_the_longer_rule_if_the_device_knows_another_user() {
+    let mut laptop = Laptop::new();
+    laptop.claim(IVAN, 0);
+    laptop.work(9, &[EVE]);
+    laptop.expect(&[]);
+    laptop.work(7, &[EVE]);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
+    laptop.work(1, &[EVE]);
+    laptop.expect(&[(PrimaryUserBegan, EVE)]);
+    assert!(laptop.is_rotation_due() && laptop.keys(EVE).is_empty());
+    laptop.rig.escrow(escrow_of(1, 1, 2, 1, 2));
+    assert_eq!(laptop.keys(EVE), [protector(2)]);
+}
+
+#[test]
+fn login_of_another_user_withdraws_an_announcement_under_the_shorter_rule() {
+    let mut laptop = Laptop::new();
+    laptop.pass(12 * DAY_MS);
+    laptop.claim(EVE, 12);
+    laptop.claim(IVAN, 0);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserWithdrawn, EVE)]);
+    laptop.work(7, &[EVE]);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
 }
 
 #[test]

@@ -161,6 +161,7 @@ impl Laptop {
 
     pub(super) async fn enrol(&self, group: &str) {
         let token = self.file(&format!("token-{}", self.day));
+        self.admin(&format!("device group create {group}")).await.assert_code(0);
         let create = format!("token create --group {group} --count 1 --out {token}");
         self.admin(&create).await.assert_code(0);
         let (harness, enrol) = (self.harness(), ["enrol", &token]);

@@ -130,6 +130,7 @@ async fn without_a_medium_the_tpms_are_used_and_the_passphrase_recovers_from_the
     let output = hosts.run(2, "holdfast cluster status").await.1;
     let sources = "node 1: systemd credential, node 2: systemd credential";
     assert!(output.contains(sources) && !output.contains("NOTICE"), "{output}");
+    hosts.admin("device group create vip").await;
     hosts.admin("key controls set --dual-control vip").await;
     let admin = "/etc/holdfast/pki/administrator/operator-alice";
     let who = format!("--cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key");

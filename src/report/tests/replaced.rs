@@ -1,0 +1,39 @@
+//! Tests of the list of probably replaced devices.
+
+use holdfast_core::domain::*;
+use holdfast_state::testing::*;
+use holdfast_state::*;
+
+use crate::Fleet;
+
+fn report(rig: &mut Rig, d: u8, serial_number: &str) {
+    rig.now += 1;
+    let (host_name, serial_number) = (name("debian"), name(serial_number));
+    let report = ReportCompliance { host_name, serial_number, ..report_of(d, Vec::new()) };
+    rig.accept(agent(d), CommandBody::ReportCompliance(report));
+}
+
+#[track_caller]
+fn assert_replaced(rig: &Rig, groups: &[&str], expected: &[(u8, u8)]) {
+    let found = Fleet::read(rig.store(), at(rig.now)).unwrap().replacements(&reach(groups));
+    assert_eq!(found, expected.iter().map(|(old, new)| (device(*old), device(*new))).collect());
+}
+
+#[test]
+fn device_is_listed_while_it_is_silent_and_its_successor_is_in_scope() {
+    let mut rig = Rig::ready();
+    for (d, serial_number) in [(1, "A"), (2, "A"), (3, "B"), (4, "a")] {
+        report(&mut rig, d, serial_number);
+    }
+    assert_replaced(&rig, &[], &[(1, 4), (2, 4)]);
+    rig.accept(operator(ROOT), add_to_group(1, "lab"));
+    assert_replaced(&rig, &["lab"], &[]);
+    // The other system of a dual-boot machine reports again.
+    report(&mut rig, 2, "A");
+    assert_replaced(&rig, &[], &[(1, 4)]);
+    for transition in [Transition::MarkLost, Transition::Retire] {
+        let mut rig = rig.fork();
+        rig.accept(operator(ROOT), change_state(1, transition));
+        assert_replaced(&rig, &[], &[]);
+    }
+}

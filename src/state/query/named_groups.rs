@@ -1,0 +1,92 @@
+//! The device groups that commands and stored rules name.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    CompliancePolicy, DeviceId, GroupName, PolicyText, SettingGroup, Settings, TokenBinding,
+};
+
+use super::links::malformed_key;
+use super::{
+    SCAN_RECORDS, Source, grants_from, groups_from, key_successor, pending_changes_from,
+    policy_from, policy_version_from, settings_from, tokens_from,
+};
+use crate::{CommandBody, StateMeta, Store, StoreError, Table};
+
+impl CommandBody {
+    /// Returns the groups that must exist for the command to be accepted.
+    #[expect(clippy::wildcard_enum_match_arm, reason = "few commands name a group")]
+    pub fn named_groups(&self) -> BTreeSet<GroupName> {
+        match self {
+            Self::AddToGroup { group, .. } | Self::RemoveFromGroup { group, .. } => {
+                [group.clone()].into()
+            }
+            Self::IssueToken(issue) => of_token(&issue.binding).into_iter().collect(),
+            Self::Grant { reach, .. } => reach.groups().cloned().collect(),
+            Self::SetDisclosurePolicy(set) => set.policy.parts().dual_control,
+            Self::SetCompliancePolicy(set) => of_policy(&set.text),
+            Self::EditSettings(edits) => of_settings(&Settings::default().with(edits)),
+            _ => BTreeSet::new(),
+        }
+    }
+}
+
+fn of_token(binding: &TokenBinding) -> Option<GroupName> {
+    let TokenBinding::Group { name, .. } = binding else { return None };
+    Some(name.clone())
+}
+
+/// Returns the groups of a policy, whose syntax the proposing node has checked.
+fn of_policy(text: &PolicyText) -> BTreeSet<GroupName> {
+    let policy = CompliancePolicy::parse(text.as_str());
+    policy.iter().flat_map(CompliancePolicy::groups).cloned().collect()
+}
+
+/// Returns the groups in the settings, whose syntax the proposing node has checked.
+fn of_settings(settings: &Settings) -> BTreeSet<GroupName> {
+    settings.list("self_service.without").into_iter().flat_map(str::parse).collect()
+}
+
+/// Returns the groups that a usable token, a grant, the policy, dual control, a setting or a
+/// proposed change names.
+pub fn groups_of_rules(store: &impl Store) -> Result<BTreeSet<GroupName>, StoreError> {
+    groups_of_rules_from(store, &StateMeta::load(store)?)
+}
+
+pub(crate) fn groups_of_rules_from(
+    source: &impl Source,
+    meta: &StateMeta,
+) -> Result<BTreeSet<GroupName>, StoreError> {
+    let mut used = of_settings(&settings_from(source, &[SettingGroup::Login])?);
+    let policy = policy_version_from(source, meta.compliance_policy)?;
+    used.extend(policy.iter().flat_map(|policy| of_policy(&policy.text)));
+    used.extend(policy_from(source)?.iter().flat_map(|one| one.policy.parts().dual_control));
+    used.extend(grants_from(source, &[])?.iter().flat_map(|one| one.reach.groups()).cloned());
+    for token in tokens_from(source, None, usize::MAX)? {
+        if !token.revoked && meta.time < token.expires_at {
+            used.extend(of_token(&token.binding));
+        }
+    }
+    for change in pending_changes_from(source, 0, usize::MAX)? {
+        used.extend(change.command.body.named_groups());
+    }
+    Ok(used)
+}
+
+/// Returns the groups that have a device. This reads the groups of all devices.
+pub(crate) fn groups_with_members(source: &impl Source) -> Result<BTreeSet<GroupName>, StoreError> {
+    let mut used = BTreeSet::new();
+    for table in [Table::DeviceGroups, Table::Enrolments] {
+        let mut from = Vec::new();
+        loop {
+            let records = source.range(table, &[], &from, SCAN_RECORDS)?;
+            let Some((last, _)) = records.last() else { break };
+            from = key_successor(last);
+            for (key, _) in &records {
+                let device = DeviceId::from_slice(key).map_err(malformed_key(table))?;
+                used.extend(groups_from(source, device)?);
+            }
+        }
+    }
+    Ok(used)
+}
