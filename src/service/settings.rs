@@ -6,7 +6,6 @@ use holdfast_auth::Permit;
 use holdfast_core::crypto::{EscrowPublicKey, seal_setting, system_rng};
 use holdfast_core::domain::{
     AuditDetails, GroupName, RequestId, SettingEdit, SettingGroup, Settings, SettingsVersion, Text,
-    UserDomains,
 };
 use holdfast_state::{CommandBody, query};
 use zeroize::Zeroizing;
@@ -95,11 +94,6 @@ impl Context {
     /// Returns one group of the settings from the local state.
     pub fn settings_of(&self, group: SettingGroup) -> Result<Settings, ServiceError> {
         Ok(query::settings(self.consensus().state_store(), &[group])?)
-    }
-
-    /// Returns, from the local state, the rule that decides which user names are one person.
-    pub fn user_domains(&self) -> Result<UserDomains, ServiceError> {
-        Ok(query::user_domains(self.consensus().state_store())?)
     }
 
     /// Returns, from the local state, the device groups that are excluded from self-service, and the

@@ -1,6 +1,5 @@
 //! Tests of the list of probably replaced devices.
 
-use holdfast_core::domain::*;
 use holdfast_state::testing::*;
 use holdfast_state::*;
 

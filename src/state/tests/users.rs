@@ -132,13 +132,19 @@ fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
     assert!(!has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\tech"));
     let found = query::device(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!(found.main_users(), [user("ivan")], "an exemption applies from the first login");
-    become_primary(&mut rig, "CORP\\ivan");
+    // The device knows the technician, so the longer rule applies, and the key is rotated.
+    for days in 1..=17 {
+        rig.now += DAY_MS;
+        rig.accept(agent(1), report_with(1, &[], vec![login("CORP\\ivan", 1, days)]));
+    }
+    rig.escrow(escrow_of(1, 1, 2, 1, 2));
     // A login in the future is clamped, and counts once however often it is reported.
     for _ in 0..3 {
         rig.now += DAY_MS;
         rig.accept(agent(1), report(1, &[], &[("CORP\\maria", u64::MAX)]));
     }
-    assert!(has_key(&rig, "ivan@corp.example") && !has_key(&rig, "CORP\\maria"));
+    let keys = ["ivan@corp.example", "CORP\\maria"].map(|who| own_keys(&rig, who, &["CORP"]));
+    assert_eq!(keys, [vec![protector(2)], vec![]]);
     assert_eq!(shown(&rig), ["CORP\\ivan", "CORP\\maria", "CORP\\tech"]);
     let routine = rig.changes(|rig| drop(rig.accept(agent(1), report(1, &[], &[]))));
     assert!(routine.iter().all(|(table, _)| *table != Table::Installations), "{routine:?}");

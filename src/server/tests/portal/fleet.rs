@@ -205,7 +205,7 @@ async fn reinstalled_device_is_found_newest_first_and_its_old_record_is_retired_
     let portal = Portal::start().await;
     let old = report(&portal, 20, "amara", ("Debian", "1")).await;
     report(&portal, 21, "al", ("Debian", "1")).await;
-    portal.running.bench.clock.advance(std::time::Duration::from_secs(1));
+    portal.running.bench.clock.forward(std::time::Duration::from_secs(1));
     let new = report(&portal, 220, "amara", ("Fedora", "1")).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     assert_eq!(listed(root.get("/reports/replaced-devices").await.shows("Retire all")), [20, 20]);

@@ -6,6 +6,7 @@ const APPLIED: Accepted = Accepted::Done { changed: true };
 
 /// Returns the summary of the pending change that a command becomes, and cancels that change.
 fn summary(rig: &mut Rig, body: CommandBody) -> String {
+    rig.machine.seed_groups(body.named_groups()).unwrap();
     let before = rig.store().records();
     let id = held(rig, ROOT, body);
     let change = query::pending_changes(rig.store(), id - 1, 1).unwrap().remove(0);
