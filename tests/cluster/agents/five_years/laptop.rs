@@ -112,12 +112,24 @@ impl Laptop {
         set_clock(&self.machine.dir.join("date"), &self.offset());
     }
 
-    /// Lets days pass while the laptop runs with its open session, and reports on each of them.
+    /// Lets days pass while the laptop runs. On each, its user logs in and works for 20 minutes.
     pub(super) async fn work(&mut self, days: u64) {
         for _ in 0..days {
             self.set_day(self.day + 1);
-            self.machine.run(&["report"], "").await.assert_code(0);
+            // The session must not span midnight.
+            let earlier_s = if (self.now_s() + 600) % 86_400 < 2400 { 3600 } else { 0 };
+            let file = self.machine.dir.join("sessions/2");
+            let session = std::fs::read_to_string(&file).unwrap();
+            let (fields, _) = session.split_once("REALTIME=").unwrap();
+            let started = (self.now_s() - earlier_s - 1200) * 1_000_000;
+            for ago_s in [earlier_s + 1200, earlier_s] {
+                let offset = format!("+{}", self.day * 86_400 - ago_s);
+                set_clock(&self.machine.dir.join("date"), &offset);
+                write_file(&file, format!("{fields}REALTIME={started}\n").as_bytes());
+                self.machine.run(&["report"], "").await.assert_code(0);
+            }
         }
+        self.set_day(self.day);
     }
 
     pub(super) fn install_mainboard(&mut self, serial_number: &str) {
