@@ -26,6 +26,8 @@ mod keyring;
 mod links;
 mod merged;
 mod mode;
+mod named_groups;
+mod names;
 mod ownership;
 mod people;
 mod person_names;
@@ -117,6 +119,9 @@ pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
 pub use mode::has_two_administrators;
 pub(super) use mode::{approval_refusal, has_two_administrators_from, is_restricted};
+pub use named_groups::groups_of_rules;
+pub(super) use named_groups::{groups_of_rules_from, groups_with_members};
+pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;
 pub(super) use ownership::{
     device_ids_of, installation_from, installation_records, is_in_scope, key_scope,

@@ -43,6 +43,7 @@ const ADMINISTRATOR: [&str; 85] = [
     "PreviewErasure",
     "GetDevice",
     "ListDevices",
+    "ResolveDevice",
     "AddDeviceToGroup",
     "RemoveDeviceFromGroup",
     "CreateGroup",
@@ -124,6 +125,7 @@ fn each_role_permits_exactly_its_operations() {
     let devices = [
         "GetDevice",
         "ListDevices",
+        "ResolveDevice",
         "ListDeviceGroups",
         "ListGroups",
         "ListDeviceUsers",

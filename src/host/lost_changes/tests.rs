@@ -56,6 +56,7 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
     let found = find(&backup(), &[&lines[lines.len() - 5..], &lines[..lines.len() - 3]]);
     let enrolled = |fill| holdfast_core::domain::Fingerprint::of(&[fill; 10]);
     let expected = [
+        "holdfast device group create berlin".to_owned(),
         "holdfast token create --group berlin --count 5 --ttl 1h".to_owned(),
         format!("holdfast device group add vip {} --installation {}", device(1), enrolled(1)),
         format!("holdfast device group add berlin {} --installation {}", device(2), enrolled(2)),
@@ -93,7 +94,7 @@ fn changes_that_an_earlier_restore_undid_are_listed_until_it_is_confirmed() {
     restored.now += 1000;
     let restore = CommandBody::Restore { details: note("backup"), state_time, devices: 0 };
     restored.accept(operator(ROOT), restore);
-    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 5);
+    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 6);
     restored.accept(operator(ROOT), CommandBody::ConfirmRestore);
     assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 0);
 }
@@ -170,11 +171,11 @@ fn repeatable_records() -> Vec<AuditRecord> {
         Body::AssignUser(assignment),
         Body::RemoveUser(UserRemoval { device: device(1), user: eve.clone() }),
         Body::OrderRotation { device: device(1), volume: None },
-        decide_approval(1, false),
         set_policy(1, |_| {}),
         set_policy(1, |parts| parts.dual_control = ["a", "b"].map(group_name).into()),
-        Body::EndMassRecovery(1),
         Body::SetMode(holdfast_core::domain::Mode::TwoPerson),
+        Body::CreateGroup(group_name("-lab")),
+        Body::DeleteGroup(group_name("lab")),
         Body::ForgetSync(name("corp.example")),
         Body::SetCompliancePolicy(SetCompliancePolicy {
             replaces: 0,
@@ -226,7 +227,6 @@ fn accepted_records() -> Vec<AuditRecord> {
     rig.accept(operator("mia"), CommandBody::Escrow(escrow_of(4, 4, 4, 0, 1)));
     rig.accept(operator(ROOT), start_mass_recovery(60));
     let mut records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
-    records.push(AuditRecord { action: AuditAction::MassRecoveryConfirm, ..rig.last_audit() });
     let details = AuditDetails::of(Detail::Keys, 3);
     records.push(AuditRecord { action: AuditAction::Import, details, ..rig.last_audit() });
     records.retain(|record| Remedy::of(record).is_some());

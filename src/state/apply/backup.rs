@@ -108,6 +108,7 @@ impl<S: Store> Batch<'_, S> {
         devices: u64,
     ) -> RuleResult<Accepted> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
+        self.create_used_groups()?;
         self.apply_restore_safeguards(context, state_time, devices)?;
         Ok(accepted)
     }
@@ -142,8 +143,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Recorded)
     }
 
-    /// Discards what may have been withdrawn since `state_time`, and prevents unsealing until an
-    /// administrator has confirmed that the lost changes were repeated.
+    /// Discards what may have been used or withdrawn since `state_time`, and prevents unsealing
+    /// until an administrator has confirmed that the lost changes were repeated.
     fn apply_restore_safeguards(
         &mut self,
         context: &Context<'_>,
@@ -165,6 +166,9 @@ impl<S: Store> Batch<'_, S> {
         self.void_changes(context, AuditCode::Restore, |_| true)?;
         self.cancel_all_deletions(context, AuditCode::Restore)?;
         self.revoke_all_tokens(context)?;
+        self.end_approvals(context, AuditCode::Restore)?;
+        self.end_any_mass_recovery(context, AuditCode::Restore)?;
+        self.end_sessions(|_| true)?;
         // A scheduled backup records itself as running, on a node that no longer exists. The
         // original cluster may have deleted the earlier backups since, so they are not expected.
         if let Some(mut last) = backups_from(&self.txn)? {

@@ -129,7 +129,7 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
-    /// Ends the mass recovery that is running or proposed, if there is one.
+    /// Ends the mass recovery that is running, if there is one.
     pub(super) fn end_any_mass_recovery(
         &mut self,
         context: &Context<'_>,
@@ -137,8 +137,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> Result<(), StoreError> {
         let now = self.meta.time;
         self.meta.mass_recovery_until = Timestamp::default();
-        let is_open =
-            |one: &MassRecovery| one.ended.is_none() && one.until().is_none_or(|until| now < until);
+        let is_open = |one: &MassRecovery| one.until().is_some_and(|until| now < until);
         let Some(open) = mass_recovery_from(&self.txn)?.filter(is_open) else { return Ok(()) };
         let fields = cause(why).with(Detail::MassRecovery, open.number).into();
         self.record(context, AuditAction::MassRecoveryEnd, AuditOutcome::Ok, fields);
