@@ -20,8 +20,7 @@ fn restore_ends_approvals_requests_sessions_links_and_a_mass_recovery() {
         send_with_claims(&mut rig, operator(HUGO), &claims, create(secret)).position.index
     });
     rig.accept(operator(HUGO), use_link(links[0], 1));
-    rig.accept(operator(ROOT), propose_mass_recovery(60));
-    rig.accept(operator(RUTH), CommandBody::ConfirmMassRecovery(1));
+    rig.accept(operator(ROOT), start_mass_recovery(60));
     let sessions = |rig: &Rig| rig.store().scan(Table::Sessions, &[], &[], 9).unwrap().len();
     assert_eq!(sessions(&rig), 2);
     rig.fork().accept(operator(HUGO), disclose_by(1, 1));
