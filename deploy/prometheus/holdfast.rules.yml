@@ -64,14 +64,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sent the root key to another server. If no server was restarted, deny the recipient (peer_unseal)."
           runbook: "troubleshoot/alerts.html#holdfastrootkeygiven"
-      - alert: HoldfastDeviceEnrolledAgain
-        # Use the cluster-wide maximum: a new server's value starts at 0 and then jumps.
-        expr: max by (job) (holdfast_enrolled_again) > max by (job) (holdfast_enrolled_again offset 1h)
-        labels: { severity: ticket }
-        annotations:
-          summary: "A device has enrolled again. If it was not reinstalled, its identity may have been stolen."
-          runbook: "troubleshoot/alerts.html#holdfastdeviceenrolledagain"
       - alert: HoldfastDeviceIdConflict
+        # Use the cluster-wide maximum: a new server's value starts at 0 and then jumps.
         expr: max by (job) (holdfast_id_conflicts) > max by (job) (holdfast_id_conflicts offset 1h)
         labels: { severity: ticket }
         annotations:

@@ -47,21 +47,21 @@ tests:
               summary: "No server can be scraped, so none can report a fault."
               runbook: "troubleshoot/alerts.html#holdfastclusterdown"
 
-  - name: a device enrols again after a server was replaced, whose number begins at 0
+  - name: an id conflict begins after a server was replaced, whose number begins at 0
     interval: 1m
     input_series:
-      - { series: 'holdfast_enrolled_again{job="holdfast", instance="a"}', values: "5x99 6x99" }
-      - { series: 'holdfast_enrolled_again{job="holdfast", instance="b"}', values: "_x69 0x9 5x19 6x99" }
+      - { series: 'holdfast_id_conflicts{job="holdfast", instance="a"}', values: "5x99 6x99" }
+      - { series: 'holdfast_id_conflicts{job="holdfast", instance="b"}', values: "_x69 0x9 5x19 6x99" }
     alert_rule_test:
-      - { eval_time: 85m, alertname: HoldfastDeviceEnrolledAgain }
+      - { eval_time: 85m, alertname: HoldfastDeviceIdConflict }
       - eval_time: 101m
-        alertname: HoldfastDeviceEnrolledAgain
+        alertname: HoldfastDeviceIdConflict
         exp_alerts:
           - exp_labels: { severity: ticket, job: holdfast }
             exp_annotations:
-              summary: "A device has enrolled again. If it was not reinstalled, its identity may have been stolen."
-              runbook: "troubleshoot/alerts.html#holdfastdeviceenrolledagain"
-      - { eval_time: 161m, alertname: HoldfastDeviceEnrolledAgain }
+              summary: "Several running machines act as one device. A disk was cloned, or a certificate was stolen."
+              runbook: "troubleshoot/alerts.html#holdfastdeviceidconflict"
+      - { eval_time: 161m, alertname: HoldfastDeviceIdConflict }
 
   - name: several machines act as one device
     interval: 1m

@@ -151,7 +151,7 @@ function Test-Preparation {
 function Test-Service {
     Test-Line -Needed 'the agent enrols, as a device of its own' {
         Set-Content -Path $config -Encoding Ascii -Value @(
-            "device_id = '$([guid]::NewGuid())'"
+            "firmware_uuid = '$([guid]::NewGuid())'"
             "host_name = '$env:COMPUTERNAME-trial'"
             # Otherwise the agent would protect the real volumes of this machine.
             'manage_system_volumes = false'
@@ -160,13 +160,11 @@ function Test-Service {
         Invoke-Agent enrol (Join-Path $PSScriptRoot 'holdfast-setup.toml')
         Wait-Until 'the service answers' { try { (Invoke-Agent status).running } catch { $false } }
     }
-    # These options run a second agent that has no certificate and no configured device id.
+    # These options run a second agent that has no certificate.
     $separate = '--config', (Join-Path $work 'separate.toml'), '--socket', '\\.\pipe\holdfast-trial'
     Test-Line 'the agent knows this machine by the UUID of its firmware' {
-        Get-Content $config | Where-Object { $_ -notmatch '^(device_id|token_file)' } | Set-Content $separate[1] -Encoding Ascii
-        $look = Join-Path $work 'look'
-        Invoke-Agent verify-keys @separate --state-dir $look
-        $device = (Invoke-Agent status @separate --state-dir $look).device_id
+        Get-Content $config | Where-Object { $_ -notmatch '^(firmware_uuid|token_file)' } | Set-Content $separate[1] -Encoding Ascii
+        $device = (Get-Content (Join-Path $state 'device.json') -Raw | Select-String '"firmware":\s*"([^"]*)').Matches.Groups[1].Value
         $firmware = (Get-CimInstance Win32_ComputerSystemProduct).UUID
         Assert-That ($device -eq $firmware) "the agent reports $device, and Windows $firmware"
     }

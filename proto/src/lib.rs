@@ -42,7 +42,7 @@ pub mod v1 {
 
     impl std::fmt::Debug for EnrolRequest {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            write!(f, "EnrolRequest(device {}, [redacted])", self.device_id)
+            f.write_str("EnrolRequest([redacted])")
         }
     }
 

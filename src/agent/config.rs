@@ -19,7 +19,7 @@ pub use layer::{KeysLayer, Layer, LogLayer, Luks2Layer, ReportLayer};
 
 use holdfast_client::{Address, ClientOptions, IdentityFiles, ProxySettings};
 use holdfast_core::crypto::Authority;
-use holdfast_core::domain::{DeviceId, Text, User, limits};
+use holdfast_core::domain::{FirmwareUuid, Text, User, limits};
 use holdfast_core::settings::{
     ConfigError, between, invalid_setting, is_host_and_port, read_file, readable,
 };
@@ -99,9 +99,9 @@ pub struct Config {
     pub state_dir: PathBuf,
     /// Path of the control socket.
     pub socket: PathBuf,
-    /// Overrides the device id that is derived from the hardware.
+    /// Overrides the firmware UUID that the agent states at enrolment.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub device_id: Option<DeviceId>,
+    pub firmware_uuid: Option<FirmwareUuid>,
     /// Overrides the host name in reports.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
@@ -213,7 +213,7 @@ impl Config {
             node_ca,
             state_dir: absolute("state_dir", state_dir)?,
             socket: absolute("socket", socket)?,
-            device_id: layer.device_id.as_deref().map(device_id).transpose()?,
+            firmware_uuid: layer.firmware_uuid.as_deref().map(firmware_uuid).transpose()?,
             host_name,
             users,
             token_file: layer.token_file.map(|path| absolute("token_file", path)).transpose()?,
@@ -287,8 +287,8 @@ fn absolute(key: &'static str, path: PathBuf) -> Result<PathBuf, ConfigError> {
     }
 }
 
-fn device_id(text: &str) -> Result<DeviceId, ConfigError> {
-    text.parse().map_err(|_| invalid_setting("device_id", "must be a UUID"))
+fn firmware_uuid(text: &str) -> Result<FirmwareUuid, ConfigError> {
+    text.parse().map_err(|_| invalid_setting("firmware_uuid", "must be a UUID"))
 }
 
 fn check_users(users: &[String]) -> Result<(), ConfigError> {

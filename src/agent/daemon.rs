@@ -311,8 +311,6 @@ fn backoff_reason(delivery_error: &DeliveryError) -> String {
 #[allow(clippy::unwrap_used, reason = "a panic fails the test")]
 mod tests {
     use holdfast_client::ErrorKind;
-    use holdfast_core::domain::DeviceId;
-    use uuid::Uuid;
 
     use super::*;
     use crate::config::tests::config;
@@ -409,8 +407,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn service_keeps_retrying_while_a_command_holds_the_state() {
-        let (_dir, mut config) = config();
-        config.device_id = Some(DeviceId::new(Uuid::from_u128(7)));
+        let (_dir, config) = config();
         let _command = Agent::open(&config, SharedStatus::default()).unwrap();
         let status = SharedStatus::default();
         let (_orders, inbox) = mpsc::channel(1);

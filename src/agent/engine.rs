@@ -27,7 +27,7 @@ use super::config::Config;
 use super::dependencies;
 use super::duplicates::{self, Duplicate};
 use super::logins::LoginHistory;
-use super::machine::{DeviceProfile, Machine, MachineError};
+use super::machine::{DeviceProfile, Machine};
 use super::managed_volumes::ManagedVolumes;
 use super::platform;
 use super::prompt::Prompt;
@@ -75,7 +75,7 @@ pub(super) enum EngineError {
     InUse(SpoolError),
     /// The machine cannot be identified.
     #[error(transparent)]
-    Machine(#[from] MachineError),
+    Machine(std::io::Error),
     /// The agent's state cannot be read or written.
     #[error("the agent's state can't be read or written: {0}")]
     State(String),
@@ -153,13 +153,14 @@ impl Agent {
             known.notice = None;
             *status.lock() = known;
         }
-        let machine_info = platform::machine().map_err(MachineError::from)?;
-        let machine = Machine::identify(config, &machine_info)?;
-        let profile = DeviceProfile::of(config, machine.device, &machine_info);
+        let machine_info = platform::machine().map_err(EngineError::Machine)?;
+        let machine = Machine::identify(config, &machine_info);
+        let profile = DeviceProfile::of(config, machine.device(), &machine_info);
         let state = |error: std::io::Error| EngineError::State(error.to_string());
         let created = state_fs::change(&config.state_dir, create_private_dir);
         state_fs::unless_unwritable(created).map_err(state)?;
-        let spool = Spool::open(StateFs, &config.state_dir.join(spool::DIRECTORY), machine.device);
+        let spool =
+            Spool::open(StateFs, &config.state_dir.join(spool::DIRECTORY), machine.device());
         let spool = spool.map_err(|error| match error {
             SpoolError::InUse { .. } => EngineError::InUse(error),
             other => EngineError::State(other.to_string()),
@@ -182,7 +183,7 @@ impl Agent {
             reported: None,
             prompts: Vec::new(),
             events,
-            logins: Arc::new(LoginHistory::open(&config.state_dir, machine.device)),
+            logins: Arc::new(LoginHistory::open(&config.state_dir, machine.local_id())),
             reconciler: Reconciler::new(profile.device.clone(), reconciler_options(config), parts),
             finder: platform::provider(config),
             config: config.clone(),
@@ -276,10 +277,10 @@ impl Agent {
             && self.link.needs_new_certificate()
             && done.as_ref().is_ok_and(|(of, _)| !is_encrypting(of))
         {
-            let before = self.machine.device;
+            let before = self.machine.device();
             (certificate, unanswered) = self.ensure_certificate().await;
             self.publish_certificate(certificate.as_ref());
-            if self.machine.device != before {
+            if self.machine.device() != before {
                 done = self.reconcile(report).await;
             }
         }

@@ -13,9 +13,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_client::console::time;
 use holdfast_client::setup_file::SetupFile;
-use holdfast_client::{
-    Client, ClientError, ErrorReason, IdentityFiles, NewCertificate, with_causes,
-};
+use holdfast_client::{Client, ClientError, IdentityFiles, NewCertificate, with_causes};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{
     CryptoError, DeviceKey, EnrolmentToken, certificate_pem, chain_not_before,
@@ -78,45 +76,14 @@ pub enum EnrolmentError {
         /// The reason why the servers refused the configured token; `None` if there is no token.
         token_refusal: Option<String>,
     },
-    /// Other machines use the same device id, and this machine has no alternative id.
+    /// The agent would enrol again, but the only key of a volume belongs to the present device.
     #[error(
-        "other machines use the device id {0} as well, and the help desk can't tell them apart: give each a device_id of its own in the configuration, then enrol them (holdfast-agent enrol --again FILE)"
+        "this machine enrols again once its volumes are encrypted, because their keys can't be replaced before"
     )]
-    SharedDeviceId(DeviceId),
-    /// Other machines use the same device id, and the servers reject this machine's alternative id.
-    #[error(
-        "other machines have the same firmware UUID, so this one needs the device id {own}, derived from its machine id: {}{}",
-        with_causes(.source),
-        hint(.source)
-    )]
-    AlternativeIdRejected {
-        /// The rejected alternative device id, which is derived from the machine id.
-        own: DeviceId,
-        /// The error with which the servers rejected the alternative device id.
-        source: ClientError,
-    },
+    Encrypting,
     /// The servers rejected the request or did not respond.
     #[error("{}", with_causes(.0))]
     Servers(#[from] ClientError),
-}
-
-fn alternative_id_error(own: DeviceId, source: ClientError) -> EnrolmentError {
-    match source {
-        source @ ClientError::Refused(_) => EnrolmentError::AlternativeIdRejected { own, source },
-        source => source.into(),
-    }
-}
-
-/// Returns advice on what the administrator must do so that the machine can use the id derived from
-/// its machine id.
-fn hint(error: &ClientError) -> &'static str {
-    match ErrorReason::from_code(error.reason()) {
-        Some(ErrorReason::DeviceIdTaken) => {
-            ". Its system was copied with its machine id: give it another one (on Linux see \"Device id and host name\" in the manual), then enrol it (holdfast-agent enrol --again FILE)"
-        }
-        Some(ErrorReason::TokenForeignDevice) => ". It needs a token for that id, or for a group",
-        _ => "",
-    }
 }
 
 /// Returns the message, with advice, for a certificate that expired at the given time.
@@ -161,16 +128,16 @@ pub fn certificate(
     machine: &Machine,
 ) -> Result<Option<Certificate>, EnrolmentError> {
     let path = identity_path(&config.state_dir);
-    if machine.identity_conflict().is_some() || !path.try_exists()? {
+    if machine.is_copy || !path.try_exists()? {
         return Ok(None);
     }
-    let device = machine.device;
+    let device = machine.device();
     let identity = Identity::load(&path, &path).map_err(|error| {
         let what = with_causes(&error);
         EnrolmentError::Servers(ClientError::File { path: path.clone(), what })
     })?;
     let leaf = identity.leaf();
-    // A certificate that was copied here with the disk belongs to another device.
+    // A command may have enrolled the machine again since it was identified.
     let own = leaf.uri.ends_with(&format!("/{}", Actor::Agent(device)));
     let der = identity.chain().first().filter(|_| own);
     Ok(der.map(|der| Certificate {
@@ -213,8 +180,8 @@ fn anonymous_client(config: &Config) -> Result<Client, ClientError> {
     Client::open(config.client_options(learned.as_ref(), None))
 }
 
-/// Enrols this device with a token, and returns its resulting identity, which has a different id if
-/// other machines share the original one. Repeating the call with the same token is safe.
+/// Enrols this machine as a new device, and returns its resulting identity. An interrupted call is
+/// repeated with the same key, and creates no second device.
 pub async fn enrol(
     config: &Config,
     machine: &Machine,
@@ -224,24 +191,20 @@ pub async fn enrol(
     // An enrolled agent must be able to start and report without any free disk space.
     Spool::create(&StateFs.into(), &config.state_dir.join(spool::DIRECTORY))?;
     VolumeStateStore::create(&StateFs.into(), &config.state_dir.join(volume_store::DIRECTORY))?;
-    let key = next_key(&config.state_dir)?;
+    // A key that was saved in a disk image would give all its copies one device id.
+    let key_path = config.state_dir.join(format!("identity.{}.key", machine.local_id()));
+    let key = next_key(&key_path)?;
     let client = anonymous_client(config)?;
-    let (machine, got) = match client.enrol(token, machine.device, None, &key).await {
-        Err(error) if error.has_reason(ErrorReason::DeviceIdShared) => {
-            let (shared_id, machine) = (Some(machine.device), machine.with_alternative_id()?);
-            let got = client.enrol(token, machine.device, shared_id, &key).await;
-            (machine, got.map_err(|error| alternative_id_error(machine.device, error))?)
+    let got = client.enrol(token, machine.firmware_uuid, &key).await?;
+    // Enrolment with a token supersedes all earlier certificates, and their pending renewal.
+    for path in [previous_path(&config.state_dir), next_key_path(&config.state_dir)] {
+        match std::fs::remove_file(path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
+            Ok(()) | Err(_) => {}
         }
-        got => (*machine, got?),
-    };
-    // Enrolment with a token supersedes all earlier certificates.
-    match std::fs::remove_file(previous_path(&config.state_dir)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
-        Ok(()) | Err(_) => {}
     }
-    save_identity(config, &key, &got)?;
-    machine.save(config, &platform::machine()?)?;
-    Ok((machine, got))
+    save_identity(config, (&key, &key_path), &got)?;
+    Ok((Machine::identify(config, &platform::machine()?), got))
 }
 
 /// Renews the certificate, authenticating with the current one.
@@ -253,7 +216,7 @@ pub async fn renew(
     client: &Client,
     old: &Certificate,
 ) -> Result<NewCertificate, EnrolmentError> {
-    let key = next_key(&config.state_dir)?;
+    let key = next_key(&next_key_path(&config.state_dir))?;
     let got = client.renew_certificate(old.device, Fingerprint::of(&old.der), &key).await?;
     install_renewed(config, old, &key, &got)?;
     Ok(got)
@@ -267,31 +230,11 @@ pub(crate) async fn renew_expired(
 ) -> Result<NewCertificate, EnrolmentError> {
     let path = identity_path(&config.state_dir);
     let old_key = DeviceKey::from_pem(&read_private(&path, MAX_FILE_BYTES)?)?;
-    let key = next_key(&config.state_dir)?;
+    let key = next_key(&next_key_path(&config.state_dir))?;
     let client = anonymous_client(config)?;
     let got = client.renew_expired_certificate(old.device, (&old.der, &old_key), &key).await?;
     install_renewed(config, old, &key, &got)?;
     Ok(got)
-}
-
-/// Obtains a certificate for this machine's alternative id, to replace the id that it shares with
-/// other machines.
-///
-/// # Errors
-/// Fails if there is no alternative id. After any failure, the old certificate stays in use.
-pub(crate) async fn leave_shared_id(
-    config: &Config,
-    client: &Client,
-    machine: &Machine,
-    old: &Certificate,
-) -> Result<Machine, EnrolmentError> {
-    let machine = machine.with_alternative_id()?;
-    let key = next_key(&config.state_dir)?;
-    let got = client.leave_shared_id(machine.device, Fingerprint::of(&old.der), &key).await;
-    let got = got.map_err(|error| alternative_id_error(machine.device, error))?;
-    install_renewed(config, old, &key, &got)?;
-    machine.save(config, &platform::machine()?)?;
-    Ok(machine)
 }
 
 /// Installs a renewed certificate, and keeps the one that it replaces as the previous certificate.
@@ -309,7 +252,7 @@ pub(crate) fn install_renewed(
     }
     let before = read_private(&identity_path(&config.state_dir), MAX_FILE_BYTES)?;
     replace_private(&previous_path(&config.state_dir), &before)?;
-    save_identity(config, key, got)
+    save_identity(config, (key, &next_key_path(&config.state_dir)), got)
 }
 
 /// Swaps the newest certificate, which the servers reject, with the previous one. Returns false if
@@ -350,10 +293,9 @@ pub(crate) fn stored_token(config: &Config) -> Result<Option<EnrolmentToken>, En
     Ok(Some(SetupFile::read_private(&path).map_err(EnrolmentError::SetupFile)?.token))
 }
 
-fn next_key(state_dir: &Path) -> Result<DeviceKey, EnrolmentError> {
-    let path = next_key_path(state_dir);
+fn next_key(path: &Path) -> Result<DeviceKey, EnrolmentError> {
     if path.try_exists()? {
-        let pem = read_private(&path, MAX_FILE_BYTES)?;
+        let pem = read_private(path, MAX_FILE_BYTES)?;
         match DeviceKey::from_pem(&pem) {
             Ok(key) => return Ok(key),
             Err(error) => {
@@ -362,13 +304,13 @@ fn next_key(state_dir: &Path) -> Result<DeviceKey, EnrolmentError> {
         }
     }
     let key = DeviceKey::generate()?;
-    replace_private(&path, key.expose_pem().as_bytes())?;
+    replace_private(path, key.expose_pem().as_bytes())?;
     Ok(key)
 }
 
 fn save_identity(
     config: &Config,
-    key: &DeviceKey,
+    (key, key_path): (&DeviceKey, &Path),
     got: &NewCertificate,
 ) -> Result<(), EnrolmentError> {
     let Some(first) = got.chain.first() else {
@@ -382,7 +324,7 @@ fn save_identity(
     both.push_str(&certificate);
     zeroize::Zeroize::zeroize(&mut *pem);
     replace_private(&identity_path(&config.state_dir), both.as_bytes())?;
-    if let Err(error) = std::fs::remove_file(next_key_path(&config.state_dir)) {
+    if let Err(error) = std::fs::remove_file(key_path) {
         tracing::warn!(%error, event = "agent.next_key_remove_failed", "the file of the next certificate's key can't be removed");
     }
     Ok(())

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use holdfast_core::clock::SystemClock;
 use holdfast_core::crypto::EnrolmentToken;
-use holdfast_core::domain::DeviceId;
 use holdfast_core::fs::StdFs;
 use holdfast_core::fs::private::create_private_dir;
 
@@ -54,7 +53,6 @@ pub enum FleetError {
 /// A simulated device for load tests, which runs the agent's real code on an in-memory volume.
 pub struct FleetDevice {
     config: Config,
-    machine: Machine,
     profile: DeviceProfile,
     link: ServerLink,
     volume: SimulatedVolume,
@@ -63,9 +61,10 @@ pub struct FleetDevice {
 
 impl FleetDevice {
     /// Creates a device that stores its state in its own directory. `fleet` specifies the servers.
-    pub fn new(fleet: &Config, state_dir: PathBuf, device: DeviceId) -> Result<Self, FleetError> {
+    pub fn new(fleet: &Config, state_dir: PathBuf) -> Result<Self, FleetError> {
+        let device = Machine::default().device();
         create_private_dir(&state_dir)?;
-        let config = Config { state_dir, device_id: Some(device), ..fleet.clone() };
+        let config = Config { state_dir, ..fleet.clone() };
         let profile = DeviceProfile::of(&config, device, &platform::machine()?);
         let (link, volume) = (ServerLink::new(config.clone()), SimulatedVolume::new());
         let parts = ReconcilerParts {
@@ -78,13 +77,14 @@ impl FleetDevice {
         };
         let reconciler =
             Reconciler::new(profile.device.clone(), ReconcilerOptions::default(), parts);
-        let machine = Machine::from(device);
-        Ok(Self { config, machine, profile, link, volume, reconciler })
+        Ok(Self { config, profile, link, volume, reconciler })
     }
 
     /// Enrols the device with its own key pair. Repeating the call with the same token is safe.
-    pub async fn enrol(&self, token: &EnrolmentToken) -> Result<(), FleetError> {
-        enrol(&self.config, &self.machine, token).await?;
+    pub async fn enrol(&mut self, token: &EnrolmentToken) -> Result<(), FleetError> {
+        let (_, got) = enrol(&self.config, &Machine::default(), token).await?;
+        self.profile.device.id = got.device;
+        self.reconciler.set_device_id(got.device);
         Ok(())
     }
 

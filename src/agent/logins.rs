@@ -140,12 +140,6 @@ impl LoginHistory {
         Some(format!("a locked session may be counted as active: {why}"))
     }
 
-    /// Keeps the logins when this machine takes another device id.
-    pub(super) fn set_device_id(&self, device: DeviceId) {
-        let mut state = self.state.lock();
-        (state.device, state.is_unsaved) = (device, true);
-    }
-
     /// Records the current console sessions.
     pub(super) async fn refresh(&self) {
         let sessions = platform::console_sessions().await;

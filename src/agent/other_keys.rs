@@ -1,7 +1,7 @@
-//! Recognises volumes whose keys belong to another installation of the agent: the second system of
+//! Recognises volumes whose keys belong to the agent of another system: the second system of
 //! a computer, or the owner of an attached disk.
 //!
-//! One installation manages a volume. Any other leaves the whole volume unchanged, so that no step,
+//! One system manages a volume. Any other leaves the whole volume unchanged, so that no step,
 //! prompt or command needs a rule of its own to spare the other's recovery key and admin key.
 
 use std::collections::BTreeSet;
@@ -18,9 +18,9 @@ const MAX_IDS: usize = 2 * limits::MAX_DEVICE_VOLUMES;
 /// The servers' classification of the keys that the last report listed without verifying one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OtherKeys {
-    /// The keys on which another installation relies.
+    /// The keys on which another system relies.
     pub(crate) in_use: BTreeSet<ProtectorId>,
-    /// The keys on which no other installation relies.
+    /// The keys on which no other system relies.
     pub(crate) replaceable: BTreeSet<ProtectorId>,
 }
 
@@ -36,11 +36,11 @@ impl OtherKeys {
     }
 }
 
-/// The owner of a volume that has keys of an agent, but none of this installation.
+/// The owner of a volume that has keys of an agent, but none of this system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OtherOwner {
-    /// The servers hold a key of the volume, and another installation relies on it.
+    /// The servers hold a key of the volume, and another system relies on it.
     Active,
     /// The servers have not been asked, or do not know the volume's keys.
     Unconfirmed,
@@ -50,11 +50,9 @@ impl OtherOwner {
     /// Returns why the agent leaves the volume unchanged, and the remedy if one is needed.
     pub(crate) const fn reason(self) -> &'static str {
         match self {
-            Self::Active => {
-                "it belongs to another installation, whose recovery key the servers hold"
-            }
+            Self::Active => "it belongs to another system, whose recovery key the servers hold",
             Self::Unconfirmed => {
-                "it has keys of another installation that the servers have not confirmed: start that system and its agent, detach the disk, or see \"Two systems on one computer\" in the manual"
+                "it has keys of another system that the servers have not confirmed: start that system and its agent, detach the disk, or see \"Two systems on one computer\" in the manual"
             }
         }
     }

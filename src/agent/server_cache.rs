@@ -7,7 +7,7 @@
 //! - The cluster's policy for this device. The agent's own configuration can only make it stricter.
 //! - The exemptions of this device and its volumes.
 //! - The disclosed keys that wait for a new passphrase.
-//! - The keys on attached volumes on which other installations rely.
+//! - The keys on attached volumes on which other systems rely.
 //! - The current addresses of the servers.
 
 use std::io;
@@ -173,18 +173,18 @@ impl ServerCache {
         }
     }
 
-    /// Returns the classification of other installations' keys that a server sent last.
+    /// Returns the classification of other systems' keys that a server sent last.
     pub(super) fn other_keys(&self) -> OtherKeys {
         self.state.lock().other_keys.clone()
     }
 
-    /// Saves the classification of other installations' keys that a server sent.
+    /// Saves the classification of other systems' keys that a server sent.
     pub(super) fn save_other_keys(&self, keys: OtherKeys) {
         let mut state = self.state.lock();
         state.other_keys = keys.clone();
         let change = |saved: &mut ServerState| saved.other_keys = keys;
         if let Err(error) = self.update_file(state.escrow_key, change) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the list of other installations' keys can't be saved");
+            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the list of other systems' keys can't be saved");
         }
     }
 

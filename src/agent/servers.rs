@@ -304,7 +304,11 @@ impl ServerLink {
 pub(crate) fn is_withdrawn(error: &ClientError) -> bool {
     ErrorReason::is_among(
         error.reason(),
-        &[ErrorReason::AgentCaWithdrawn, ErrorReason::UnknownCertificate],
+        &[
+            ErrorReason::AgentCaWithdrawn,
+            ErrorReason::UnknownCertificate,
+            ErrorReason::DeviceIdShared,
+        ],
     )
 }
 
@@ -430,7 +434,7 @@ mod tests {
             let made = TestCa::new("nobody's").issue(order);
             let not_after_ms =
                 holdfast_core::crypto::not_after(&made.certificate).unwrap().as_millis();
-            let got = NewCertificate { chain: made.chain(), not_after_ms, re_enrolled: false };
+            let got = NewCertificate { chain: made.chain(), not_after_ms, device: DEVICE };
             install_renewed(
                 &config,
                 &old,

@@ -274,8 +274,8 @@ impl Status {
         changed
     }
 
-    /// Describes a volume that belongs to another installation. It needs no attention if the
-    /// servers hold that installation's key, or if the volume is removable.
+    /// Describes a volume that belongs to another system. It needs no attention if the
+    /// servers hold that system's key, or if the volume is removable.
     pub(super) fn set_other_owner(&mut self, volume: &Volume, owner: OtherOwner) {
         for one in self.volumes.iter_mut().filter(|one| one.path == volume.path) {
             one.summary = owner.summary(&volume.path);
@@ -354,7 +354,7 @@ impl VolumeStatus {
             WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
             WaitReason::Escrow(_) | WaitReason::Report => ProtectionStatus::WaitingForEscrow,
             WaitReason::ExemptionEnd | WaitReason::Policy(_) => ProtectionStatus::Exempt,
-            WaitReason::OtherInstallation(_) => ProtectionStatus::NotManaged,
+            WaitReason::OtherSystem(_) => ProtectionStatus::NotManaged,
             WaitReason::Nothing | WaitReason::Inspection(_) => ProtectionStatus::Retrying,
         };
         Self {
@@ -382,7 +382,7 @@ impl VolumeStatus {
     fn unmanaged(volume: &Volume) -> Self {
         let path = volume.path.display();
         // An agent has protected this volume. `Status::set_other_owner` replaces the advice unless
-        // no other installation relies on its keys.
+        // no other system relies on its keys.
         let has_key = volume.protectors.iter().any(|protector| protector.own.is_some());
         let is_lost = has_key && volume.kind != VolumeKind::RemovableData;
         let but = if is_lost { ", though it has a recovery key of an agent" } else { "" };

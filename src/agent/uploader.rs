@@ -88,7 +88,7 @@ pub trait Servers {
         Deferrals::default()
     }
 
-    /// Returns the classification of other installations' keys in the response to the last report.
+    /// Returns the classification of other systems' keys in the response to the last report.
     fn other_keys(&self) -> OtherKeys {
         OtherKeys::default()
     }

@@ -72,7 +72,7 @@ pub struct VolumeRecord {
     pub protection: ProtectionHistory,
     /// The key that was sent again after a restore of the servers, until they accept or reject it.
     pub resent: Option<ProtectorId>,
-    /// The keys of another installation that an administrator has ordered the agent to replace.
+    /// The keys of another system that an administrator has ordered the agent to replace.
     #[serde(default)]
     pub taken_over: BTreeSet<ProtectorId>,
     /// The version of a BitLocker key that the agent may have added, until a key is verified.

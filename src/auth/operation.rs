@@ -114,6 +114,7 @@ operations! {
     ResolveDevice: Has(ReadDevices);
     ListDeviceGroups: Has(ReadDevices);
     AddDeviceToGroup: Has(ChangeGroups);
+    RegisterDevice: Has(ChangeGroups);
     RemoveDeviceFromGroup: Has(ChangeGroups);
     ListGroups: Has(ReadDevices);
     CreateGroup: Has(ChangeGroups);

@@ -43,7 +43,8 @@ pub enum DeviceCommand {
         /// List only the devices in this state [default: all except merged records]
         #[arg(long)]
         state: Option<StateFilter>,
-        /// List only the devices with this host name, former host name, serial number or volume id
+        /// List only the devices with this host name, former host name, serial number, firmware UUID or
+        /// volume id
         #[arg(long, value_name = "TERM")]
         search: Option<String>,
         /// Maximum number of devices to list; 0 means no limit
@@ -94,7 +95,7 @@ pub enum DeviceCommand {
     ///
     /// Example: `holdfast device unmerge 4c4c4544-0042-3510-8058-b9c04f4e5232`
     Unmerge(merge::UnmergeArgs),
-    /// End the restrictions that a device has from the earlier holders of a volume
+    /// End the restrictions that a device has from the earlier holders of a volume or firmware UUID
     ///
     /// `holdfast device show` lists them. The change waits for a second administrator or for 24
     /// hours.
@@ -115,6 +116,12 @@ pub enum DeviceCommand {
     Report(device_report::ReportArgs),
     /// Obtain a device certificate with an enrolment token, without the agent
     Enrol(enrol::EnrolArgs),
+    /// Create the record of a device without a token, or repeat an enrolment after a restore
+    ///
+    /// Register a device of the CA in `tls.agent_ca` to give it a group before its first key.
+    ///
+    /// Example: `holdfast device register 4c4c4544-0042-3510-8058-b9c04f4e5232 --group finance`
+    Register(enrol::RegisterArgs),
 }
 
 pub fn run(context: &Context, command: DeviceCommand) -> crate::CommandFuture<'_> {
@@ -130,10 +137,9 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             let device = answer
                 .device
                 .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
-            let changes = answer.primary_user_changes.into_iter();
             context.printer.print(&DeviceAnswerView {
                 deletion: answer.deletion.map(Into::into),
-                primary_user_changes: changes.map(Into::into).collect(),
+                primary_user_change: answer.primary_user_change.map(Into::into),
                 device: device.into(),
                 links: answer.links.unwrap_or_default().into(),
                 applied_index: answer.applied_index,
@@ -165,6 +171,7 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             context.printer.print(&OrderView { order, device_id, changed })?;
             Ok(Exit::Ok)
         }
+        DeviceCommand::Register(args) => enrol::register(context, args).await,
         DeviceCommand::Merge(args) => merge::run(context, args).await,
         DeviceCommand::Unmerge(args) => merge::unmerge(context, args).await,
         DeviceCommand::EndInheritance(args) => inheritance::end(context, args).await,

@@ -5,7 +5,7 @@ use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::views::ChangedView;
-use holdfast_core::domain::{Fingerprint, GroupName};
+use holdfast_core::domain::GroupName;
 use serde::Serialize;
 
 use crate::Context;
@@ -30,25 +30,13 @@ pub enum GroupCommand {
     },
     /// Add devices to a group
     ///
-    /// This also works for devices that have not checked in yet. After a restore, it places an
-    /// unplaced device, and lets the device's only installation renew its certificate.
-    Add {
-        #[command(flatten)]
-        args: GroupArgs,
-        /// Installation that may renew its certificate after a restore (for one device)
-        ///
-        /// The group then covers only the keys of this installation. Take the id from `holdfast
-        /// report unknown-certificates`.
-        #[arg(long, value_name = "sha256:HEX")]
-        installation: Option<Fingerprint>,
-    },
+    /// After a restore, this places an unplaced device, and lets it renew its certificate.
+    Add(GroupArgs),
     /// Remove devices from a group
     ///
     /// This works whether an administrator or an enrolment added them.
     Remove(GroupArgs),
     /// List all groups, or those of a device
-    ///
-    /// This also works for a device that has not checked in yet.
     List {
         /// Device id, or host name if the device has checked in
         #[arg(value_parser = named::device)]
@@ -69,13 +57,8 @@ pub struct GroupArgs {
 pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        GroupCommand::Add { args, installation } => {
-            if installation.is_some() && args.devices.len() > 1 {
-                return Err(CliError::usage("--installation: give only one device"));
-            }
-            return change(context, &client, args, true, installation).await;
-        }
-        GroupCommand::Remove(args) => return change(context, &client, args, false, None).await,
+        GroupCommand::Add(args) => return change(context, &client, args, true).await,
+        GroupCommand::Remove(args) => return change(context, &client, args, false).await,
         GroupCommand::Create { groups } => {
             let mut changed = false;
             for group in &groups {
@@ -108,7 +91,6 @@ async fn change(
     client: &Client,
     GroupArgs { group, devices }: GroupArgs,
     into: bool,
-    installation: Option<Fingerprint>,
 ) -> CommandResult {
     let mut done = ChangesView { group: group.to_string(), into, devices: Vec::new() };
     let all = devices.len();
@@ -119,7 +101,7 @@ async fn change(
     }
     for device in ids {
         let changed = if into {
-            client.place(device, &group, installation).await
+            client.add_to_group(device, &group).await
         } else {
             client.remove_from_group(device, &group).await
         };

@@ -97,16 +97,9 @@ fn unknown_operator(grants: &[v1::Grant], name: &str) -> Option<String> {
 
 async fn knows_device(client: &Client, device: DeviceId) -> Result<bool, ClientError> {
     match client.device(device, false).await {
-        Ok(_) => return Ok(true),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(error),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
+        found => found.map(|_| true),
     }
-    // A device that has enrolled but not checked in since is known by its enrolment group or token.
-    if !client.device_groups(device).await?.is_empty() {
-        return Ok(true);
-    }
-    let id = device.to_string();
-    Ok(client.tokens().await?.iter().any(|token| token.device_id == id))
 }
 
 #[cfg(test)]

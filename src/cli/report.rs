@@ -59,7 +59,7 @@ pub enum ReportCommand {
     ExpiredCertificates(DeviceArgs),
     /// List devices that enrolled or renewed after the backup that was restored
     ///
-    /// Each can renew its certificate only after `holdfast device group add --installation`.
+    /// Each can renew its certificate only after `holdfast device register --certificate`.
     UnknownCertificates(DeviceArgs),
     /// List key searches and disclosures, including denied ones (for auditors)
     RecoveryAudit(recovery_audit::AuditArgs),

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use holdfast_client::console::CommandResult;
-use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
+use holdfast_client::console::{Exit, Show, TextOutput, time};
 use holdfast_client::views::ChangedView;
-use holdfast_client::{Client, IssuedToken, NewToken};
+use holdfast_client::{IssuedToken, NewToken};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::{GroupName, TokenBinding, TokenId};
@@ -14,7 +14,6 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::Context;
-use crate::named::{self, NamedDevice};
 use crate::out_file::OutFile;
 use crate::values::guid;
 
@@ -43,34 +42,18 @@ pub enum TokenCommand {
 /// Arguments of `holdfast token create`.
 #[derive(Debug, clap::Args)]
 pub struct CreateArgs {
-    /// Limit the token to one device (id, or host name if it has checked in)
-    ///
-    /// The keys that the device then escrows are only in the groups that `holdfast device group
-    /// add` assigns.
-    #[arg(long, value_name = "DEVICE", value_parser = named::device, required_unless_present = "group")]
-    device: Option<NamedDevice>,
     /// Group of the devices that enrol with the token
-    #[arg(long, value_name = "NAME", requires = "count", conflicts_with = "device")]
-    group: Option<GroupName>,
+    #[arg(long, value_name = "NAME")]
+    group: GroupName,
     /// Maximum number of devices that can enrol with the token
-    #[arg(long, value_name = "N", requires = "group", conflicts_with = "device")]
-    count: Option<u32>,
+    #[arg(long, value_name = "N")]
+    count: u32,
     /// Lifetime of the token, such as 30m, 24h or 7d (1m to 90d)
     #[arg(long, default_value = "24h", value_parser = ttl)]
     ttl: Duration,
     /// Write the set-up file to this new, owner-only file instead of printing it
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-}
-
-impl CreateArgs {
-    async fn binding(&self, client: &Client) -> Result<TokenBinding, CliError> {
-        match (&self.device, &self.group, self.count) {
-            (Some(device), _, _) => Ok(TokenBinding::Device(device.id(client).await?)),
-            (None, Some(group), Some(count)) => Ok(TokenBinding::group(group.clone(), count)?),
-            (None, _, _) => Err(CliError::usage("give --device, or --group and --count")),
-        }
-    }
 }
 
 /// Parses a duration: a number followed by `s`, `m`, `h` or `d`.
@@ -98,7 +81,11 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
     match command {
         TokenCommand::Create(args) => {
             let token = EnrolmentToken::generate(&mut system_rng());
-            let new = NewToken { binding: args.binding(&client).await?, ttl: args.ttl, token };
+            let new = NewToken {
+                binding: TokenBinding::group(args.group, args.count)?,
+                ttl: args.ttl,
+                token,
+            };
             let (token_id, binding) = (new.token.id(), new.binding.to_string());
             let file = args.out.as_deref().map(OutFile::create).transpose()?;
             let IssuedToken { setup, expires_at_ms } = client.issue_token(new).await?;
@@ -169,7 +156,6 @@ struct TokensView {
 #[derive(Debug, Serialize)]
 struct TokenView {
     token_id: String,
-    device_id: String,
     group: String,
     count: u32,
     used: u32,
@@ -189,7 +175,6 @@ impl TokenView {
         };
         Self {
             token_id: token.token_id,
-            device_id: token.device_id,
             group: token.group,
             count: token.count,
             used: token.used,
@@ -206,15 +191,14 @@ impl Show for TokensView {
         let rows = self.tokens.iter().map(|token| {
             [
                 token.token_id.clone(),
-                dash(&token.device_id),
-                dash(&token.group),
+                token.group.clone(),
                 format!("{} of {}", token.used, token.count),
                 token.issued_by.clone(),
                 time(token.expires_at_ms),
                 token.state.to_owned(),
             ]
         });
-        let header = ["token", "device", "group", "used", "issued by", "valid until", "state"];
+        let header = ["token", "group", "used", "issued by", "valid until", "state"];
         TextOutput::new().table(header, rows)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_core::crypto::{DeviceKey, EnrolmentToken, Leaf, RenewalKey};
 use holdfast_core::domain::{
-    Actor, DeviceId, Fingerprint, RequestId, TokenBinding, TokenId, limits,
+    Actor, DeviceId, Fingerprint, FirmwareUuid, RequestId, TokenBinding, TokenId, limits,
 };
 use holdfast_proto::v1;
 use sha2::{Digest as _, Sha256};
@@ -19,23 +19,22 @@ use super::{Client, new_request_id};
 /// what clusters issue now, in case later versions issue longer ones.
 const MAX_LIFETIME_MS: u64 = 4 * limits::AGENT_CERTIFICATE_DAYS as u64 * 24 * 3600 * 1000;
 
-/// The result of a device's enrolment or certificate renewal: the new chain, its expiry, and
-/// whether the device re-enrolled.
+/// The result of a device's enrolment or certificate renewal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewCertificate {
     /// The new device certificate followed by its issuer, in DER.
     pub chain: Vec<Bytes>,
     /// Expiry time of the device certificate, in milliseconds since the Unix epoch.
     pub not_after_ms: u64,
-    /// Whether this enrolment was of a device that had enrolled before. Always false for a renewal.
-    pub re_enrolled: bool,
+    /// The device that the certificate identifies.
+    pub device: DeviceId,
 }
 
 /// The parameters for issuing an enrolment token: the token, who may use it, and its lifetime.
 #[derive(Debug)]
 pub struct NewToken {
     pub token: EnrolmentToken,
-    /// The device or group that may use the enrolment token.
+    /// The group and the number of the devices that may use the enrolment token.
     pub binding: TokenBinding,
     pub ttl: Duration,
 }
@@ -58,9 +57,8 @@ impl Client {
             .ok_or_else(|| ClientError::BadResponse("key must have 32 bytes".to_owned()))
     }
 
-    /// Enrols a device that has no certificate. The call is idempotent: the same token and key yield
-    /// the same certificate. `shared_id` is the id for which this machine was refused with
-    /// `DEVICE_ID_SHARED`, if any.
+    /// Enrols a machine as a new device. The call is idempotent: the same token and key yield
+    /// the same certificate.
     ///
     /// # Errors
     /// Fails if the token does not admit the device, or the response is not a certificate for this
@@ -68,36 +66,37 @@ impl Client {
     pub async fn enrol(
         &self,
         token: &EnrolmentToken,
-        device: DeviceId,
-        shared_id: Option<DeviceId>,
+        firmware_uuid: Option<FirmwareUuid>,
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
         let message = v1::EnrolRequest {
-            shared_device_id: shared_id.map(|id| id.to_string()).unwrap_or_default(),
             request_id: derived_id(&token.digest(), key),
-            device_id: device.to_string(),
+            firmware_uuid: firmware_uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
             token: token.expose_text().to_string(),
             csr: key.csr(None)?.into(),
         };
         let answer = self.call(message).await?;
-        let v1::EnrolResponse { chain, not_after_ms: _, again, position: _ } = answer;
+        let (chain, device) = (answer.chain, DeviceId::assigned(token.id(), key.public_key()));
         let not_after_ms = check(&chain, device, key)?;
-        Ok(NewCertificate { chain, not_after_ms, re_enrolled: again })
+        Ok(NewCertificate { chain, not_after_ms, device })
     }
 
     /// Renews the client's current certificate, which belongs to `device` and has the fingerprint
     /// `old`.
     ///
     /// # Errors
-    /// Fails if it is too early to renew, other machines also use the device id
-    /// (`DEVICE_ID_SHARED`), or the response is not a certificate for this key.
+    /// Fails if it is too early to renew, or the response is not a certificate for this key.
     pub async fn renew_certificate(
         &self,
         device: DeviceId,
         old: Fingerprint,
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
-        self.next_certificate(device, String::new(), old, key).await
+        let (request_id, csr) = (derived_id(old.as_bytes(), key), key.csr(None)?.into());
+        let message = v1::RenewCertificateRequest { request_id, csr, ..Default::default() };
+        let chain = self.call(message).await?.chain;
+        let not_after_ms = check(&chain, device, key)?;
+        Ok(NewCertificate { chain, not_after_ms, device })
     }
 
     /// Renews an expired certificate of `device`, without presenting it in TLS. `expired` is the
@@ -122,38 +121,7 @@ impl Client {
         };
         let answer = self.call(message).await?;
         let not_after_ms = check(&answer.chain, device, key)?;
-        Ok(NewCertificate { chain: answer.chain, not_after_ms, re_enrolled: false })
-    }
-
-    /// Obtains a certificate for a new id unique to this machine, authenticating with the
-    /// certificate of an id that other machines also use.
-    ///
-    /// # Errors
-    /// Fails if the old id is not shared, another machine has the new id, or the response is not a
-    /// certificate for this key.
-    pub async fn leave_shared_id(
-        &self,
-        own: DeviceId,
-        old: Fingerprint,
-        key: &DeviceKey,
-    ) -> Result<NewCertificate, ClientError> {
-        self.next_certificate(own, own.to_string(), old, key).await
-    }
-
-    async fn next_certificate(
-        &self,
-        device: DeviceId,
-        device_id: String,
-        old: Fingerprint,
-        key: &DeviceKey,
-    ) -> Result<NewCertificate, ClientError> {
-        let request_id = derived_id(old.as_bytes(), key);
-        let csr = key.csr(None)?.into();
-        let message = v1::RenewCertificateRequest { request_id, csr, device_id };
-        let answer = self.call(message).await?;
-        let v1::RenewCertificateResponse { chain, not_after_ms: _, position: _ } = answer;
-        let not_after_ms = check(&chain, device, key)?;
-        Ok(NewCertificate { chain, not_after_ms, re_enrolled: false })
+        Ok(NewCertificate { chain: answer.chain, not_after_ms, device })
     }
 
     /// Creates the device CA with this number.
@@ -175,19 +143,14 @@ impl Client {
     /// Issues an enrolment token without sending its secret. The set-up file gets this client's
     /// pinned node CA.
     pub async fn issue_token(&self, new: NewToken) -> Result<IssuedToken, ClientError> {
-        use v1::issue_token_request::Binding;
-        let binding = match &new.binding {
-            TokenBinding::Device(device) => Binding::DeviceId(device.to_string()),
-            TokenBinding::Group { name, count } => {
-                Binding::Group(v1::TokenGroup { name: name.to_string(), count: *count })
-            }
-        };
+        let group =
+            v1::TokenGroup { name: new.binding.group.to_string(), count: new.binding.count };
         let message = v1::IssueTokenRequest {
             request_id: new_request_id(),
             token_id: new.token.id().to_string(),
             digest: Bytes::copy_from_slice(&new.token.digest()),
             ttl_ms: u64::try_from(new.ttl.as_millis()).unwrap_or(u64::MAX),
-            binding: Some(binding),
+            group: Some(group),
         };
         let answer = self.call(message).await?;
         let setup = SetupFile::new(new.token, &self.inner.anchors, &answer)

@@ -1,6 +1,6 @@
 //! Devices and their group membership.
 
-use holdfast_core::domain::{DeviceId, Fingerprint, GroupName, SearchTerm, VolumeId};
+use holdfast_core::domain::{DeviceId, Fingerprint, FirmwareUuid, GroupName, SearchTerm, VolumeId};
 use holdfast_proto::v1;
 
 use super::error::ClientError;
@@ -14,26 +14,29 @@ impl Client {
         device: DeviceId,
         group: &GroupName,
     ) -> Result<bool, ClientError> {
-        self.place(device, group, None).await
-    }
-
-    /// Adds a device to a group, and adopts the certificate of `installation`, whose record a
-    /// restore has lost. Returns false if nothing changed.
-    ///
-    /// # Errors
-    /// Fails if that certificate is denied, or if an unplaced device has several installations and
-    /// none is named.
-    pub async fn place(
-        &self,
-        device: DeviceId,
-        group: &GroupName,
-        installation: Option<Fingerprint>,
-    ) -> Result<bool, ClientError> {
         let message = v1::AddDeviceToGroupRequest {
-            installation_id: installation.map(|id| id.to_string()).unwrap_or_default(),
             request_id: new_request_id(),
             device_id: device.to_string(),
             group: group.to_string(),
+        };
+        Ok(self.call(message).await?.changed)
+    }
+
+    /// Creates the record of a device without a token, or adopts a `certificate` whose record a
+    /// restore has lost. Returns false if nothing changed.
+    pub async fn register_device(
+        &self,
+        device: DeviceId,
+        group: Option<&GroupName>,
+        certificate: Option<Fingerprint>,
+        firmware_uuid: Option<FirmwareUuid>,
+    ) -> Result<bool, ClientError> {
+        let message = v1::RegisterDeviceRequest {
+            request_id: new_request_id(),
+            device_id: device.to_string(),
+            group: group.map(ToString::to_string).unwrap_or_default(),
+            certificate: certificate.map(|hash| hash.to_string()).unwrap_or_default(),
+            firmware_uuid: firmware_uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
         };
         Ok(self.call(message).await?.changed)
     }

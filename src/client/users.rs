@@ -1,4 +1,4 @@
-//! The users of a device's installations.
+//! The users of a device.
 
 use holdfast_core::domain::{DeviceId, User};
 use holdfast_proto::v1;
@@ -7,35 +7,26 @@ use super::error::ClientError;
 use super::{Client, new_request_id, wire};
 
 impl Client {
-    /// Returns the installations of a device with their users, the current installation first.
-    pub async fn device_users(
-        &self,
-        device: DeviceId,
-    ) -> Result<Vec<v1::Installation>, ClientError> {
+    /// Returns the users of a device, including removed ones.
+    pub async fn device_users(&self, device: DeviceId) -> Result<Vec<v1::DeviceUser>, ClientError> {
         let message = v1::ListDeviceUsersRequest { device_id: device.to_string() };
-        self.call(message).await.map(|response| response.installations)
+        self.call(message).await.map(|response| response.users)
     }
 
-    /// Proposes to assign a user to an installation. Returns false if the user is assigned already.
+    /// Proposes to assign a user to a device. Returns false if the user is assigned already.
     ///
     /// # Errors
     /// A new assignment becomes a pending change: [`ClientError::is_pending`] is true.
-    pub async fn assign_user(
-        &self,
-        device: DeviceId,
-        installation: &str,
-        user: &User,
-    ) -> Result<bool, ClientError> {
+    pub async fn assign_user(&self, device: DeviceId, user: &User) -> Result<bool, ClientError> {
         let message = v1::AssignUserRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
-            installation_id: installation.to_owned(),
             user: Some(wire::user(user)),
         };
         self.call(message).await.map(|response| response.changed)
     }
 
-    /// Removes a user from all present and future installations of a device. Returns false if the
+    /// Removes a user from a device and from those that inherit from it. Returns false if the
     /// user was removed already.
     pub async fn remove_user(&self, device: DeviceId, user: &User) -> Result<bool, ClientError> {
         let message = v1::RemoveUserRequest {

@@ -44,10 +44,7 @@ pub use states::{
     VolumeKind,
 };
 pub use status::{FaultView, StatusView};
-pub use users::{
-    PrimaryUserChangeView, SHORT_INSTALLATION_ID_DIGITS, describe_installation,
-    installation_digits, short_installation_id,
-};
+pub use users::PrimaryUserChangeView;
 
 /// Converts a kebab-case name to words for display.
 pub fn spaced(name: &str) -> String {
@@ -146,7 +143,7 @@ pub struct KeyView {
     pub imported_by: String,
     /// Whether several machines use or have used the device id.
     pub device_shared: bool,
-    /// Whether the device, or a certificate of the key's installation, is on the deny-list.
+    /// Whether the device, or one of its certificates, is on the deny-list.
     pub device_denied: bool,
     /// The lost mark that applies to the key; `None` if its device is not lost.
     pub device_lost: Option<MarkView>,

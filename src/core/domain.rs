@@ -56,8 +56,8 @@ pub use expiry::Expiry;
 pub use grantee::{Grantee, ProviderGroup};
 pub use groups::{DeviceScope, Grants, GroupName};
 pub use ids::{
-    ClusterId, DAY_MS, DeviceId, Epoch, Incarnation, KeyIdPrefix, KeyVersion, NodeId, ProtectorId,
-    RequestId, Timestamp, TokenId, VolumeId,
+    ClusterId, DAY_MS, DeviceId, Epoch, FirmwareUuid, Incarnation, KeyIdPrefix, KeyVersion, NodeId,
+    ProtectorId, RequestId, Timestamp, TokenId, VolumeId,
 };
 pub use key::{KeyStatus, ProtectorKind, Sealed, VolumeKind, sealed_digest};
 pub use login::Login;

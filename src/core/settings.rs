@@ -19,13 +19,13 @@ const MAX_FILE_BYTES: u64 = 1024 * 1024;
 #[macro_export]
 macro_rules! layer {
     ($(#[doc = $about:tt])* $name:ident
-        { $($(#[doc = $doc:tt])* #[arg $arg:tt] $field:ident: $type:ty,)* }
+        { $($(#[doc = $doc:tt])* #[arg $arg:tt] $(#[serde $serde:tt])? $field:ident: $type:ty,)* }
         $(nested { $($nested:ident: $nested_type:ty,)* })?) => {
         $(#[doc = $about])*
         #[derive(Debug, Clone, Default, serde::Deserialize, clap::Args)]
         #[serde(deny_unknown_fields, default)]
         pub struct $name {
-            $($(#[doc = $doc])* #[arg $arg] pub $field: Option<$type>,)*
+            $($(#[doc = $doc])* #[arg $arg] $(#[serde $serde])? pub $field: Option<$type>,)*
             $($(
                 #[command(flatten)]
                 pub $nested: $nested_type,

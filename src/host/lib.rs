@@ -6,6 +6,7 @@
 mod backup;
 mod backup_file;
 mod connection_file;
+mod conversion;
 mod custody;
 mod fence;
 mod freeze;
@@ -350,8 +351,9 @@ mod tests {
     #[test]
     fn enrol_parses_device_arguments_and_token_subcommands() {
         let device = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5";
-        let enrol = format!("holdfast device enrol --token-file t --device {device} --out o");
-        let token = format!("holdfast token create --device {device}");
+        let enrol =
+            format!("holdfast device enrol --token-file t --firmware-uuid {device} --out o");
+        let token = "holdfast token create --group berlin --count 1".to_owned();
         for line in [
             enrol.clone(),
             format!("{enrol} --addr a:1 --ca f -o json"),
@@ -359,7 +361,7 @@ mod tests {
             token.clone(),
             format!("{token} --ttl 7d --addr a:1"),
             token.replace("token ", "-o json --addr a:1 token "),
-            "holdfast token create --group berlin --count 7".to_owned(),
+            format!("holdfast device register {device} --group berlin"),
             "holdfast token list --addr a:1".to_owned(),
             "holdfast cert renew-device --out o --cert c --key k".to_owned(),
             "holdfast cert agent-ca create --replace".to_owned(),
@@ -368,10 +370,10 @@ mod tests {
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
         for line in [
-            "holdfast device enrol --token-file t --out o".to_owned(),
+            format!("{enrol} --device {device}"),
             "holdfast token create".to_owned(),
             "holdfast token create --group berlin".to_owned(),
-            format!("{token} --group berlin --count 7"),
+            format!("{token} --device {device}"),
             format!("{token} --count 7"),
             format!("{enrol} token list"),
         ] {

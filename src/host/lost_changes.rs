@@ -12,7 +12,7 @@ use holdfast_cli::receipt::{failed, open};
 use holdfast_client::console::{CliError, TextOutput, dash, time};
 use holdfast_client::evidence::{RecordReader, SavedLine};
 use holdfast_core::domain::{
-    AuditAction, AuditDetails, AuditOutcome, AuditRecord, ClusterId, Detail, Timestamp,
+    AuditAction, AuditDetails, AuditOutcome, AuditRecord, ClusterId, Detail, DeviceId, Timestamp,
 };
 use holdfast_state::{StateMeta, Store, StoreError, query};
 use serde::Serialize;
@@ -120,6 +120,7 @@ impl LostChanges {
         let mut changes = changes.into_iter().peekable();
         let mut groups: BTreeSet<_> =
             query::created_groups(state)?.iter().map(ToString::to_string).collect();
+        let mut devices = BTreeSet::new();
         while let Some(record) = changes.next() {
             let Some(mut remedy) = Remedy::of(record) else { continue };
             let cancels =
@@ -136,6 +137,20 @@ impl LostChanges {
                 if groups.insert(group.to_string()) && record.action != AuditAction::GroupCreate {
                     let create = Remedy::create_group(record, group.as_str());
                     self.to_repeat.push(LostChange::new(record, create));
+                }
+            }
+            // A device of the configured agent CA gets its record without any enrolment.
+            let other =
+                record.details.get(Detail::OtherDevice).and_then(|id| id.parse::<DeviceId>().ok());
+            let creates_record = matches!(
+                record.action,
+                AuditAction::Enrol | AuditAction::DeviceRegister | AuditAction::Escrow
+            );
+            for id in record.device.into_iter().chain(other).filter(|id| devices.insert(*id)) {
+                let is_reserved =
+                    id.is_assigned() || id.is_name_derived() || id == DeviceId::SETUP_CHECK;
+                if !creates_record && !is_reserved && query::device(state, id)?.is_none() {
+                    self.to_repeat.push(LostChange::new(record, Remedy::register(record, id)));
                 }
             }
             self.to_repeat.push(LostChange::new(record, remedy));

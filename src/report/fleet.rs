@@ -129,7 +129,7 @@ impl Fleet {
                     self.put(store, &query::decode_device(key, value)?)?
                 }
                 (Table::Devices, None) => self.remove(key),
-                (Table::DeviceGroups | Table::Enrolments, _) => self.regroup(store, key)?,
+                (Table::DeviceGroups, _) => self.regroup(store, key)?,
                 _ => {}
             }
             if let (Table::Devices, Ok(id)) = (table, DeviceId::from_slice(key)) {

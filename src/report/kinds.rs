@@ -322,17 +322,10 @@ fn unknown_certificates(
     out: &mut impl LineSink,
 ) -> Result<(), StoreError> {
     for unknown in query::unknown_certificates(store, row.id)? {
-        let problems = [
-            (true, "cannot renew"),
-            (unknown.is_unplaced, "unplaced"),
-            (unknown.has_other_installation, "the device id has another installation"),
-        ];
-        let problems: Vec<_> =
-            problems.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
+        let is_unplaced = query::is_device_unplaced(store, row.id)?;
         line(row, out, |out| {
-            out.text(&unknown.installation.to_string());
-            out.text(unknown.host_name.as_str());
-            out.text(&problems.join("; "));
+            out.text(&unknown.to_string());
+            out.text(if is_unplaced { "cannot renew; unplaced" } else { "cannot renew" });
         });
     }
     Ok(())

@@ -385,11 +385,6 @@ impl Sources {
         let counters = self.context.counters();
         out.counter("enrolments", "Devices enrolled by this server", counters.enrolments())?;
         out.counter(
-            "enrolments_again",
-            "Previously enrolled devices that this server enrolled again",
-            counters.reenrolments(),
-        )?;
-        out.counter(
             "enrolments_refused",
             "Enrolments and certificate renewals refused by this server",
             counters.enrolments_refused(),
@@ -412,11 +407,6 @@ impl Sources {
             "id_conflicts",
             "Times that several machines were found to use one device id, in the whole cluster",
             meta.id_conflicts,
-        )?;
-        out.gauge(
-            "enrolled_again",
-            "Re-enrolments of previously enrolled devices in the whole cluster",
-            meta.enrolled_again,
         )
     }
 

@@ -23,14 +23,14 @@ pub struct ReportResponse {
     /// Ids of the device's disclosed recovery passwords that are not their volumes' newest keys.
     /// The agent removes them.
     pub exposed: Vec<ProtectorId>,
-    /// Ids of the keys on volumes without a verified key on which another installation relies.
+    /// Ids of the keys on volumes without a verified key on which another device relies.
     pub in_use: Vec<ProtectorId>,
-    /// Ids of the keys on volumes without a verified key on which no other installation relies.
+    /// Ids of the keys on volumes without a verified key on which no other device relies.
     pub replaceable: Vec<ProtectorId>,
     /// The digests of the stale TPM enrolments that an administrator has ordered to replace.
     pub tpm_orders: Vec<u64>,
     /// True if the device should renew its certificate now, because there is a newer agent CA than
-    /// its issuer or other machines use the same device id.
+    /// its issuer.
     pub renew: bool,
     /// The compliance rules that apply to the device, as the `key = value` lines of a policy
     /// section.
@@ -117,7 +117,6 @@ impl Context {
             rotation_due,
             newest,
             tpm_orders,
-            shared,
             exposed,
             digest,
             in_use,
@@ -149,7 +148,7 @@ impl Context {
             in_use,
             replaceable,
             tpm_orders,
-            renew: moves || shared,
+            renew: moves,
             policy,
             position,
             digest,

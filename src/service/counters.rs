@@ -17,7 +17,6 @@ pub struct Counters {
     invalid_keys: AtomicU64,
     replaced_keys_failed: AtomicU64,
     enrolments: AtomicU64,
-    reenrolments: AtomicU64,
     enrolments_refused: AtomicU64,
     renewals: AtomicU64,
     root_keys_given: AtomicU64,
@@ -100,12 +99,6 @@ impl Counters {
         self.enrolments.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of enrolments through this node since startup in which the device had
-    /// enrolled before.
-    pub fn reenrolments(&self) -> u64 {
-        self.reenrolments.load(Ordering::Relaxed)
-    }
-
     /// Returns the number of enrolments and renewals refused since startup.
     pub fn enrolments_refused(&self) -> u64 {
         self.enrolments_refused.load(Ordering::Relaxed)
@@ -129,9 +122,8 @@ impl Counters {
         self.refusals.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn enrolled(&self, again: bool) {
+    pub(super) fn enrolled(&self) {
         self.enrolments.fetch_add(1, Ordering::Relaxed);
-        self.reenrolments.fetch_add(again.into(), Ordering::Relaxed);
     }
 
     pub(super) fn enrolment_refused(&self) {

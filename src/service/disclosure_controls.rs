@@ -29,7 +29,7 @@ pub struct ListedApproval {
     pub approval: Approval,
     /// The lost mark that applies to the keys, if any.
     pub lost: Option<Mark>,
-    /// The host name that the installation of the keys last reported.
+    /// The host name that the device of the keys last reported.
     pub host_name: Text,
     /// The keys to which the approval applies, in boot order.
     pub keys: Vec<NamedKey>,

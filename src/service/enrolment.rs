@@ -11,11 +11,13 @@ use holdfast_core::crypto::{
     AgentCaParts, AgentCaSigner, CryptoError, EnrolmentToken, SignedDeviceCertificate, read_csr,
     system_rng,
 };
-use holdfast_core::domain::{Actor, CertificateKey, DeviceId, RequestId, Timestamp, TokenId};
+use holdfast_core::domain::{
+    Actor, CertificateKey, DeviceId, FirmwareUuid, RequestId, Timestamp, TokenId,
+};
 use holdfast_replication::raft::RaftError;
 use holdfast_state::{
-    Accepted, AgentCa, CommandBody, DeviceCertificate, Enrol, Enrolled, Identity, IssueToken,
-    NewAgentCa, Position, Rejection, Renew, Token, Wrapped, query,
+    Accepted, AgentCa, CommandBody, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa,
+    Position, Rejection, Renew, Token, Wrapped, query,
 };
 
 use super::proposing::Proposer;
@@ -35,8 +37,6 @@ pub struct IssuedCertificate {
     /// The device certificate and its CA's certificate, in DER.
     pub chain: [Bytes; 2],
     pub not_after: Timestamp,
-    /// True if the device had enrolled before.
-    pub reenrolled: bool,
     /// Position of the log entry that recorded the certificate.
     pub position: Position,
 }
@@ -69,36 +69,29 @@ impl EnrolmentService {
         Self { context, sealing }
     }
 
-    /// Enrols a device: signs its certificate, commits it, and only then returns it. `shared_id` is
-    /// the device id that the machine would have used if other machines did not share it.
+    /// Enrols a new device: derives its id, signs its certificate, commits it, and only then
+    /// returns it.
     pub async fn enrol(
         &self,
         request_id: RequestId,
         token: &EnrolmentToken,
-        (device, shared_id): (DeviceId, Option<DeviceId>),
+        firmware_uuid: Option<FirmwareUuid>,
         address: Option<IpAddr>,
         csr: &[u8],
     ) -> Result<IssuedCertificate, ServiceError> {
-        let enrolled = self.try_enrol(request_id, token, (device, shared_id), address, csr).await;
+        let enrolled = self.try_enrol(request_id, token, firmware_uuid, address, csr).await;
         match &enrolled {
-            Ok((issued, repeated)) => {
-                if !repeated {
-                    self.context.counters().enrolled(issued.reenrolled);
-                }
-                if issued.reenrolled && !repeated {
-                    tracing::warn!(%device, token = %token.id(), event = "enrolment.reenrolled", "a device has enrolled again");
-                }
-            }
+            Ok((_, false)) => self.context.counters().enrolled(),
             Err(ServiceError::Rejected(rejection)) => {
                 self.context.counters().enrolment_refused();
                 let (reason, token) = (rejection.reason(), token.id());
-                tracing::info!(%device, %token, reason, "refused an enrolment");
+                tracing::info!(%token, reason, "refused an enrolment");
             }
             Err(ServiceError::Csr(error)) => {
                 self.context.counters().enrolment_refused();
                 self.context.count_unauthenticated(address, ENROL_OPERATION, error.reason());
             }
-            Err(_) => {}
+            Ok((_, true)) | Err(_) => {}
         }
         enrolled.map(|(issued, _)| issued)
     }
@@ -107,7 +100,7 @@ impl EnrolmentService {
         &self,
         request_id: RequestId,
         token: &EnrolmentToken,
-        (device, shared_id): (DeviceId, Option<DeviceId>),
+        firmware_uuid: Option<FirmwareUuid>,
         address: Option<IpAddr>,
         csr: &[u8],
     ) -> Result<(IssuedCertificate, bool), ServiceError> {
@@ -117,17 +110,17 @@ impl EnrolmentService {
         // A caller without a known token is stopped here, before any of its input is parsed, signed
         // or written to the Raft log.
         let known = self.find_token(token, address).await?;
-        if shared_id.is_some() && !is_from_machine_id(device) {
-            return Err(Rejection::ForeignDevice.into());
-        }
-        let certificate = self.sign(device, csr).await?;
-        let refusal = self.predict_rejection(&known, device, request_id, &certificate)?;
+        // The device has no name yet, so its request may not ask for one.
+        let public_key = read_csr(csr, "")?;
+        let device = DeviceId::assigned(known.id, &public_key);
+        let certificate = self.sign(device, public_key).await?;
+        let refusal = self.predict_rejection(&known, device, &certificate)?;
         let claim = self.reserve_record(known.id, (device, address), refusal)?;
         let body = CommandBody::Enrol(Enrol {
             token: token.id(),
             token_digest: token.digest(),
             device,
-            shared_id,
+            firmware_uuid,
             certificate,
         });
         let enrolled = self
@@ -152,21 +145,11 @@ impl EnrolmentService {
         &self,
         token: &Token,
         device: DeviceId,
-        request_id: RequestId,
         new: &DeviceCertificate,
     ) -> Result<Option<Rejection>, ServiceError> {
         let known = query::enrolment(self.context.consensus().state_store(), device)?;
-        let repeated = known.is_some_and(|known| {
-            known.token == Some(token.id) && known.was_issued_for(request_id, new)
-        });
-        let now = self.context.cluster_time();
-        if repeated {
-            return Ok(None);
-        }
-        match (token.admits(device, now), self.refuse_shared(device)) {
-            (Err(why), _) | (Ok(()), Err(ServiceError::Rejected(why))) => Ok(Some(why)),
-            (Ok(()), other) => other.map(|()| None),
-        }
+        let repeated = known.is_some_and(|known| known.was_enrolled_with(token.id, new));
+        Ok(token.admits(self.context.cluster_time()).err().filter(|_| !repeated))
     }
 
     /// Reserves rate-limit capacity for an enrolment's record. An enrolment that will be rejected
@@ -190,35 +173,26 @@ impl EnrolmentService {
         })
     }
 
-    /// Renews the calling device's certificate. If other machines use the same device id, the
-    /// device must supply an id of its own, and gets a certificate for that id.
+    /// Renews the calling device's certificate.
     ///
     /// # Errors
-    /// Fails if the renewal is too early, or `own_id` is missing although required or is not
-    /// allowed.
+    /// Fails if the renewal is too early.
     pub async fn renew(
         &self,
         permit: &Permit,
         request_id: RequestId,
-        own_id: Option<DeviceId>,
         csr: &[u8],
     ) -> Result<IssuedCertificate, ServiceError> {
-        let Actor::Agent(authenticated_id) = permit.actor() else {
+        let &Actor::Agent(device) = permit.actor() else {
             return Err(ServiceError::Unexpected("the permit does not belong to a device"));
         };
         let caller = permit.caller();
-        let device = own_id.unwrap_or(*authenticated_id);
-        if device != *authenticated_id && !is_from_machine_id(device) {
-            return Err(Rejection::ForeignDevice.into());
-        }
-        if device == *authenticated_id {
-            // A report's response may have told the device to renew before this node applied the
-            // entry that caused it.
-            self.context.read(false).await?;
-            self.refuse_shared(device)?;
-            self.refuse_early(caller)?;
-        }
-        let certificate = self.sign(device, csr).await.inspect_err(|error| {
+        // A report's response may have told the device to renew before this node applied the
+        // entry that caused it.
+        self.context.read(false).await?;
+        self.refuse_shared(device)?;
+        self.refuse_early(caller)?;
+        let certificate = self.sign_renewal(device, csr).await.inspect_err(|error| {
             if let ServiceError::Csr(error) = error {
                 self.context.counters().enrolment_refused();
                 self.context.count_denied(
@@ -244,15 +218,12 @@ impl EnrolmentService {
         renewed.map(|(issued, _)| issued)
     }
 
-    /// Rejects another certificate for an id that several machines share, as the state machine
-    /// would. Every report response tells those machines to renew, and their attempts must not add
-    /// records.
+    /// Rejects a renewal for a shared record, as the state machine would. Its machines keep trying,
+    /// and their attempts must not add records.
     fn refuse_shared(&self, device: DeviceId) -> Result<(), ServiceError> {
         let known = query::device(self.context.consensus().state_store(), device)?;
         match known {
-            Some(known) if known.identity == Identity::Shared => {
-                Err(Rejection::DeviceIdShared.into())
-            }
+            Some(known) if known.is_shared => Err(Rejection::DeviceIdShared.into()),
             _ => Ok(()),
         }
     }
@@ -300,9 +271,20 @@ impl EnrolmentService {
         Ok(known.filter(|known| known.digest == token.digest()))
     }
 
-    async fn sign(&self, device: DeviceId, csr: &[u8]) -> Result<DeviceCertificate, ServiceError> {
+    async fn sign_renewal(
+        &self,
+        device: DeviceId,
+        csr: &[u8],
+    ) -> Result<DeviceCertificate, ServiceError> {
         let uri = Actor::Agent(device).spiffe_uri(self.context.cluster());
-        let public_key = read_csr(csr, &uri)?;
+        self.sign(device, read_csr(csr, &uri)?).await
+    }
+
+    async fn sign(
+        &self,
+        device: DeviceId,
+        public_key: CertificateKey,
+    ) -> Result<DeviceCertificate, ServiceError> {
         let newest = query::agent_cas(self.context.consensus().state_store())?.pop();
         let newest = newest.ok_or(ServiceError::NoAgentCa)?;
         let mut decryptor = self.sealing.decryptor()?;
@@ -339,17 +321,14 @@ impl EnrolmentService {
         let Accepted::Enrolled(enrolled) = answer.accepted else {
             return Err(ServiceError::Unexpected("wrong result type for an enrolment command"));
         };
-        let Enrolled { certificate, not_after, agent_ca, again, repeated } = enrolled;
+        let Enrolled { certificate, not_after, agent_ca, repeated } = enrolled;
         let cas = query::agent_cas(self.context.consensus().state_store())?;
         let ca = cas.into_iter().find(|ca| ca.number == agent_ca);
         // A repeated response may refer to a CA that this node has not applied yet. The client then
         // retries.
         let ca = ca.ok_or(RaftError::OutcomeUnknown)?;
         let chain = [certificate, ca.certificate];
-        Ok((
-            IssuedCertificate { chain, not_after, reenrolled: again, position: answer.position },
-            repeated,
-        ))
+        Ok((IssuedCertificate { chain, not_after, position: answer.position }, repeated))
     }
 
     /// Creates the first or the next agent CA.
@@ -419,12 +398,6 @@ impl EnrolmentService {
         let token = token.ok_or(ServiceError::Unexpected("the new token is not there"))?;
         Ok(IssuedToken { expires_at: token.expires_at, position: done.position })
     }
-}
-
-/// Returns true for an id that is derived from a machine id (UUID version 8). Only such an id may
-/// replace a shared one: a firmware UUID could belong to a machine that has yet to enrol.
-fn is_from_machine_id(device: DeviceId) -> bool {
-    device.uuid().get_version_num() == 8
 }
 
 fn agent_ca_number(decryptor: &dyn KeyDecryptor) -> Result<Option<u32>, ServiceError> {

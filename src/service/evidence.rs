@@ -11,7 +11,7 @@ use holdfast_core::domain::{
     Timestamp, Verdict, limits,
 };
 use holdfast_state::query::{self, DeviceEvidence, SimilarRecord};
-use holdfast_state::{CommandBody, Identity, KeyRef, Mark, Volume};
+use holdfast_state::{CommandBody, KeyRef, Mark, Volume};
 use sha2::{Digest as _, Sha256};
 
 use super::audit::{AuditService, signing_time};
@@ -107,7 +107,7 @@ fn text_of(
     ];
     let merged = facts.merged.iter().map(|one| format!("{} ({})", one.id, one.host_name));
     lines.extend(merged.map(|record| field("Merged with", record)));
-    if device.identity == Identity::Shared {
+    if device.is_shared {
         lines.push("  Several machines have used this id. A report may be another's.".to_owned());
     }
     lines.push("\nOTHER RECORDS WITH THIS FIRMWARE UUID, SERIAL NUMBER OR NAME".to_owned());
@@ -139,6 +139,7 @@ fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
         let shared = shared.iter().map(|kind| match kind {
             MatchKind::HostName => "host name",
             MatchKind::SerialNumber => "serial number",
+            MatchKind::FirmwareUuid => "firmware UUID",
             MatchKind::VolumeId => "volume id",
             MatchKind::FormerHostName => "former host name",
         });

@@ -99,7 +99,7 @@ fn begin(
     let [all, audit, rules] = view.freeze_ranges([
         (Table::Meta, Some(Table::Keys)),
         (Table::Audit, Some(Table::Audit)),
-        (Table::Enrolments, None),
+        (Table::DeviceGroups, None),
     ])?;
     let (mut exporter, mut lines) = (Exporter::new(now, query::user_domains(view)?), Vec::new());
     for record in rules {

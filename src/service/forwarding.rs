@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use holdfast_core::domain::{AuditRecord, Detail, Text, User, UserDomains, limits};
+use holdfast_core::domain::{AuditRecord, Text, User, UserDomains, limits};
 use holdfast_state::{CommandBody, Destination, Forwarded, StateMeta, query};
 
 use super::context::new_request_id;
@@ -96,7 +96,7 @@ impl Context {
         self.propose_as(self.node_proposer(), new_request_id(), body).await.map(drop)
     }
 
-    /// Returns the host name of the installation that an audit record's key belongs to, and the
+    /// Returns the host name of the device that an audit record's key belongs to, and the
     /// users to notify ([`query::users_to_notify`]).
     pub fn affected_host_and_users(
         &self,
@@ -128,11 +128,10 @@ impl Context {
         Ok(records)
     }
 
-    /// Returns the users of the installation that an audit record names; none if it names none.
-    pub fn users_of_installation(&self, record: &AuditRecord) -> Result<Vec<User>, ServiceError> {
-        let installation = record.details.get(Detail::Installation).and_then(|id| id.parse().ok());
-        let Some((device, id)) = record.device.zip(installation) else { return Ok(Vec::new()) };
-        Ok(query::installation_users(self.consensus().state_store(), device, id)?)
+    /// Returns the users of the device that an audit record names; none if it names none.
+    pub fn users_of_device(&self, record: &AuditRecord) -> Result<Vec<User>, ServiceError> {
+        let Some(device) = record.device else { return Ok(Vec::new()) };
+        Ok(query::all_users(self.consensus().state_store(), device)?)
     }
 
     /// Returns the rule that decides which user names are one person, from the local state.

@@ -66,12 +66,12 @@ impl Context {
         self.scan(move |view| links_of(view, &scope, &device)).await
     }
 
-    /// Returns the announced changes of the primary user of a device that the caller has just read.
-    pub async fn primary_user_changes(
+    /// Returns the announced change of the primary user of a device that the caller has just read.
+    pub async fn primary_user_change(
         &self,
         device: DeviceId,
-    ) -> Result<Vec<query::PrimaryUserChange>, ServiceError> {
-        self.scan(move |view| query::primary_user_changes(view, device)).await
+    ) -> Result<Option<query::PrimaryUserChange>, ServiceError> {
+        self.scan(move |view| query::primary_user_change(view, device)).await
     }
 
     /// Returns the devices with this host name or id, and the records that were merged into them,

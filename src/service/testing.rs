@@ -344,7 +344,7 @@ impl Bench {
         self.escrow.escrow(&permit, request(10), self.sealed(secret)).await.unwrap()
     }
 
-    /// Reports these users of the domain CORP, as the installation of [`Bench::escrow`].
+    /// Reports these users of the domain CORP, as the device of [`Bench::escrow`].
     pub async fn report(&self, id: u8, users: &[&str]) {
         let report = CommandBody::ReportCompliance(holdfast_state::ReportCompliance {
             device: DEVICE,

@@ -12,6 +12,7 @@ mod audit;
 mod audit_fields;
 mod backup;
 mod check_in;
+mod claims;
 mod clock;
 mod command_table;
 mod compliance;
@@ -29,10 +30,8 @@ mod find;
 mod grants;
 mod groups;
 mod id_conflict;
-mod identity;
 mod import;
 mod inheritance;
-mod installation;
 mod keyring;
 mod listed_keys;
 mod login_link;
@@ -326,9 +325,8 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Renew(renew) => self.renew(context, renew),
             CommandBody::AssignUser(change) => self.assign_user(context, change),
             CommandBody::RemoveUser(change) => self.remove_user(context, change),
-            CommandBody::AddToGroup { device, group, installation } => {
-                self.add_to_group(context, *device, group, *installation)
-            }
+            CommandBody::AddToGroup { device, group } => self.add_to_group(context, *device, group),
+            CommandBody::RegisterDevice(registration) => self.register(context, registration),
             CommandBody::CreateGroup(group) => self.create_group(context, group),
             CommandBody::DeleteGroup(group) => self.delete_group(context, group),
             CommandBody::RemoveFromGroup { device, group } => {
@@ -426,39 +424,6 @@ impl<'a, S: Store> Batch<'a, S> {
             }
         }
         Ok(())
-    }
-
-    /// Returns the initial record of a device that has not been stored yet.
-    fn new_device(&self, id: DeviceId) -> Result<Device, StoreError> {
-        Ok(Device {
-            id,
-            host_name: Default::default(),
-            operating_system: Default::default(),
-            manufacturer: Default::default(),
-            agent_version: Default::default(),
-            model: Default::default(),
-            serial_number: Default::default(),
-            former_host_names: Vec::new(),
-            runs: Vec::new(),
-            id_conflict_at: None,
-            users: Vec::new(),
-            occasional_users: 0,
-            volumes: Vec::new(),
-            has_disclosed_import: false,
-            first_seen: self.meta.time,
-            last_contact: self.meta.time,
-            identity: self.initial_identity(id)?,
-            has_tpm: None,
-            is_portable: None,
-            merged_into: None,
-            merged_at: Default::default(),
-            merged_from: Default::default(),
-            merged_membership: None,
-            installation: None,
-            retired: None,
-            lost: None,
-            hold: None,
-        })
     }
 }
 

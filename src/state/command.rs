@@ -31,7 +31,9 @@ pub use disclosure::{
     DecideApproval, Disclose, DisclosureFailed, ProposeMassRecovery, RequestApproval,
     SetDisclosurePolicy,
 };
-pub use enrolment::{AgentCa, DeviceCertificate, Enrol, IssueToken, NewAgentCa, Renew};
+pub use enrolment::{
+    AgentCa, DeviceCertificate, Enrol, IssueToken, NewAgentCa, Registration, Renew,
+};
 pub use erasure::{DataSubject, EraseUser};
 pub(crate) use erasure::{has_login, has_login_in_details};
 pub use holdfast_core::domain::AuditPosition;
@@ -221,19 +223,18 @@ pub enum CommandBody {
     RevokeToken(TokenId),
     /// Enrols a device. The actor is the node, because the token is the device's only credential.
     Enrol(Enrol),
+    /// Registers a device of the configured agent CA, or one that a restore has lost.
+    RegisterDevice(Registration),
     /// Renews the certificate of a device.
     Renew(Renew),
-    /// Assigns a user to an installation.
+    /// Assigns a user to a device.
     AssignUser(UserChange),
-    /// Removes a user from all installations of a device.
+    /// Removes a user from a device.
     RemoveUser(UserRemoval),
     /// Adds a device to a group.
     AddToGroup {
-        /// The device to add to the group, which need not have a record yet.
         device: DeviceId,
         group: GroupName,
-        /// The installation that is placed after a restore. The group then covers only its keys.
-        installation: Option<Fingerprint>,
     },
     /// Removes a device from a group.
     RemoveFromGroup {

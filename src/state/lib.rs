@@ -11,6 +11,7 @@ mod apply;
 mod clock;
 pub mod codec;
 mod command;
+pub mod conversion;
 mod digest;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
@@ -40,16 +41,16 @@ pub use command::{
     StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
 pub use command::{CreateLoginLink, NamedKey, UseLoginLink};
-pub use command::{DataSubject, EraseUser, UserRemoval};
+pub use command::{DataSubject, EraseUser, Registration, UserRemoval};
 pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, DiscardedLog, RestoreStatus, StateMeta};
 pub use records::{
     AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, DeletedKey, Deletion,
-    Denial, Device, DeviceState, Enrolment, ExemptionRecord, ExemptionState, Grant, Identity,
-    InstallationId, InstallationUser, KeyRef, Keyring, Mark, MassRecovery, Membership,
-    PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
+    Denial, Device, DeviceState, DeviceUser, Enrolment, ExemptionRecord, ExemptionState, Grant,
+    KeyRef, Keyring, Mark, MassRecovery, PendingChange, PolicyRecord, PolicyVersion, Seal,
+    SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
 pub use records::{FenceStep, FormerServer, FormerServers};

@@ -58,8 +58,6 @@ pub struct StateMeta {
     pub tokens: u64,
     /// Number of devices that have enrolled.
     pub enrolled: u64,
-    /// The number of enrolments that replaced an earlier installation of the same device.
-    pub enrolled_again: u64,
     /// Number of times that several machines were found to use one device id.
     pub id_conflicts: u64,
     /// The id of the last approval request.

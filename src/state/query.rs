@@ -80,7 +80,7 @@ use deletion::missing_record_error;
 pub use deletion::{cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted};
 pub(super) use deletion::{
     cancellation_cause_from, deleted_key_from, deletion_blocker, deletion_from, deletions_from,
-    is_deletion_wanted_from,
+    heirs, is_deletion_wanted_from,
 };
 pub(super) use denials::{agent_ca_withdrawn, denied_by};
 pub use denials::{denial_of, denials};
@@ -105,10 +105,8 @@ pub(super) use grants::{
     applicable_grants, granted_from, grants_from, is_still_administrator, last_known_grants,
 };
 pub use grants::{granted, granted_groups, grants, roles_of};
-pub(super) use groups::{
-    assigned_groups_from, created_groups_from, device_groups_from, groups_from,
-};
 pub use groups::{created_groups, devices_in, groups_of};
+pub(super) use groups::{created_groups_from, device_groups_from, groups_from};
 pub use imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
 pub(super) use imports::{imports_from, summaries_of_imports, syncs_from};
 pub use key_evidence::{ReportedDrives, reported_drives};
@@ -123,8 +121,7 @@ pub(super) use named_groups::{groups_of_rules_from, groups_with_members};
 pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;
 pub(super) use ownership::{
-    device_ids_of, installation_from, installation_records, is_in_scope, key_scope,
-    removed_users_from, summary_of,
+    claims_from, is_in_scope, key_scope, removed_users_from, summary_of, users_and_removals,
 };
 pub(super) use people::{
     credentials_from, known_login_from, person_from, provider_digest_from, two_people_refusal,
@@ -132,18 +129,17 @@ pub(super) use people::{
 pub use people::{credentials_of, known_login};
 pub use person_names::{PersonLookup, look_up_person};
 pub(super) use placement::{
-    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_installation,
+    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_certificate,
     unknown_certificates_from,
 };
-pub use placement::{UnknownCertificate, adopted_certificate, unknown_certificates};
+pub use placement::{adopted_certificate, is_device_unplaced, unknown_certificates};
 pub(super) use renewal::expired_renewal_refusal_from;
 pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub use restrictions::{
     RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
 };
 pub(super) use restrictions::{
-    device_restrictions, is_placed, is_unplaced, latest_lost_mark, needs_approval, restrictions,
-    unplaced_since,
+    device_restrictions, is_unplaced, latest_lost_mark, needs_approval, restrictions,
 };
 pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub(super) use search::{MatchedDevice, matching_devices};
@@ -158,12 +154,12 @@ pub(crate) use settings::{setting_days_from, setting_from, setting_history_from,
 pub(super) use setup::is_before_first_key;
 pub use setup::{SetupProgress, SetupStep, setup_progress};
 pub use users::{
-    InstallationSummary, PrimaryUserChange, UserSummary, installation_users, installations,
-    primary_user_changes, trusted_user_domains, user_domains, users_to_notify,
+    PrimaryUserChange, UserSummary, all_users, device_users, primary_user_change,
+    trusted_user_domains, user_domains, users_to_notify,
 };
 pub(super) use users::{
-    TABLES_WITH_USERS, has_user_outside_audit_log, installation_key, names_user,
-    observed_domains_from, trusted_user_domains_from, user_domains_from,
+    TABLES_WITH_USERS, has_user_outside_audit_log, names_user, observed_domains_from,
+    trusted_user_domains_from, user_domains_from,
 };
 pub use volumes::{ReportedKey, reported_keys};
 pub(super) use volumes::{condition_of, volume_from, volumes_of_device};

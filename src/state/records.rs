@@ -1,6 +1,7 @@
 //! The values stored in the tables. The codec defines their encoding.
 
 mod backups;
+mod claims;
 mod clones;
 mod compliance;
 mod controls;
@@ -10,7 +11,6 @@ mod erasure;
 mod fence;
 mod groups;
 mod inheritance;
-mod installation;
 mod key_status;
 pub(super) mod keys;
 mod mark;
@@ -28,9 +28,9 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, Grantee, KeyVersion, NodeId,
-    ProtectorId, ProtectorKind, RequestId, Sealed, ShareSet, Text, Timestamp, User,
-    VolumeCompliance, VolumeId, VolumeKind,
+    Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, Fingerprint, FirmwareUuid, Grantee,
+    KeyVersion, NodeId, ProtectorId, ProtectorKind, RequestId, Sealed, ShareSet, Text, Timestamp,
+    User, VolumeCompliance, VolumeId, VolumeKind,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -39,6 +39,7 @@ use super::{
     StoredFile,
 };
 pub use backups::{BackupFailure, BackupRecord};
+pub(super) use claims::{Claim, DeviceClaims, LastUnlockChange};
 pub use clones::RunKey;
 pub(super) use clones::{CONFLICT_DAYS, record_run_key};
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
@@ -46,14 +47,11 @@ pub use controls::{Approval, ApprovalState, Decision, MassRecovery, PolicyRecord
 pub(super) use controls::{QuotaWindow, Tallies, Tally};
 pub(super) use deletion::CancelledDeletion;
 pub use deletion::{DeletedKey, Deletion};
-pub(super) use enrolment::Replaced;
-pub use enrolment::{Enrolment, Membership, Token};
+pub use enrolment::{Enrolment, Token};
 pub use erasure::{Erasure, ErasureStage};
 pub use fence::{FenceStep, FormerServer, FormerServers};
-pub(super) use groups::{DeviceGroups, InstallationGroup, MatchedImport};
+pub(super) use groups::DeviceGroups;
 pub(super) use inheritance::{Extent, Inheritance, MarkKind};
-pub use installation::InstallationId;
-pub(super) use installation::{Claim, Installation, InstallationVolume, LastUnlockChange};
 pub use mark::{DeviceState, Mark};
 pub use pending::PendingChange;
 pub use people::{Grant, KnownLogin, Person};
@@ -66,8 +64,8 @@ pub(crate) use session::{AttemptCounter, LoginAttempts};
 pub(crate) use settings::{GroupSettings, SettingHistory};
 pub(super) use sync::Syncs;
 pub use sync::{SyncOutcome, SyncReport, SyncStatus};
-pub use users::InstallationUser;
-pub(super) use users::{InstallationUsers, ObservedDomains, ReportInput};
+pub use users::DeviceUser;
+pub(super) use users::{DeviceUsers, ObservedDomains, ReportInput};
 
 /// The stored record of a device: its reported attributes, its users and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +90,7 @@ pub struct Device {
     /// When several running machines were last found to act as this device; `None` if they never
     /// were, or the conflict has ended.
     pub id_conflict_at: Option<Timestamp>,
-    /// The users of the installation that wrote last, at most 32, with its main users first.
+    /// The device's users, at most 32, with its main users first.
     pub users: Vec<User>,
     /// How many of the last entries of `users` are not main users.
     pub occasional_users: u32,
@@ -104,11 +102,18 @@ pub struct Device {
     pub has_disclosed_import: bool,
     /// The time of the device's first write, or of the first import of a key for it.
     pub first_seen: Timestamp,
-    /// The time of the device's last escrow or report; zero if only operators have imported keys
-    /// for it.
+    /// The time of the device's enrolment, last escrow or last report; zero if it was only
+    /// imported or registered.
     pub last_contact: Timestamp,
-    /// Whether the device id belongs to a single machine.
-    pub identity: Identity,
+    /// The firmware UUID from the enrolment or registration, which never changes. Read it with
+    /// [`Device::firmware`].
+    pub firmware_uuid: Option<FirmwareUuid>,
+    /// Whether several enrolments of 0.1.0 have shared this record. Its data may come from any of
+    /// them, so it accepts no agent and has no self-service.
+    pub is_shared: bool,
+    /// The log index of the last rotation order in a restored cluster, which also applies to the
+    /// keys that the device sends again; zero if there was none.
+    pub rotation_order_index: u64,
     /// Whether the device has a TPM; `None` if not reported.
     pub has_tpm: Option<bool>,
     /// Whether the device is portable; `None` if not reported.
@@ -119,13 +124,6 @@ pub struct Device {
     pub merged_at: Timestamp,
     /// The records that were merged directly into this one.
     pub merged_from: BTreeSet<DeviceId>,
-    /// The group membership that this imported device's keys received when it was merged
-    /// ([`Membership::since`]), if any. Keys that are imported under its name later receive the
-    /// same one.
-    pub merged_membership: Option<u64>,
-    /// The installation that last escrowed or reported for the device, which is the source of
-    /// `host_name` and `users`; `None` if none has.
-    pub installation: Option<InstallationId>,
     /// Set while the device is retired, which leaves it out of the compliance figures. The next
     /// check-in clears the mark, unless the device is lost.
     pub retired: Option<Mark>,
@@ -139,20 +137,6 @@ pub struct Device {
 /// known only by its host name and `new` is a device on which an agent can run.
 pub(super) fn moves_imports(old: DeviceId, new: DeviceId) -> bool {
     old.is_name_derived() && !new.is_name_derived()
-}
-
-/// Whether a device id belongs to a single machine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Identity {
-    /// The id belongs to one machine, as far as is known.
-    #[default]
-    Own,
-    /// The device has enrolled more than once: it was reinstalled, or another machine has the same
-    /// id.
-    EnrolledAgain,
-    /// Several active machines use the id, or once did. The device's data may come from any of
-    /// them.
-    Shared,
 }
 
 /// The stored record of one volume of a device: its newest key, rotation status and last reported
@@ -187,7 +171,7 @@ pub struct Volume {
     pub gone: bool,
     /// Whether an operator imported the newest key.
     pub key_imported: bool,
-    /// Whether the installation that escrowed the newest key has since reported that the key is not
+    /// Whether the device that escrowed the newest key has since reported that the key is not
     /// on the volume.
     pub key_missing: bool,
     /// The device that has claimed the volume since this device last reported it. That device
@@ -208,6 +192,46 @@ pub struct KeyRef {
 }
 
 impl Device {
+    /// Creates the empty record of a device that no agent has contacted the servers for.
+    pub(super) fn new(id: DeviceId, now: Timestamp) -> Self {
+        Self {
+            id,
+            host_name: Default::default(),
+            operating_system: Default::default(),
+            manufacturer: Default::default(),
+            agent_version: Default::default(),
+            model: Default::default(),
+            serial_number: Default::default(),
+            former_host_names: Vec::new(),
+            runs: Vec::new(),
+            id_conflict_at: None,
+            users: Vec::new(),
+            occasional_users: 0,
+            volumes: Vec::new(),
+            has_disclosed_import: false,
+            first_seen: now,
+            last_contact: Timestamp::default(),
+            firmware_uuid: None,
+            is_shared: false,
+            rotation_order_index: 0,
+            has_tpm: None,
+            is_portable: None,
+            merged_into: None,
+            merged_at: Default::default(),
+            merged_from: Default::default(),
+            retired: None,
+            lost: None,
+            hold: None,
+        }
+    }
+
+    /// Returns the firmware UUID. An id that Holdfast has not derived counts as one, because 0.1.0,
+    /// imports and the configured agent CA identify machines by it.
+    pub fn firmware(&self) -> Option<FirmwareUuid> {
+        let id = Some(self.id.uuid()).filter(|id| id.get_version_num() != 8);
+        self.firmware_uuid.or_else(|| FirmwareUuid::new(id?).unless_placeholder())
+    }
+
     /// Returns true if the record is merged into another one and has not checked in since. Lists
     /// and reports omit such a record, but a merge never hides a machine that is still running.
     pub fn is_replaced_by_merge(&self) -> bool {
@@ -291,6 +315,11 @@ impl Volume {
             key_imported: false,
             key_missing: false,
         }
+    }
+
+    /// Returns true if the device itself has escrowed the newest key.
+    pub(super) const fn has_own_key(&self) -> bool {
+        self.key.is_some() && !self.key_imported
     }
 
     /// Sets whether the newest key must be rotated, without any deferral. Returns true if that
@@ -385,15 +414,8 @@ pub(super) struct KeyRecord {
     pub(super) sealed_for: Option<DeviceId>,
     /// The volume of an imported key in its source system; `None` if the source names none.
     pub(super) source_volume: Option<SourceVolume>,
-    /// The installation that escrowed the key. For an imported key, the installation that had
-    /// written last when the key was imported or merged, if any.
-    pub(super) installation: Option<InstallationId>,
-    /// The token-created group membership of the device that covers this key
-    /// ([`Membership::since`]); `None` if none does.
-    pub(super) membership: Option<u64>,
-    /// Whether the key came with a certificate whose record a restore has lost. It then needs an
-    /// approval until an administrator has placed its installation.
-    pub(super) awaits_placement: bool,
+    /// The certificate with which the device escrowed the key. Its denial ends self-service.
+    pub(super) certificate: Option<Fingerprint>,
     /// The device's host name at the time when the key was stored.
     pub(super) host_name: Text,
     /// The device's users at the time when the key was stored. They are notified of every

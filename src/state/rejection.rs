@@ -108,8 +108,7 @@ rejections! {
     /// An agent wrote or named a device that is not its own.
     #[error("the device is not the caller's own")]
     ForeignDevice => "FOREIGN_DEVICE", Permission;
-    /// An escrow was rejected because its key id already belongs to another volume, device or
-    /// installation.
+    /// An escrow was rejected because its key id already belongs to another volume or device.
     #[error("the key id belongs to another volume")]
     ForeignVolume => "FOREIGN_VOLUME", Precondition("protector_id");
     /// The volume's key version differs from the expected one.
@@ -228,9 +227,6 @@ rejections! {
     /// An administrator revoked the enrolment token, or restored the cluster from a backup.
     #[error("the enrolment token was revoked, by an administrator or by a restore from a backup")]
     TokenRevoked => "TOKEN_REVOKED", Permission;
-    /// The enrolment token is bound to another device.
-    #[error("the enrolment token is for another device")]
-    TokenForeignDevice => "TOKEN_FOREIGN_DEVICE", Permission;
     /// An enrolment token with this id already exists.
     #[error("an enrolment token with this id exists already")]
     TokenExists => "TOKEN_EXISTS", Exists;
@@ -339,24 +335,20 @@ rejections! {
         "the cluster has no record of the certificate that this device uses; enrol the device again, or after a restore have an administrator place it"
     )]
     UnknownCertificate => "UNKNOWN_CERTIFICATE", Permission;
-    /// Several installations use the id of an unplaced device, and the command names none of them.
+    /// A registration does not fit the device id, or the record that the id has.
     #[error(
-        "several installations use this device id, and one may be an impostor: name the genuine one with `holdfast device group add --installation`; `holdfast report unknown-certificates` lists them"
+        "the device can't be registered in this way: an id that the servers assign needs --certificate, which is possible only after a restore, and a firmware UUID can't be changed. To add a machine, enrol it with a token"
     )]
-    InstallationRequired => "INSTALLATION_REQUIRED", Precondition("installation_id");
-    /// The certificate of the installation that is to be placed cannot be adopted.
+    NotRegistrable => "NOT_REGISTRABLE", Precondition("device_id");
+    /// Several enrolments of 0.1.0 have shared the device's record, so it accepts no agent.
     #[error(
-        "the certificate of this installation cannot be adopted, because the device has not used it, it is denied, a later certificate has replaced it, or the cluster was never restored: see `holdfast report unknown-certificates`"
-    )]
-    InstallationNotAdoptable => "INSTALLATION_NOT_ADOPTABLE", Precondition("installation_id");
-    /// Several machines share the device id, so no further certificate is issued for it.
-    #[error(
-        "several machines use this device id, because their firmware has the same UUID: this one needs an id of its own"
+        "this device id was enrolled more than once before the upgrade from 0.1.0, and its record is closed: install the current agent, and enrol with a new token (holdfast-agent enrol --again FILE)"
     )]
     DeviceIdShared => "DEVICE_ID_SHARED", Precondition("device_id");
-    /// The device id is already taken or is reserved for imported keys, or the machine has already
-    /// received another new id.
-    #[error("another machine uses that device id already, or it is reserved for imported keys")]
+    /// The device id has a record already, or is not available to the configured agent CA.
+    #[error(
+        "the device id is in use, or is reserved for enrolments and imports: enrol with a new private key, or have the configured agent CA certify another id"
+    )]
     DeviceIdTaken => "DEVICE_ID_TAKEN", Precondition("device_id");
     /// The disclosure approval cannot be used, or the approval request cannot be decided.
     #[error("{0}")]
@@ -428,17 +420,14 @@ rejections! {
     /// An exemption was requested for a user whom the device has not reported.
     #[error("user not found on any device in your scope: pass --device, or run `holdfast-agent report` on the user's device first")]
     UnknownUser => "UNKNOWN_USER", Field("user");
-    /// The device has no such installation, or the installation has not reported yet.
-    #[error("the device has no such installation that has reported: `holdfast device user list` shows its installations")]
-    UnknownInstallation => "UNKNOWN_INSTALLATION", NotFound;
-    /// The user to be removed is not a user of any installation of the device.
+    /// The user to be removed is not a user of the device.
     #[error("the device has no such user: `holdfast device user list` shows its users")]
-    UnknownInstallationUser => "UNKNOWN_INSTALLATION_USER", NotFound;
+    UnknownDeviceUser => "UNKNOWN_DEVICE_USER", NotFound;
     /// A user name has no domain, and the cluster has seen several domains.
     #[error("the user name is ambiguous, because several domains are in use: write it as name@domain, or set `user.domains`")]
     AmbiguousUser => "AMBIGUOUS_USER", Field("user");
-    /// Administrators have assigned as many users of an installation as they may.
-    #[error("{0} users of this installation have been assigned, which is the limit: enrol the device again to start a new installation")]
+    /// Administrators have assigned as many users of a device as they may.
+    #[error("{0} users of this device have been assigned, which is the limit: enrol the machine again as a new device")]
     TooManyUserDecisions(limit: usize) => "TOO_MANY_USER_DECISIONS", Limit("users");
     /// Administrators have removed as many users of a device as they may.
     #[error("{0} users have been removed from this device, which is the limit: erase users who have left (`holdfast user erase`)")]

@@ -46,7 +46,7 @@ pub enum Table {
     Tokens = 10,
     /// Devices that have certificates from the cluster's CA; key: device id (16 bytes).
     Enrolments = 11,
-    /// Groups assigned to devices in addition to those from enrolment; key: device id (16 bytes).
+    /// The groups of each device; key: device id (16 bytes).
     DeviceGroups = 12,
     /// Approval requests; key: number from 1 (8 bytes, big-endian).
     Approvals = 14,
@@ -77,10 +77,10 @@ pub enum Table {
     Imports = 21,
     /// The logins that were used, with their names; key: the actor's display form.
     Logins = 22,
-    /// What each installation last reported; key: device id (16 bytes), installation id (32 bytes).
-    Installations = 30,
-    /// Index of [`Table::Installations`] by user, host name and key id; key: a hash of the claim
-    /// (16 bytes), then the installation's key. The values are empty.
+    /// The users and other claims of each device; key: device id (16 bytes).
+    DeviceClaims = 30,
+    /// Index of [`Table::DeviceClaims`] by user, host name and key id; key: a hash of the claim
+    /// (16 bytes), then the device id. The values are empty.
     Claims = 31,
     /// The users that administrators removed from a device; key: device id (16 bytes).
     RemovedUsers = 90,
@@ -129,7 +129,7 @@ impl Table {
         Self::Sessions,
         Self::Imports,
         Self::Logins,
-        Self::Installations,
+        Self::DeviceClaims,
         Self::Claims,
         Self::VolumeHolders,
         Self::Inheritances,

@@ -30,7 +30,7 @@ impl Machine {
         let endpoints = world.cluster.endpoints();
         let volumes: Vec<_> = volumes.iter().map(|name| world.rig.luks2(name)).collect();
         let text = format!(
-            "servers = {:?}\nnode_ca = {:?}\nstate_dir = {state:?}\nsocket = {:?}\ndevice_id = \"{}\"\nvolumes = {volumes:?}\nmanage_system_volumes = false\n[keys]\nseal_with = \"host\"\n",
+            "servers = {:?}\nnode_ca = {:?}\nstate_dir = {state:?}\nsocket = {:?}\nfirmware_uuid = \"{}\"\nvolumes = {volumes:?}\nmanage_system_volumes = false\n[keys]\nseal_with = \"host\"\n",
             endpoints.split(',').collect::<Vec<_>>(),
             world.cluster.client_ca(),
             dir.join("agent.sock"),

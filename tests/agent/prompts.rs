@@ -114,7 +114,7 @@ impl Laptop {
             for record in page.into_iter().filter(|record| record.action == "unlock-change") {
                 let mut words = vec![record.user.map_or("unknown".to_owned(), |user| user.name)];
                 for detail in record.details {
-                    if !["detected_ms", "installation"].contains(&detail.name.as_str()) {
+                    if detail.name != "detected_ms" {
                         words.push(format!("{}={}", detail.name, detail.value));
                     }
                 }

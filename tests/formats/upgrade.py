@@ -30,6 +30,11 @@ REASON = ["--reason", "test"]
 DISCLOSURE = ["--reason", "LOST_PIN", "--user", "alice@corp.example", "--ticket", "INC-1"]
 HELP_DESKS = ["people/helen", "people/fiona", "people/sam"]
 keys = {}
+# The records with several installations, and the help desks that lose a key with a token's group or
+# with a group that was added after an automatic merge.
+SHARED = ["reinstalled", "victim", "twin", "own-ca"]
+LOST_ACCESS = {"people/fiona": ["reinstalled", "reinstalled-again", "victim", "twin", "imported-matched-and-grouped"],
+               "people/sam": ["impostor", "other-twin"]}
 
 
 def id_of(name):
@@ -326,6 +331,21 @@ def check_refusals():
         assert REMEDY in headers, f"{url}: {headers}"
 
 
+def check_devices():
+    """Checks that users are kept, and that a shared record has no self-service and accepts no agent."""
+    seen = json.loads(Path("seen.json").read_text())
+    entitled = lambda users: {one["user"] for one in users if one["self_service"]}
+    for name in "finance", "reinstalled", "victim", "twin":
+        line = f"device user list {id_of(name)}"
+        before = [user for one in seen[line]["installations"] for user in one["users"]]
+        users = holdfast(*line.split())["users"]
+        assert {one["user"] for one in users} == {one["user"] for one in before}, users
+        assert entitled(users) == (set() if name in SHARED else entitled(before)), users
+    for name in SHARED:
+        headers, _ = exchange(url_of("ComplianceService/ReportCompliance"), report(name), *identity(f"machines/{name}"))
+        assert "enrol with a new token" in headers, headers
+
+
 def new_csr():
     run("openssl", "req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=agent",
         "-keyout", "renewed.key", "-outform", "DER", "-out", "csr")
@@ -366,13 +386,19 @@ def check(archive):
     for name in "lost", "victim":
         holdfast("device", "verify-evidence", f"{name}.evidence")
     expected = json.loads(Path("keys.json").read_text())
-    assert holdfast("backup", "verify", "state.backup", "--key-file", "cluster/root.key")["keys_opened"] == len(expected)
+    verified = holdfast("backup", "verify", "state.backup", "--key-file", "cluster/root.key")
+    assert verified["keys_opened"] == len(expected)
+    assert {one["device_id"] for one in verified["conversion"]["shared_devices"]} == set(map(id_of, SHARED)), verified
+    for user, names in LOST_ACCESS.items():
+        for name in names:
+            expected[name]["answers"][user] = "OUTSIDE_GROUPS"
     with restored():
         for name, key in expected.items():
             answers = {user: answer(key, user) for user in HELP_DESKS}
             assert answers == key["answers"], f"{name}: {answers} instead of {key['answers']}"
         holdfast("audit", "verify", user="auditor")
-        print("each help desk gets the same keys as from 0.1.0")
+        print("no help desk gets a key that it did not get from 0.1.0")
+        check_devices()
         check_refusals()
     if archive.name == "standard.tar.xz":
         # An agent's certificate is valid for 90 days, and can be renewed after 60.

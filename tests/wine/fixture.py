@@ -36,7 +36,7 @@ class Machine:
 
     def install(self, *volumes):
         """Deploys as Group Policy does: the service enrols automatically and manages these volumes."""
-        self.windows.configure(self.servers, device_id=str(uuid.uuid4()), host_name=self.name, volumes=volumes)
+        self.windows.configure(self.servers, firmware_uuid=str(uuid.uuid4()), host_name=self.name, volumes=volumes)
         self.windows.start()
 
     def volume(self, drive):

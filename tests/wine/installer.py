@@ -77,7 +77,7 @@ def proxy(pc, is_open=lambda: True):
         address = f"127.0.0.1:{server.server_address[1]}"
         windows.wine(SET_PROXY, f"http=127.0.0.1:1;https={address}", "<local>")
         try:
-            windows.configure(pc.servers, ["C:"], device_id=str(uuid.uuid4()), host_name=pc.name)
+            windows.configure(pc.servers, ["C:"], firmware_uuid=str(uuid.uuid4()), host_name=pc.name)
             # The agent reaches `localhost` and its addresses directly, but not the absolute name.
             windows.set_policy(windows.policy | {"servers": [name.replace("127.0.0.1", "localhost.") for name in windows.policy["servers"]]})
             windows.start()
@@ -98,7 +98,7 @@ def msi_properties_upgrade_and_downgrade(pc):
 
     windows.msiexec("/x", windows.package)
     windows.set_policy({})
-    windows.reset(device_id=str(uuid.uuid4()), host_name=pc.name, **{"report.jitter_s": 0})
+    windows.reset(firmware_uuid=str(uuid.uuid4()), host_name=pc.name, **{"report.jitter_s": 0})
     shutil.copy(pc.servers.token, windows.directory / "set up.toml")
     beside = shutil.copy(windows.package, windows.directory / "first.msi")
     pc.c.encrypted_with(TPM)
@@ -181,7 +181,7 @@ def registry_settings_apply_without_a_restart(pc):
     windows = pc.windows
     pc.c.encrypted_with(TPM)
     windows.configure(pc.servers)
-    windows.reset(device_id=str(uuid.uuid4()), host_name=pc.name, servers=NOWHERE)
+    windows.reset(firmware_uuid=str(uuid.uuid4()), host_name=pc.name, servers=NOWHERE)
     policy, known = windows.policy, len(windows.events())
     windows.set_policy({})
     windows.start()

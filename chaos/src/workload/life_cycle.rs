@@ -147,15 +147,8 @@ impl LifeCycleClient {
 
 /// Sends a command and records it. Returns whether its outcome is known.
 async fn send(shared: &Shared, id: u64, client: &Client, command: LifeCycleCommand) -> bool {
-    // The installation is read first, because two calls in one operation would look like a stall.
-    let mut installation = String::new();
-    if let LifeCycleCommand::AssignUser(device) = command {
-        let Ok(all) = client.device_users(DeviceId::new(device)).await else { return false };
-        let Some(current) = all.into_iter().next() else { return false };
-        installation = current.installation_id;
-    }
     let answer = async {
-        match exchange(client, command, &installation).await {
+        match exchange(client, command).await {
             Ok(()) => Ok(Reply::LifeCycle { pending: false }),
             Err(error) if error.is_pending() => Ok(Reply::LifeCycle { pending: true }),
             Err(error) => Err(error),
@@ -165,11 +158,7 @@ async fn send(shared: &Shared, id: u64, client: &Client, command: LifeCycleComma
     is_definite(&shared.caller.call(who, Call::LifeCycle { command }, answer).await)
 }
 
-async fn exchange(
-    client: &Client,
-    command: LifeCycleCommand,
-    installation: &str,
-) -> Result<(), ClientError> {
+async fn exchange(client: &Client, command: LifeCycleCommand) -> Result<(), ClientError> {
     use LifeCycleCommand as C;
     let (id, user) = (DeviceId::new, User::new("CHAOS", "leaver")?);
     match command {
@@ -180,9 +169,7 @@ async fn exchange(
         C::LiftHold(device) => client.lift_hold(id(device), REASON).await,
         C::Merge { old, new } => client.merge_device(id(old), id(new)).await,
         C::Unmerge(device) => client.unmerge_device(id(device)).await,
-        C::AssignUser(device) => {
-            client.assign_user(id(device), installation, &user).await.map(drop)
-        }
+        C::AssignUser(device) => client.assign_user(id(device), &user).await.map(drop),
         C::RemoveUser(device) => client.remove_user(id(device), &user).await.map(drop),
         C::EraseUser => client.erase_user(&user, &[], REASON).await,
         C::Delete(device) => client.delete_device(id(device), REASON).await,

@@ -22,9 +22,11 @@ layer! {
         /// Control socket through which commands reach the running agent.
         #[arg(long, env = "HOLDFAST_AGENT_SOCKET", global = true, value_name = "FILE")]
         socket: PathBuf,
-        /// Device id (UUID); derived from the hardware by default.
-        #[arg(long, env = "HOLDFAST_AGENT_DEVICE_ID", global = true, value_name = "UUID")]
-        device_id: String,
+        /// Firmware UUID to state at enrolment; the machine's own by default. `device_id` is its
+        /// former name.
+        #[arg(long, env = "HOLDFAST_AGENT_FIRMWARE_UUID", global = true, value_name = "UUID")]
+        #[serde(alias = "device_id")]
+        firmware_uuid: String,
         /// Host name that this device reports; the system's host name by default.
         #[arg(long, env = "HOLDFAST_AGENT_HOST_NAME", global = true, value_name = "NAME")]
         host_name: String,

@@ -87,7 +87,7 @@ fn every_error_names_its_key() {
     let (dir, text) = valid();
     for (key, line) in [
         ("socket", "socket = \"agent.sock\""),
-        ("device_id", "device_id = \"laptop-7\""),
+        ("firmware_uuid", "device_id = \"laptop-7\""),
         ("users", "users = [\"CORP\\\\\"]"),
         ("volumes", "volumes = [\"sdb1\"]"),
         ("report.every_s", "[report]\nevery_s = 59"),

@@ -16,11 +16,8 @@ use crate::uploader::DeliveryError;
 
 /// The other error reasons after which no retry can renew an expired certificate, apart from those
 /// of [`is_withdrawn`].
-const NOT_RENEWABLE: [ErrorReason; 3] = [
-    ErrorReason::CertificateSuperseded,
-    ErrorReason::CertificateDenied,
-    ErrorReason::DeviceIdShared,
-];
+const NOT_RENEWABLE: [ErrorReason; 2] =
+    [ErrorReason::CertificateSuperseded, ErrorReason::CertificateDenied];
 
 impl Agent {
     /// Returns the device's certificate, enrolling with the configured token or renewing when due.
@@ -31,10 +28,9 @@ impl Agent {
         let certified = self.ensure_certificate_for(&self.identify_machine()).await;
         // The servers, or a command in the meantime, may have changed the device id.
         let machine = self.identify_machine();
-        if machine.device != self.machine.device {
-            self.profile.device.id = machine.device;
-            self.reconciler.set_device_id(machine.device);
-            self.logins.set_device_id(machine.device);
+        if machine.device() != self.machine.device() {
+            self.profile.device.id = machine.device();
+            self.reconciler.set_device_id(machine.device());
         }
         self.machine = machine;
         certified
@@ -42,9 +38,7 @@ impl Agent {
 
     /// Identifies the machine again: a command may have enrolled it since the agent started.
     fn identify_machine(&self) -> Machine {
-        let now = platform::machine().map_err(Into::into);
-        now.and_then(|machine_info| Machine::identify(&self.config, &machine_info))
-            .unwrap_or(self.machine)
+        platform::machine().map_or(self.machine, |info| Machine::identify(&self.config, &info))
     }
 
     async fn ensure_certificate_for(
@@ -89,7 +83,7 @@ impl Agent {
     /// minutes.
     pub(super) fn publish_certificate(&self, certificate: Option<&Certificate>) {
         let mut status = self.status.lock();
-        status.device_id = Some(self.machine.device);
+        status.device_id = self.machine.enrolled.filter(|_| !self.machine.is_copy);
         self.profile.device.host_name.as_str().clone_into(&mut status.host_name);
         status.certificate = certificate.map(CertificateStatus::from);
     }
@@ -111,12 +105,9 @@ impl Agent {
         if let Some(why) = machine.identity_conflict() {
             return why;
         }
-        match (machine.copied_from, self.known_certificate(machine)) {
-            (Some(from), _) => format!(
-                "this disk was copied from the device {from}: this machine is another device, and has to enrol as one (holdfast-agent enrol FILE)"
-            ),
-            (None, Some(old)) => expired_message(old.not_after),
-            (None, None) => "this device is not enrolled: holdfast-agent enrol FILE".to_owned(),
+        match self.known_certificate(machine) {
+            Some(old) => expired_message(old.not_after),
+            None => "this device is not enrolled: holdfast-agent enrol FILE".to_owned(),
         }
     }
 
@@ -133,8 +124,6 @@ impl Agent {
         match enrolment::certificate(&self.config, machine)? {
             Some(known) if now < known.renewable_from && !is_needed => Ok(Some(known)),
             Some(known) => self.next_certificate(machine, known, now).await,
-            // An administrator must decide which of the two machines keeps the device id.
-            None if machine.identity_conflict().is_some() => Ok(None),
             None => self.enrol_by_file(machine).await,
         }
     }
@@ -168,9 +157,6 @@ impl Agent {
                 let enrolled = self.enrol_by_file(machine).await?;
                 enrolled.map(Some).ok_or_else(|| error.into())
             }
-            error if error.has_reason(ErrorReason::DeviceIdShared) => {
-                self.leave_shared_id(machine, known).await
-            }
             error if error.has_reason(ErrorReason::RenewalTooEarly) => {
                 self.link.certificate_replaced();
                 let ahead = now.as_millis().saturating_sub(known.renewable_from.as_millis());
@@ -182,8 +168,8 @@ impl Agent {
     }
 
     /// Renews a certificate that may have expired, after an ordinary renewal has failed with `cause`. A
-    /// token is used only once the servers have refused the renewal, because an enrolment starts a
-    /// new installation.
+    /// token is used only once the servers have refused the renewal, because an enrolment creates a
+    /// new device.
     async fn renew_expired(
         &self,
         machine: &Machine,
@@ -206,7 +192,12 @@ impl Agent {
         let is_final =
             is_withdrawn(&error) || ErrorReason::is_among(error.reason(), &NOT_RENEWABLE);
         if error.has_reason(ErrorReason::RenewalTooLate) || (ended && is_final) {
-            let token_refusal = match self.enrol_by_file(machine).await {
+            // A denied device must not come back as a new one without an administrator.
+            let enrolled = match error.has_reason(ErrorReason::CertificateDenied) {
+                true => Ok(None),
+                false => self.enrol_by_file(machine).await,
+            };
+            let token_refusal = match enrolled {
                 Ok(None) => None,
                 Err(why @ EnrolmentError::Servers(ClientError::Refused(_))) => {
                     Some(why.to_string())
@@ -223,26 +214,6 @@ impl Agent {
             true => EnrolmentError::Expired { at, unanswered: error },
             false => cause.into(),
         })
-    }
-
-    /// Switches to a device id that is unique to this machine, because other machines share the
-    /// current one. Does nothing while a volume is being encrypted: its only key cannot be escrowed
-    /// for another device, and cannot be replaced yet.
-    async fn leave_shared_id(
-        &self,
-        machine: &Machine,
-        shared: Certificate,
-    ) -> Result<Option<Certificate>, EnrolmentError> {
-        let encrypting = |volume: &VolumeStatus| volume.status == ProtectionStatus::Encrypting;
-        if self.status.lock().volumes.iter().any(encrypting) {
-            return Ok(Some(shared));
-        }
-        let client = self.link.client()?;
-        let own = enrolment::leave_shared_id(&self.config, &client, machine, &shared).await?;
-        self.link.disconnect();
-        self.link.certificate_replaced();
-        tracing::warn!(shared = %shared.device, device = %own.device, event = "agent.device_id_changed", "other machines have the same firmware UUID: this one now has a new device id, derived from its machine id, and its volumes get new keys");
-        enrolment::certificate(&self.config, &own)
     }
 
     async fn renew(
@@ -264,11 +235,16 @@ impl Agent {
         machine: &Machine,
     ) -> Result<Option<Certificate>, EnrolmentError> {
         let Some(token) = enrolment::stored_token(&self.config)? else { return Ok(None) };
+        let encrypting = |volume: &VolumeStatus| volume.status == ProtectionStatus::Encrypting;
+        if machine.enrolled.is_some() && self.status.lock().volumes.iter().any(encrypting) {
+            return Err(EnrolmentError::Encrypting);
+        }
         // Keep at most one connection open, and none that uses the previous certificate.
         self.link.disconnect();
         let (machine, got) = enrolment::enrol(&self.config, machine, &token).await?;
         self.link.certificate_replaced();
-        tracing::info!(device = %machine.device, again = got.re_enrolled, "the device is enrolled");
+        self.link.block_certificate(None);
+        tracing::info!(device = %got.device, "the device is enrolled");
         enrolment::certificate(&self.config, &machine)
     }
 }
@@ -286,11 +262,11 @@ impl From<EnrolmentError> for CliError {
             EnrolmentError::Io(_) | EnrolmentError::Key(_) | EnrolmentError::ClockAhead(_) => {
                 Exit::Failed
             }
-            EnrolmentError::SharedDeviceId(_) => Exit::Conflict,
+            EnrolmentError::Encrypting => Exit::Conflict,
             EnrolmentError::NotRenewable { refusal, .. } => exit_of(refusal.kind()),
-            EnrolmentError::AlternativeIdRejected { source: error, .. }
-            | EnrolmentError::Servers(error)
-            | EnrolmentError::Expired { unanswered: error, .. } => exit_of(error.kind()),
+            EnrolmentError::Servers(error) | EnrolmentError::Expired { unanswered: error, .. } => {
+                exit_of(error.kind())
+            }
         };
         Self::new(exit, error.to_string())
     }
@@ -325,7 +301,6 @@ mod tests {
         config: &mut Config,
         customise: impl FnOnce(CertificateSpec) -> CertificateSpec,
     ) -> Agent {
-        config.device_id = Some(DEVICE);
         let path = identity_path(&config.state_dir);
         let order = customise(CertificateSpec::actor(&Actor::Agent(DEVICE)));
         write(&path, &TestCa::new("agent").issue(&order).pem());
@@ -364,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clone_with_configured_id_does_not_use_the_originals_certificate() {
+    async fn clone_does_not_use_the_originals_certificate() {
         let (_dir, mut config) = config();
         let agent = agent_since(&mut config, 1);
         let original = Machine::from(DEVICE);
@@ -373,13 +348,14 @@ mod tests {
         assert!(agent.link.client().is_ok() && agent.status.lock().faults.is_empty());
         agent.link.disconnect();
 
-        let copy = Machine { copied_from: Some(DEVICE), ..original };
+        let mut copy = original;
+        copy.is_copy = true;
         let (certificate, _) = agent.ensure_certificate_for(&copy).await;
         assert_eq!(certificate, None);
         let refused = agent.link.client().unwrap_err().to_string();
         let fault = agent.status.lock().faults.first().cloned().unwrap();
         assert_eq!((fault.of.as_str(), &fault.what), ("certificate", &refused));
-        assert!(refused.contains("enrol --again"), "{refused}");
+        assert!(refused.contains("has to enrol as one"), "{refused}");
         assert!(!agent.status.lock().is_healthy(), "`status --check` says so");
     }
 

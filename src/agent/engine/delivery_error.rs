@@ -72,16 +72,13 @@ pub(super) const fn unavailable(what: String) -> DeliveryError {
 mod tests {
     use std::sync::Arc;
 
-    use holdfast_core::domain::DeviceId;
-
     use super::super::SharedStatus;
     use super::*;
     use crate::config::tests::{config, write};
 
     #[tokio::test]
     async fn damaged_spool_file_is_a_fault_until_it_is_removed() {
-        let (_dir, mut config) = config();
-        config.device_id = Some(DeviceId::from_bytes([7; 16]));
+        let (_dir, config) = config();
         let file = config.state_dir.join("spool/escrows/0000000000000001.sealed");
         write(&file, "HFSP");
         let mut agent = Agent::open(&config, SharedStatus::default()).unwrap();
@@ -99,8 +96,7 @@ mod tests {
 
     #[test]
     fn undeliverable_key_is_a_fault_until_it_is_accepted() {
-        let (_dir, mut config) = config();
-        config.device_id = Some(DeviceId::from_bytes([7; 16]));
+        let (_dir, config) = config();
         let agent = Agent::open(&config, SharedStatus::default()).unwrap();
         let faults = || agent.status.lock().faults.clone();
         let away = unavailable("nobody is there".to_owned());
@@ -119,8 +115,7 @@ mod tests {
 
     #[test]
     fn permanently_rejected_report_is_a_fault_until_one_is_accepted() {
-        let (_dir, mut config) = config();
-        config.device_id = Some(DeviceId::from_bytes([7; 16]));
+        let (_dir, config) = config();
         let agent = Agent::open(&config, SharedStatus::default()).unwrap();
         let faults = || agent.status.lock().faults.clone();
         for taken in [Some(Err("volumes[1].volume_id: is listed before")), None] {

@@ -110,7 +110,7 @@ impl Agent {
         secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let (mut protected, mut waiting) = (Vec::new(), Vec::new());
-        let of_another = WaitReason::OtherInstallation(OtherOwner::Active);
+        let of_another = WaitReason::OtherSystem(OtherOwner::Active);
         for report in reports.iter().filter(|report| report.waiting != of_another) {
             if report.protected
                 && matches!(report.waiting, WaitReason::Nothing | WaitReason::Tpm(_))

@@ -4,7 +4,7 @@
 //! keys are rotated last. After an interruption, one passphrase therefore unlocks every volume, the
 //! disclosed keys are still valid, and the request can be repeated.
 //!
-//! A passphrase authorises changes only to the volumes that it unlocks. This installation's recovery
+//! A passphrase authorises changes only to the volumes that it unlocks. This system's recovery
 //! key of a volume that the boot needs authorises changes to all such volumes, which the agent then
 //! unlocks with its own secrets.
 
@@ -67,7 +67,7 @@ impl Target {
 struct Plan {
     targets: Vec<Target>,
     left_out: Vec<LeftOut>,
-    /// True if the user typed this installation's recovery key of a volume that the boot needs.
+    /// True if the user typed this system's recovery key of a volume that the boot needs.
     has_boot_key: bool,
     /// The volumes whose recovery key the user typed.
     typed_keys: BTreeSet<VolumeId>,
@@ -318,7 +318,7 @@ impl Agent {
         Err(failure.unwrap_or_else(|| CliError::new(Exit::Denied, wrong)))
     }
 
-    /// Returns true if the user's key opened the very slot that this installation has verified. A
+    /// Returns true if the user's key opened the very slot that this system has verified. A
     /// volume that two systems share also has the other system's key, and a header can be replaced.
     fn is_own_key(&self, candidate: &Candidate) -> bool {
         let record = candidate.volume.id.and_then(|id| self.reconciler.volume_store().get(id));
@@ -340,7 +340,7 @@ impl Agent {
             |why: String, needs_secret| LeftOut { name: name.clone(), why, needs_secret };
         let failed = |error: VolumeError| left_out(error.to_string(), false);
         let slots = self.finder.passphrase_slots(&volume.path).await.map_err(failed)?;
-        // A volume without a key of this installation may belong to another system.
+        // A volume without a key of this system may belong to another system.
         let record = volume.id.and_then(|id| self.reconciler.volume_store().get(id));
         let may_use_own_secret = has_boot_key && record.is_some_and(|it| it.verification.is_some());
         let is_needed = slots.is_under_passphrase && (may_use_own_secret || !slots.has_key_file);

@@ -28,7 +28,7 @@ impl Agent {
         let prompt = |report: &VolumeReport| {
             let volume = found.iter().find(|volume| volume.path == report.path)?;
             let id = volume.id?;
-            if matches!(report.waiting, WaitReason::OtherInstallation(_)) {
+            if matches!(report.waiting, WaitReason::OtherSystem(_)) {
                 return None;
             }
             if report.waiting == WaitReason::Pin {

@@ -46,8 +46,8 @@ impl Agent {
         (self.reconciler.report_follows, self.reconciler.postpones_encryption) = (false, false);
         let mut reports = reports?;
         let is_postponed = reports.iter().any(|one| one.waiting == WaitReason::Report);
-        // Only the response to a report shows whether another installation relies on a key.
-        let is_unconfirmed = WaitReason::OtherInstallation(OtherOwner::Unconfirmed);
+        // Only the response to a report shows whether another system relies on a key.
+        let is_unconfirmed = WaitReason::OtherSystem(OtherOwner::Unconfirmed);
         let report = report
             || (self.reconciler.last_report_outcome().is_none()
                 && reports.iter().any(|one| one.waiting == is_unconfirmed));

@@ -23,7 +23,7 @@ pub(crate) enum ControlRequest {
         path: PathBuf,
         /// True if the TPM2 should unlock the volume.
         tpm2: bool,
-        /// True if the keys of another installation on the volume are to be replaced.
+        /// True if the keys of another system on the volume are to be replaced.
         #[serde(default)]
         take_over: bool,
     },

@@ -33,9 +33,6 @@ fn ended_sessions_survive_a_restart_but_not_cloning() {
     assert_eq!(listed(&LoginHistory::open(dir.path(), DEVICE)), expected);
     let other = DeviceId::from_bytes([8; 16]);
     assert!(LoginHistory::open(dir.path(), other).logins().is_empty());
-    history.set_device_id(other);
-    observe(&history, &[], 40);
-    assert_eq!(listed(&LoginHistory::open(dir.path(), other)), expected);
 }
 
 #[test]

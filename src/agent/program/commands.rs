@@ -42,7 +42,7 @@ pub(super) struct ProtectArgs {
     /// unlock the volume now
     #[arg(long)]
     tpm2: bool,
-    /// Remove the recovery key and the admin key of another installation from the volume, which is
+    /// Remove the recovery key and the admin key of another system from the volume, which is
     /// otherwise left unchanged
     #[arg(long)]
     take_over: bool,
@@ -177,7 +177,7 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
     let is_left_alone = |one: &&VolumeStatus| one.status == ProtectionStatus::NotManaged;
     if let Some(volume) = status.volume(&path).filter(is_left_alone) {
         let what = format!(
-            "{}. If this system is to manage the volume instead, repeat the command with --take-over, which removes the other installation's recovery key and admin key",
+            "{}. If this system is to manage the volume instead, repeat the command with --take-over, which removes the other system's recovery key and admin key",
             volume.summary
         );
         return Err(CliError::new(Exit::Conflict, what));

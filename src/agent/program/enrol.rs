@@ -24,7 +24,7 @@ pub(super) struct EnrolArgs {
     /// Set-up file from `holdfast token create`, or - for standard input
     #[arg(id = "setup-file", value_name = "FILE")]
     file: PathBuf,
-    /// Enrol even if the device is enrolled, or another machine has enrolled with its id
+    /// Enrol as a new device even if this machine is enrolled
     #[arg(long)]
     again: bool,
     /// Leave the enrolment to the next start of the service, as is needed for a disk image
@@ -46,8 +46,8 @@ impl EnrolArgs {
 #[derive(Debug, Serialize)]
 #[serde(tag = "enrolment", rename_all = "snake_case")]
 enum Outcome {
-    /// The command has obtained a certificate. `again` is true if the device had enrolled before.
-    Enrolled { device: DeviceId, not_after_ms: u64, again: bool },
+    /// The command has obtained a certificate.
+    Enrolled { device: DeviceId, not_after_ms: u64 },
     /// The device was enrolled before the command, so the token was not used.
     AlreadyEnrolled { device: DeviceId, not_after_ms: u64 },
     /// The service will enrol the device.
@@ -71,13 +71,8 @@ impl Show for SetupView {
                 .key_values([("device", device.to_string()), ("valid until", time(*until))])
         };
         let output = match &self.outcome {
-            Outcome::Enrolled { device, not_after_ms, again: false } => {
+            Outcome::Enrolled { device, not_after_ms } => {
                 certificate(device, not_after_ms)
-            }
-            Outcome::Enrolled { device, not_after_ms, again: true } => {
-                certificate(device, not_after_ms).line(
-                    "This device had enrolled before; that is recorded. If it was not reinstalled, another machine may use its id.",
-                )
             }
             Outcome::AlreadyEnrolled { device, not_after_ms } => certificate(device, not_after_ms)
                 .line("This device is enrolled already, so the token was not used (see --again)."),
@@ -134,14 +129,10 @@ pub(super) fn refuse_other_cluster(config: &Config, setup: &StagedSetup) -> Resu
 
 async fn enrol_now(config: &Config, setup: &StagedSetup, again: bool) -> Result<Outcome, CliError> {
     let machine_info = platform::machine().map_err(|error| CliError::failed(error.to_string()))?;
-    let machine = Machine::identify(config, &machine_info)
-        .map_err(|error| CliError::usage(error.to_string()))?;
+    let machine = Machine::identify(config, &machine_info);
     let mut known = None;
     if !again {
         refuse_other_cluster(config, setup)?;
-        if let Some(why) = machine.identity_conflict() {
-            return Err(CliError::new(Exit::Conflict, why));
-        }
         known = certificate(config, &machine)?;
     }
     let enrolled = async {
@@ -151,16 +142,15 @@ async fn enrol_now(config: &Config, setup: &StagedSetup, again: bool) -> Result<
             if SystemClock.now() < known.not_after {
                 return Ok(kept(known.not_after.as_millis()));
             }
-            // An enrolment would start a new installation, so the token is the last resort.
+            // An enrolment would create a new device, so the token is the last resort.
             match renew_expired(config, &known).await {
                 Ok(got) => return Ok(kept(got.not_after_ms)),
                 Err(error) if !is_final_refusal(&error) => return Err(error),
                 Err(_) => {}
             }
         }
-        let (machine, got) = enrol(config, &machine, &setup.file.token).await?;
-        let (device, not_after_ms) = (machine.device, got.not_after_ms);
-        Ok(Outcome::Enrolled { device, not_after_ms, again: got.re_enrolled })
+        let (_, got) = enrol(config, &machine, &setup.file.token).await?;
+        Ok(Outcome::Enrolled { device: got.device, not_after_ms: got.not_after_ms })
     };
     match enrolled.await {
         // The service would not enrol a device again that has a certificate.

@@ -1,4 +1,4 @@
-//! Decides whether this installation may change a volume. See [`crate::other_keys`].
+//! Decides whether this system may change a volume. See [`crate::other_keys`].
 
 use holdfast_core::domain::{VolumeId, VolumeKind};
 
@@ -22,7 +22,7 @@ where
     S: Servers + Sync,
     U: UnlockProvider,
 {
-    /// Returns the owner of a volume that this installation must leave unchanged; `None` if it may
+    /// Returns the owner of a volume that this system must leave unchanged; `None` if it may
     /// manage the volume and replace the keys on it.
     pub fn other_owner(&self, volume: &Volume) -> Option<OtherOwner> {
         let (id, keys) = (volume.id?, agent_keys(volume));
@@ -48,8 +48,8 @@ where
         (!is_abandoned && !is_unescrowed).then_some(OtherOwner::Unconfirmed)
     }
 
-    /// Returns true if one of the `keys` on a volume shows that this installation manages it. An
-    /// installation that takes a volume over may leave an admin key or a changed slot behind, so
+    /// Returns true if one of the `keys` on a volume shows that this system manages it. A
+    /// system that takes a volume over may leave an admin key or a changed slot behind, so
     /// these count only if no other recovery key is there.
     fn has_own_key(&self, volume: &Volume, id: VolumeId, keys: &[KeyName]) -> bool {
         let recovery = keys.iter().filter(|key| !key.is_admin());
@@ -63,7 +63,7 @@ where
         own.iter().any(is_intact) || (others.is_empty() && (!own.is_empty() || has_own_admin_key()))
     }
 
-    /// Returns true if the local state shows that this installation created a recovery key.
+    /// Returns true if the local state shows that this system created a recovery key.
     fn is_own(&self, id: VolumeId, key: KeyName) -> bool {
         let record = self.record(id, None);
         let verified = record.verification.map(|verification| verification.protector);
@@ -80,14 +80,14 @@ where
             || has_receipt()
     }
 
-    /// Returns the wait reason of a volume that belongs to another installation. A secret that was
+    /// Returns the wait reason of a volume that belongs to another system. A secret that was
     /// supplied for the volume is discarded once the servers have answered.
     pub(super) fn wait_for_owner(&self, volume: &Volume) -> Option<WaitReason> {
         let owner = self.other_owner(volume)?;
         if !self.postpones_encryption && self.delivery_error.is_none() {
             self.parts.unlocks.forget(volume);
         }
-        Some(WaitReason::OtherInstallation(owner))
+        Some(WaitReason::OtherSystem(owner))
     }
 
     /// Records an administrator's order to replace the keys that are on a volume now.

@@ -29,8 +29,8 @@ pub enum WaitReason {
     ExemptionEnd,
     /// The policy leaves the volume unencrypted for now, for this reason.
     Policy(String),
-    /// The volume has the keys of another installation, and stays unchanged.
-    OtherInstallation(OtherOwner),
+    /// The volume has the keys of another system, and stays unchanged.
+    OtherSystem(OtherOwner),
     /// The volume is waiting for a user to choose a startup PIN.
     Pin,
     /// The volume is waiting for its running encryption to finish.
@@ -78,7 +78,7 @@ impl WaitReason {
             Self::Person(why) | Self::Volume(why) | Self::Retry(why) | Self::Inspection(why) => {
                 Some(VolumeFailure::lossy(0, why))
             }
-            Self::OtherInstallation(owner @ OtherOwner::Unconfirmed) => {
+            Self::OtherSystem(owner @ OtherOwner::Unconfirmed) => {
                 Some(VolumeFailure::lossy(0, owner.reason()))
             }
             Self::Tpm(why) => Some(VolumeFailure::lossy(0, why)),
@@ -176,7 +176,7 @@ impl VolumeReport {
                 format!("{path} is being encrypted: {percent} %")
             }
             WaitReason::Person(why) | WaitReason::Policy(why) => format!("{is}; {why}"),
-            WaitReason::OtherInstallation(owner) => owner.summary(&self.path),
+            WaitReason::OtherSystem(owner) => owner.summary(&self.path),
             WaitReason::Tpm(why) => format!("{path} needs attention: {why}"),
             WaitReason::Pin => format!("{is}; {PIN_MESSAGE}"),
             WaitReason::Volume(why) => format!("{is}, and can't be changed now: {why}"),

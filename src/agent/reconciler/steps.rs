@@ -249,7 +249,7 @@ where
         if P::ENFORCES_POLICY {
             // The key is added now, and the recovery screen would ask for a key that no server has.
             self.parts.servers.check_available()?;
-            // After a crash, only this record shows that the key is not another installation's.
+            // After a crash, only this record shows that the key is not another system's.
             let mut record = self.record(id, None);
             record.adding = Some(version.get());
             self.parts.volume_store.put(record)?;

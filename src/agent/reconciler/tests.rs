@@ -8,7 +8,7 @@
 mod bitlocker;
 mod blockers;
 mod lost;
-mod other_installations;
+mod other_systems;
 mod rotation_requests;
 mod world;
 

@@ -20,7 +20,9 @@ impl Show for StatusView {
         let device = status.device_id.map_or_else(|| "-".to_owned(), |device| device.to_string());
         let enrolled = match &status.certificate {
             Some(certificate) => format!("yes, until {}", time(certificate.not_after_ms)),
-            None if status.device_id.is_none() => "not known yet".to_owned(),
+            None if status.device_id.is_none() && status.host_name.is_empty() => {
+                "not known yet".to_owned()
+            }
             None => "no: holdfast-agent enrol FILE".to_owned(),
         };
         let agent = if self.running {

@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 85] = [
+const ADMINISTRATOR: [&str; 86] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "ListHostNameMatches",
@@ -45,6 +45,7 @@ const ADMINISTRATOR: [&str; 85] = [
     "ListDevices",
     "ResolveDevice",
     "AddDeviceToGroup",
+    "RegisterDevice",
     "RemoveDeviceFromGroup",
     "CreateGroup",
     "DeleteGroup",

@@ -1,14 +1,15 @@
 //! `holdfast device enrol` and `holdfast cert renew-device`: obtain a device's certificate without
-//! the agent.
+//! the agent. `holdfast device register` creates a device's record without a token.
 
 use std::path::{Path, PathBuf};
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::setup_file::SetupFile;
+use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, ClientError, ErrorReason, NewCertificate};
 use holdfast_core::crypto::{DeviceKey, Leaf, certificate_pem};
-use holdfast_core::domain::{Actor, DeviceId, Fingerprint};
+use holdfast_core::domain::{Actor, DeviceId, Fingerprint, FirmwareUuid, GroupName, TokenId};
 use holdfast_core::tls::Identity;
 use serde::Serialize;
 
@@ -23,9 +24,9 @@ pub struct EnrolArgs {
     /// Set-up file with the enrolment token, from `holdfast token create`
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
-    /// Id of this device
-    #[arg(long, value_name = "UUID", value_parser = guid::<DeviceId>)]
-    device: DeviceId,
+    /// Firmware UUID of the machine, through which it inherits restrictions
+    #[arg(long, value_name = "UUID", value_parser = guid::<FirmwareUuid>)]
+    firmware_uuid: Option<FirmwareUuid>,
     /// Output directory for the certificate and its private key
     ///
     /// The private key is generated locally and never sent.
@@ -33,13 +34,66 @@ pub struct EnrolArgs {
     out: PathBuf,
 }
 
+/// Arguments of `holdfast device register`.
+#[derive(Debug, clap::Args)]
+pub struct RegisterArgs {
+    /// Device id
+    #[arg(value_parser = guid::<DeviceId>)]
+    device: DeviceId,
+    /// Add the device to this group
+    #[arg(long, value_name = "NAME")]
+    group: Option<GroupName>,
+    /// Certificate that the device may renew, although a restore has lost its record
+    #[arg(long, value_name = "sha256:HEX")]
+    certificate: Option<Fingerprint>,
+    /// Firmware UUID of the machine, through which it inherits restrictions
+    #[arg(long, value_name = "UUID", value_parser = guid::<FirmwareUuid>)]
+    firmware_uuid: Option<FirmwareUuid>,
+}
+
+pub(super) async fn register(context: &Context, args: RegisterArgs) -> CommandResult {
+    let RegisterArgs { device, group, certificate, firmware_uuid } = args;
+    let client = context.connection.client()?;
+    let changed =
+        client.register_device(device, group.as_ref(), certificate, firmware_uuid).await?;
+    context
+        .printer
+        .print(&ChangedView { what: format!("device {device} is registered"), changed })?;
+    Ok(Exit::Ok)
+}
+
 pub(super) async fn run(context: &Context, args: &EnrolArgs) -> CommandResult {
     let token = SetupFile::read_private(&args.token_file)?.token;
     let client = Client::open(context.connection.anonymous_options()?)?;
-    let target = CertificateTarget::prepare(&args.out, args.device)?;
+    let target = CertificateTarget::prepare(&args.out, pending_device(&args.out, token.id())?)?;
     let got =
-        client.enrol(&token, args.device, None, &target.key).await.map_err(with_retry_hint)?;
-    finish(context, target, args.device, got)
+        client.enrol(&token, args.firmware_uuid, &target.key).await.map_err(with_retry_hint)?;
+    finish(context, target, got)
+}
+
+/// Returns the id that an enrolment with this token is going to get, and saves its key in `out`.
+/// The key of an interrupted attempt is used again, so that it creates no second device.
+fn pending_device(out: &Path, token: TokenId) -> Result<DeviceId, CliError> {
+    create_private_dir(out)?;
+    let named = |key: &DeviceKey| {
+        let device = DeviceId::assigned(token, key.public_key());
+        (device, out.join(format!("agent-{device}.key")))
+    };
+    let unreadable = |error| CliError::failed(format!("{}: {error}", out.display()));
+    for entry in std::fs::read_dir(out).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
+        if path.extension().is_some_and(|kind| kind == "key")
+            && !path.with_extension("pem").exists()
+            && let Ok(key) = DeviceKey::from_pem(read_private(&path)?.as_bytes())
+            && named(&key).1 == path
+        {
+            return Ok(named(&key).0);
+        }
+    }
+    let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
+    let (device, path) = named(&key);
+    write_private(&path, key.expose_pem().as_bytes())?;
+    Ok(device)
 }
 
 pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
@@ -63,7 +117,7 @@ pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
         }
         error
     })?;
-    finish(context, target, device, got)
+    finish(context, target, got)
 }
 
 /// Adds a retry hint to the error of an enrolment or renewal whose outcome is unknown. A retry is
@@ -116,24 +170,18 @@ impl CertificateTarget {
     }
 }
 
-fn finish(
-    context: &Context,
-    target: CertificateTarget,
-    device: DeviceId,
-    got: NewCertificate,
-) -> CommandResult {
+fn finish(context: &Context, target: CertificateTarget, got: NewCertificate) -> CommandResult {
     let Some(first) = got.chain.first() else {
         return Err(CliError::failed("the answer holds no certificate"));
     };
     let file = OutFile::create(&target.certificate)?;
     file.write(certificate_pem(first).as_bytes())?;
     context.printer.print(&EnrolledView {
-        device,
+        device: got.device,
         certificate: target.certificate,
         private_key: target.private_key,
         fingerprint: Fingerprint::of(first).to_string(),
         not_after_ms: got.not_after_ms,
-        again: got.re_enrolled,
     })?;
     Ok(Exit::Ok)
 }
@@ -147,23 +195,16 @@ struct EnrolledView {
     private_key: PathBuf,
     fingerprint: String,
     not_after_ms: u64,
-    /// Whether the device had enrolled before.
-    again: bool,
 }
 
 impl Show for EnrolledView {
     fn text_output(&self) -> TextOutput {
-        let output = TextOutput::new().key_values([
+        TextOutput::new().key_values([
             ("device", self.device.to_string()),
             ("certificate", self.certificate.display().to_string()),
             ("private key", self.private_key.display().to_string()),
             ("fingerprint", self.fingerprint.clone()),
             ("valid until", time(self.not_after_ms)),
-        ]);
-        if self.again {
-            output.line("This device had enrolled before; that is recorded.")
-        } else {
-            output
-        }
+        ])
     }
 }

@@ -79,6 +79,8 @@ pub struct DeviceView {
     /// Whether the device has a TPM; `None` if it has not reported that.
     pub has_tpm: Option<bool>,
     pub serial_number: String,
+    /// The firmware UUID; empty if the machine has none, or only a placeholder.
+    pub firmware_uuid: String,
     /// The device's earlier host names, most recent first.
     pub former_host_names: Vec<String>,
     /// When several running machines were last found to act as the device; 0 if there is no
@@ -235,6 +237,7 @@ impl From<v1::Device> for DeviceView {
             model: device.model,
             has_tpm: device.has_tpm,
             serial_number: device.serial_number,
+            firmware_uuid: device.firmware_uuid,
             former_host_names: device.former_host_names,
             id_conflict_at_ms: device.id_conflict_at_ms,
             matched_by,
@@ -261,8 +264,8 @@ pub struct DeviceAnswerView {
     pub links: super::LinksView,
     /// The scheduled deletion that includes the device, if there is one.
     pub deletion: Option<super::DeletionView>,
-    /// The announced changes of the primary user, at most one for each installation.
-    pub primary_user_changes: Vec<super::PrimaryUserChangeView>,
+    /// The announced change of the primary user, if there is one.
+    pub primary_user_change: Option<super::PrimaryUserChangeView>,
     pub applied_index: u64,
     pub age_ms: u64,
 }
@@ -341,6 +344,7 @@ impl Show for DeviceAnswerView {
                 ("system", dash(&device.operating_system)),
                 ("hardware", dash(format!("{} {}", device.manufacturer, device.model).trim())),
                 ("serial number", dash(&device.serial_number)),
+                ("firmware UUID", dash(&device.firmware_uuid)),
                 ("users", dash(&device.users.join(", "))),
                 ("groups", dash(&device.groups.join(", "))),
                 ("first seen", time(device.first_seen_ms)),
@@ -357,7 +361,7 @@ impl Show for DeviceAnswerView {
             })
             .lines(self.links.lines())
             .lines(self.links.remedy())
-            .lines(self.primary_user_changes.iter().map(super::PrimaryUserChangeView::warning))
+            .lines(self.primary_user_change.iter().map(super::PrimaryUserChangeView::warning))
             .lines(self.deletion.as_ref().map(super::DeletionView::warning))
             .table(header, rows)
     }

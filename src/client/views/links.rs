@@ -33,7 +33,7 @@ impl fmt::Display for LinkedDeviceView {
 struct RestrictionSourceView {
     #[serde(flatten)]
     device: LinkedDeviceView,
-    /// The kind of link: `merge`, `disk` or `removable-drive`.
+    /// The kind of link: `merge`, `disk`, `firmware` or `removable-drive`.
     link: &'static str,
     /// The volume through which the restrictions are inherited; empty for a merge.
     volume_id: String,
@@ -45,6 +45,7 @@ struct RestrictionSourceView {
 
 const MERGE: &str = "merge";
 const DISK: &str = "disk";
+const FIRMWARE: &str = "firmware";
 const REMOVABLE_DRIVE: &str = "removable-drive";
 
 impl From<v1::RestrictionSource> for RestrictionSourceView {
@@ -52,6 +53,7 @@ impl From<v1::RestrictionSource> for RestrictionSourceView {
         let v1::RestrictionSource { volume_id, groups, dual_control, lost, hold, .. } = source;
         let link = match (volume_id.is_empty(), source.volume_only) {
             (true, _) => MERGE,
+            _ if source.firmware => FIRMWARE,
             (false, false) => DISK,
             (false, true) => REMOVABLE_DRIVE,
         };
@@ -66,6 +68,9 @@ impl fmt::Display for RestrictionSourceView {
         match self.link {
             MERGE => write!(out, "Has the restrictions of {device} through a merge")?,
             DISK => write!(out, "Has the restrictions of {device} through volume {volume_id}")?,
+            FIRMWARE => {
+                write!(out, "Has the restrictions of {device} through firmware UUID {volume_id}")?
+            }
             _ => write!(out, "Removable volume {volume_id} has the restrictions of {device}")?,
         }
         let groups = format!("groups {}", self.groups.join(", "));

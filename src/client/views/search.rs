@@ -12,6 +12,7 @@ pub(super) const fn match_kind(kind: v1::MatchKind) -> Option<&'static str> {
     match kind {
         v1::MatchKind::HostName => Some("host-name"),
         v1::MatchKind::SerialNumber => Some("serial-number"),
+        v1::MatchKind::FirmwareUuid => Some("firmware-uuid"),
         v1::MatchKind::VolumeId => Some("volume-id"),
         v1::MatchKind::FormerHostName => Some("former-host-name"),
         v1::MatchKind::Unspecified => None,

@@ -66,8 +66,7 @@ pub struct AuditRecord {
     pub request_id: Option<RequestId>,
     /// The device that the audited action concerned, if any.
     pub device: Option<DeviceId>,
-    /// The device's host name when the record was written; empty if none was known. If the record
-    /// names a key, it is the host name of the key's installation.
+    /// The device's host name when the record was written; empty if none was known.
     pub host_name: Text,
     /// The volume that the audited action concerned, if any.
     pub volume: Option<VolumeId>,

@@ -2,39 +2,27 @@
 
 use std::fmt;
 
-use super::{DeviceId, FieldError, GroupName, limits};
+use super::{FieldError, GroupName, limits};
 
 /// A certificate's public key: an uncompressed P-256 point (the byte 4, then x and y).
 pub type CertificateKey = [u8; 65];
 
 /// The devices that may use an enrolment token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum TokenBinding {
-    /// The enrolment token is valid once, for this device only.
-    Device(DeviceId),
-    /// The enrolment token is valid for up to `count` arbitrary devices, which join a group.
-    Group {
-        /// The group that is stored in the records of the enrolled devices.
-        name: GroupName,
-        count: u32,
-    },
+pub struct TokenBinding {
+    /// The group that the enrolled devices join.
+    pub group: GroupName,
+    /// The number of devices that may enrol.
+    pub count: u32,
 }
 
 impl TokenBinding {
     /// Creates an enrolment token binding for up to `count` devices of a group.
     pub fn group(name: GroupName, count: u32) -> Result<Self, FieldError> {
         if (1..=limits::MAX_DEVICES_PER_TOKEN).contains(&count) {
-            Ok(Self::Group { name, count })
+            Ok(Self { group: name, count })
         } else {
             Err(FieldError::new("count", format!("must be 1 to {}", limits::MAX_DEVICES_PER_TOKEN)))
-        }
-    }
-
-    /// Returns the total number of devices that may enrol with the token.
-    pub const fn count(&self) -> u32 {
-        match self {
-            Self::Device(_) => 1,
-            Self::Group { count, .. } => *count,
         }
     }
 }
@@ -43,10 +31,7 @@ impl TokenBinding {
 /// never change.
 impl fmt::Display for TokenBinding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Device(device) => write!(f, "device {device}"),
-            Self::Group { name, count } => write!(f, "{count} devices of group {name}"),
-        }
+        write!(f, "{} devices of group {}", self.count, self.group)
     }
 }
 
@@ -57,7 +42,7 @@ mod tests {
     #[test]
     fn token_device_count_must_be_within_limits() {
         let name: GroupName = "berlin".parse().unwrap();
-        assert_eq!(TokenBinding::group(name.clone(), 100_000).unwrap().count(), 100_000);
+        assert_eq!(TokenBinding::group(name.clone(), 100_000).unwrap().count, 100_000);
         for bad in [0, 100_001, u32::MAX] {
             assert_eq!(TokenBinding::group(name.clone(), bad).unwrap_err().field, "count");
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
-use super::FieldError;
+use super::{CertificateKey, FieldError};
 
 macro_rules! uuid_id {
     ($(#[$doc:meta])* $name:ident, $field:literal) => {
@@ -78,8 +78,12 @@ uuid_id!(
     TokenId, "token_id"
 );
 uuid_id!(
-    /// A device's id: its own UUID, never its host name.
+    /// A device's id, which the servers assign at enrolment or the configured agent CA certifies.
     DeviceId, "device_id"
+);
+uuid_id!(
+    /// The UUID in a machine's firmware. Any machine can claim any UUID, so it gives no access.
+    FirmwareUuid, "firmware_uuid"
 );
 uuid_id!(
     /// A volume's id: BitLocker's volume GUID or the LUKS UUID.
@@ -103,6 +107,29 @@ uuid_id!(
 
 /// The last four bytes of every device id that is derived from a host name.
 const NAME_DERIVED_SUFFIX: [u8; 4] = *b"name";
+/// The last four bytes of every device id that an enrolment assigns.
+const ASSIGNED_SUFFIX: [u8; 4] = *b"enrl";
+
+impl FirmwareUuid {
+    /// UUIDs that board manufacturers have left unchanged. No such list is complete.
+    const PLACEHOLDERS: [Uuid; 4] = [
+        Uuid::nil(),
+        Uuid::max(),
+        uuid::uuid!("03000200-0400-0500-0006-000700080009"),
+        uuid::uuid!("12345678-1234-5678-90ab-cddeefaabbcc"),
+    ];
+
+    /// Returns the UUID unless it is a known placeholder, in either byte order.
+    pub fn unless_placeholder(self) -> Option<Self> {
+        let orders = [self.0, Uuid::from_bytes_le(*self.as_bytes())];
+        (!orders.iter().any(|uuid| Self::PLACEHOLDERS.contains(uuid))).then_some(self)
+    }
+
+    /// Returns the UUID as the id of a built-in volume, as which it passes on restrictions.
+    pub const fn as_volume(self) -> VolumeId {
+        VolumeId::new(self.0)
+    }
+}
 
 impl DeviceId {
     /// Returns the id of a machine that an import knows only by its host name (with its domain, if
@@ -114,8 +141,22 @@ impl DeviceId {
         let mut hash = Sha256::new();
         hash.update("holdfast imported device v1\0");
         hash.update(host_name.to_ascii_lowercase());
+        Self::reserved(hash, NAME_DERIVED_SUFFIX)
+    }
+
+    /// Returns the id of the device that enrols with this token and public key. A retry gets the
+    /// same id from any server, and no caller can choose the result.
+    pub fn assigned(token: TokenId, public_key: &CertificateKey) -> Self {
+        let hash = Sha256::new_with_prefix("holdfast enrolled device v1\0");
+        Self::reserved(
+            hash.chain_update(token.as_bytes()).chain_update(public_key),
+            ASSIGNED_SUFFIX,
+        )
+    }
+
+    fn reserved(hash: Sha256, suffix: [u8; 4]) -> Self {
         let mut bytes = [0; 16];
-        let source = hash.finalize().into_iter().take(12).chain(NAME_DERIVED_SUFFIX);
+        let source = hash.finalize().into_iter().take(12).chain(suffix);
         bytes.iter_mut().zip(source).for_each(|(byte, from)| *byte = from);
         Self(uuid::Builder::from_custom_bytes(bytes).into_uuid())
     }
@@ -124,9 +165,9 @@ impl DeviceId {
     /// this id, and listings and reports omit it.
     pub const SETUP_CHECK: Self = Self::from_bytes(*b"holdfast-check\0\0");
 
-    /// Returns true if no machine may enrol under the id.
-    pub fn is_reserved(&self) -> bool {
-        *self == Self::SETUP_CHECK || self.is_name_derived()
+    /// Returns true if the id is in the range that is reserved for [`DeviceId::assigned`].
+    pub fn is_assigned(&self) -> bool {
+        self.0.get_version_num() == 8 && self.as_bytes().ends_with(&ASSIGNED_SUFFIX)
     }
 
     /// Returns true if the id is in the range that is reserved for [`DeviceId::of_name`].

@@ -53,7 +53,7 @@ pub const MAX_RECORDS_ERASED_PER_STEP: usize = 100;
 pub const MAX_DEVICE_VOLUMES: usize = 64;
 /// Maximum number of added key slots, and of removed ones, in one change of unlock methods.
 pub const MAX_CHANGED_KEY_SLOTS: usize = 32;
-/// Maximum number of changes of unlock methods per installation and day (UTC) of which the users
+/// Maximum number of changes of unlock methods per device and day (UTC) of which the users
 /// are notified. A device chooses its users, and could otherwise flood any mailbox.
 pub const MAX_UNLOCK_NOTIFICATIONS_PER_DAY: u32 = 5;
 /// Maximum number of key versions that one escrow may skip in a cluster that was restored.
@@ -69,10 +69,10 @@ pub const DEFAULT_RECORDS_PER_DEVICE: u64 = 200;
 /// Number of compliance reports that a device may send for each record that its rate limit allows.
 /// Each report occupies one slot of [`MAX_REMEMBERED_REQUESTS`].
 pub const REPORTS_PER_RECORD: u64 = 20;
-/// Maximum number of installations that are examined for one imported key because they report its
+/// Maximum number of devices that are examined for one imported key because they report its
 /// id or its host name. With more than this, the key is treated as being under dual control.
 pub const MAX_IMPORT_CLAIMANTS: usize = 64;
-/// Maximum number of host names and imported key ids that still connect an installation to imported
+/// Maximum number of host names and imported key ids that still connect a device to imported
 /// keys although it no longer reports them. The earliest ones are kept.
 pub const MAX_FORMER_CLAIMS: usize = 64;
 /// Maximum number of other devices that are examined for the restrictions of one key or device.
@@ -175,10 +175,6 @@ pub const AGENT_CERTIFICATE_DAYS: u32 = 90;
 /// Maximum number of earlier certificates, besides the newest, that a device can use for renewal.
 /// The device renewed each of them in the last third of its lifetime, or to move to a newer CA.
 pub const MAX_EARLIER_CERTIFICATES: usize = 4;
-/// Maximum number of replaced enrolments that are remembered per device id. Until two machines with
-/// the same id have both reported, which takes a few hours at most, this many can enrol with that
-/// id and receive their own id without another token.
-pub const MAX_REPLACED_ENROLMENTS: usize = 256;
 /// Number of request ids retained to detect retries. The oldest is evicted first.
 pub const MAX_REMEMBERED_REQUESTS: u64 = 65_536;
 /// Maximum number of keys in one disclosure, which covers the volumes that a boot needs.
@@ -265,7 +261,7 @@ pub const MAX_PERSON_CREDENTIALS: usize = 8;
 pub const MIN_ADMINISTRATOR_DAYS: u32 = 7;
 /// Maximum number of scheduled deletions. A restore cancels them all in one Raft log entry.
 pub const MAX_SCHEDULED_DELETIONS: u64 = 10_000;
-/// Maximum number of keys and installations that one Raft log entry deletes.
+/// Maximum number of keys that one Raft log entry deletes.
 pub const MAX_DELETED_RECORDS: usize = 200;
 /// Maximum number of audit records in one archive, which one Raft log entry drops.
 pub const MAX_ARCHIVED_RECORDS: usize = 2000;

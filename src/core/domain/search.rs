@@ -16,6 +16,7 @@ const UUID_DIGITS: usize = 32;
 pub enum MatchKind {
     HostName,
     SerialNumber,
+    FirmwareUuid,
     /// The id of one of the device's volumes: a LUKS UUID or a BitLocker volume GUID.
     VolumeId,
     /// A host name that the device reported before its current one.

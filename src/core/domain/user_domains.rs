@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use super::{FieldError, User, limits};
 
-/// The setting `self_service.users`: which users of an installation may obtain its keys.
+/// The setting `self_service.users`: which users of a device may obtain its keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum SelfServiceUsers {
     /// The assigned users if there are any, otherwise the configured users, otherwise the primary

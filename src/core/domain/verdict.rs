@@ -119,7 +119,7 @@ pub enum KeyEvidence {
     Moved,
     /// The servers have a key that may be on the volume, without a recent verification.
     Unverified,
-    /// The installation that escrowed a key has recently verified it on the volume.
+    /// The device that escrowed a key has recently verified it on the volume.
     Verified,
 }
 

@@ -26,7 +26,7 @@ named_enum! {
         Epoch = "Epoch",
         Exempt = "Exempt",
         Exemption = "Exemption",
-        Installation = "Installation",
+        Fingerprint = "Fingerprint",
         KeptUntil = "Kept Until",
         KeyStatus = "Key Status",
         LastContact = "Last Contact",
@@ -62,7 +62,6 @@ named_enum! {
         ReplacedById = "Replaced By ID",
         ReplacedOn = "Replaced",
         Replacement = "Replacement",
-        ReportedName = "Reported Name",
         Retired = "Retired",
         SerialNumber = "Serial Number",
         Unknown = "Unknown",
@@ -146,7 +145,7 @@ reports! {
     /// The report that lists the certificates that devices use and cannot renew, because a restore
     /// has lost their records.
     UnknownCertificates: "unknown-certificates" [
-        ComputerName, Installation, ReportedName, Problem, LastContact, DeviceId,
+        ComputerName, Fingerprint, Problem, LastContact, DeviceId,
     ];
     /// The report of how many devices complied with their policy on each day.
     OverTime: "compliance-over-time" [

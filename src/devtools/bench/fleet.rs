@@ -23,7 +23,7 @@ use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
 use holdfast_client::setup_file::SetupFile;
 use holdfast_client::{NewToken, with_causes};
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
-use holdfast_core::domain::{DeviceId, TokenBinding};
+use holdfast_core::domain::TokenBinding;
 use parking_lot::Mutex;
 use rand::Rng as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -164,7 +164,7 @@ async fn local(
     }
     let token = EnrolmentToken::generate(&mut system_rng());
     administrator.create_group(&"bench".parse()?).await?;
-    let binding = TokenBinding::Group { name: "bench".parse()?, count: args.devices };
+    let binding = TokenBinding { group: "bench".parse()?, count: args.devices };
     let new = NewToken { token, binding, ttl: Duration::from_secs(24 * 3600) };
     let token = administrator.issue_token(new).await?.setup.token;
     let list = |addresses: &str| addresses.split(',').map(str::to_owned).collect();
@@ -204,8 +204,7 @@ async fn measure(
     let before = UsageSample::of(&[]);
     let mut devices = Vec::new();
     for _ in 0..args.devices {
-        let id = DeviceId::new(Uuid::new_v4());
-        let device = FleetDevice::new(config, dir.join(id.to_string()), id);
+        let device = FleetDevice::new(config, dir.join(Uuid::new_v4().to_string()));
         devices.push(device.map_err(|error| CliError::failed(with_causes(&error)))?);
     }
     let mut phases = Vec::new();

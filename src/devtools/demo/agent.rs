@@ -12,7 +12,7 @@ use holdfast_client::views::report_heading;
 use holdfast_client::{Client, DisclosureRequest, KeyQuery, NewToken};
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::{
-    DeviceId, KeyVersion, OperatorName, ProtectorId, Reason, Role, Text, TokenBinding, User,
+    KeyVersion, OperatorName, ProtectorId, Reason, Role, Text, TokenBinding, User,
 };
 use holdfast_core::fs::private::replace_private;
 use holdfast_core::report::Report;
@@ -21,7 +21,6 @@ use secrecy::ExposeSecret as _;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
-use uuid::Uuid;
 
 use super::story::Narrator;
 use super::{LocalCluster, LocalOptions, STEP_TIMEOUT, wait_for};
@@ -96,9 +95,9 @@ async fn enrol(
 ) -> Result<Laptop, CliError> {
     story.begin("A laptop enrols with a one-time token")?;
     let failed = |error: std::io::Error| CliError::failed(error.to_string());
-    let device = DeviceId::new(Uuid::new_v4());
     let token = EnrolmentToken::generate(&mut system_rng());
-    let (binding, ttl) = (TokenBinding::Device(device), Duration::from_secs(3600));
+    let (binding, ttl) = (TokenBinding::group("laptops".parse()?, 1)?, Duration::from_secs(3600));
+    cluster.administrator()?.create_group(&binding.group).await?;
     let issued = cluster.administrator()?.issue_token(NewToken { token, binding, ttl }).await?;
     let file = dir.join("setup.toml");
     replace_private(&file, issued.setup.expose_text().as_bytes()).map_err(failed)?;
@@ -108,7 +107,6 @@ async fn enrol(
     for (key, value) in [("state_dir", dir.join("agent")), ("socket", dir.join("agent.sock"))] {
         config.insert(key.to_owned(), value.display().to_string().into());
     }
-    config.insert("device_id".to_owned(), device.to_string().into());
     config.insert("host_name".to_owned(), HOST_NAME.into());
     config.insert("users".to_owned(), toml::Value::Array(vec!["CORP\\alice".into()]));
     // The demonstration must not touch the disks of the machine that it runs on.
@@ -120,9 +118,9 @@ async fn enrol(
     config.insert("keys".to_owned(), keys.into());
     replace_private(&laptop.config, config.to_string().as_bytes()).map_err(failed)?;
     laptop.agent(&["enrol", &file.display().to_string()], "").await?;
-    story.note(format!(
-        "device {device}; its private key was generated on it and never leaves it"
-    ))?;
+    story.note(
+        "the servers have assigned its id; its private key was generated on it and never leaves it",
+    )?;
     story.pass()?;
     Ok(laptop)
 }

@@ -4,8 +4,8 @@ use std::fmt;
 
 use holdfast_client::console::shell_quoted;
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditCode, AuditOutcome, AuditRecord, CallerKind, Detail, Grantee,
-    KeyVersion, SettingDefinition, SettingKind,
+    Actor, AuditAction, AuditCode, AuditOutcome, AuditRecord, CallerKind, Detail, DeviceId,
+    Grantee, KeyVersion, SettingDefinition, SettingKind,
 };
 
 /// A command line that repeats a change, or that makes up for its loss.
@@ -28,10 +28,8 @@ impl<'a> Remedy<'a> {
     pub(super) fn of(record: &'a AuditRecord) -> Option<Self> {
         use AuditAction::*;
         let is_automatic = matches!(record.caller_kind, CallerKind::Node | CallerKind::Agent);
-        // Servers and agents do their own work again, but an enrolment's group is lost.
-        if record.outcome != AuditOutcome::Ok
-            || is_automatic && !matches!(record.action, Enrol | EnrolAgain)
-        {
+        // Servers and agents do their own work again, but an enrolment is lost.
+        if record.outcome != AuditOutcome::Ok || is_automatic && record.action != Enrol {
             return None;
         }
         let (details, run) = (&record.details, |subcommand| Self::new(record, subcommand));
@@ -70,16 +68,22 @@ impl<'a> Remedy<'a> {
             }
             AgentCa => run("cert agent-ca create")
                 .flag("--replace", details.number(Detail::AgentCa) > Some(1)),
+            // In 0.1.0, these concerned one of several enrolments under an id. Repeating them for
+            // the whole device would give access to the keys of the others.
+            EnrolAgain => return None,
+            GroupAdd if details.has(Detail::Installation) => return None,
+            TokenIssue if record.device.is_some() => return None,
             TokenIssue => run("token create")
-                .options("--device", record.device)
                 .options("--group", details.get(Detail::Group))
                 .options("--count", details.get(Detail::Devices))
                 .duration("--ttl", Detail::Seconds),
-            Enrol | EnrolAgain | GroupAdd => run("device group add").placement(),
             GroupCreate => run("device group create").detail(Detail::Group),
             GroupDelete => run("device group delete").detail(Detail::Group),
+            Enrol | DeviceRegister => run("device register").registration(),
+            GroupAdd if details.has(Detail::Certificate) => run("device register").registration(),
+            GroupAdd => run("device group add").detail(Detail::Group).device(),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
-            UserAssign => run("device user add").installation_user(),
+            UserAssign => run("device user add").device().required("user", record.user.as_ref()),
             UserRemove => run("device user remove").device().required("user", record.user.as_ref()),
             // The restored cluster does not know that the key was disclosed. An imported key does
             // not have the id that the agent gives its volume.
@@ -150,6 +154,12 @@ impl<'a> Remedy<'a> {
     /// Returns the command that creates a group which the record names.
     pub(super) fn create_group(record: &'a AuditRecord, group: &str) -> Self {
         Self::new(record, "device group create").argument(group)
+    }
+
+    /// Returns the command that creates the record of a device of the configured agent CA, which
+    /// the command for `record` needs.
+    pub(super) fn register(record: &'a AuditRecord, device: DeviceId) -> Self {
+        Self::new(record, "device register").argument(device)
     }
 
     /// Returns true if one command changed the setting of `next` together with this remedy's. They
@@ -298,25 +308,13 @@ impl<'a> Remedy<'a> {
         }
     }
 
-    /// Adds the group, the device and the installation whose certificate is adopted. Without the
-    /// installation, the group of an impostor's token would cover all keys of the device.
-    fn placement(self) -> Self {
-        let record = self.record;
-        let is_enrolment = record.action != AuditAction::GroupAdd;
-        let with_group = if is_enrolment && !record.details.has(Detail::Group) {
-            self.lacks_argument("GROUP", "the device's group, which its enrolment did not name")
-        } else {
-            self.detail(Detail::Group)
-        };
-        let installation = if is_enrolment { Detail::Certificate } else { Detail::Installation };
-        with_group.device().options("--installation", record.details.get(installation))
-    }
-
-    fn installation_user(self) -> Self {
-        let record = self.record;
+    /// Adds the device, and its group, certificate and firmware UUID as far as the record has them.
+    fn registration(self) -> Self {
+        let details = &self.record.details;
         self.device()
-            .required("user", record.user.as_ref())
-            .options("--installation", record.details.get(Detail::Installation))
+            .options("--group", details.get(Detail::Group))
+            .options("--certificate", details.get(Detail::Certificate))
+            .options("--firmware-uuid", details.get(Detail::FirmwareUuid))
     }
 
     fn exemption(self) -> Self {

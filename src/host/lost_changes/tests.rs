@@ -58,8 +58,12 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
     let expected = [
         "holdfast device group create berlin".to_owned(),
         "holdfast token create --group berlin --count 5 --ttl 1h".to_owned(),
-        format!("holdfast device group add vip {} --installation {}", device(1), enrolled(1)),
-        format!("holdfast device group add berlin {} --installation {}", device(2), enrolled(2)),
+        format!("holdfast device register {} --group vip --certificate {}", device(1), enrolled(1)),
+        format!(
+            "holdfast device register {} --group berlin --certificate {}",
+            device(2),
+            enrolled(2)
+        ),
         format!("holdfast device rotate {} --volume {}", device(1), volume(1)),
         "holdfast user grant operator/rita auditor".to_owned(),
     ];
@@ -138,9 +142,8 @@ fn repeated_enrolments_and_automatic_merges_give_no_more_access_than_the_origina
     let merge = CommandBody::MergeDevice { old: device(1), new: device(2), automatic: true };
     assert_eq!(command_of(&record_of(merge)), "holdfast device merge --imported --yes");
     let records = accepted_records();
-    let again = records.iter().find(|record| record.action == AuditAction::EnrolAgain).unwrap();
-    let installation = again.details.get(Detail::Certificate).unwrap();
-    assert!(command_of(again).ends_with(&format!("--installation {installation}")));
+    let enrol = records.into_iter().find(|record| record.action == AuditAction::Enrol).unwrap();
+    assert!(Remedy::of(&AuditRecord { action: AuditAction::EnrolAgain, ..enrol }).is_none());
 }
 
 const HOSTILE: &str = "-it's $(false) \"for\" `x`; of group \\";
@@ -150,7 +153,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
     use CommandBody as Body;
     let (reason, eve) = (|| name(HOSTILE), User::new("CORP", "o'eve").unwrap());
     let fingerprint = Fingerprint::of(b"certificate");
-    let assignment = UserChange { device: device(1), installation: fingerprint, user: eve.clone() };
+    let assignment = UserChange { device: device(1), user: eve.clone() };
     let person = DataSubject { user: eve.clone(), logins: [operator("eve")].into() };
     let Body::Rekey(split) = rekey(1, 2, 1) else { unreachable!() };
     let mut bodies = vec![
@@ -165,7 +168,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
         renew_signer("a", "b"),
         agent_ca(2, 2),
         issue_for(2, group("berlin", 5)),
-        issue_for(3, TokenBinding::Device(device(1))),
+        register(5, "vip"),
         add_to_group(1, "vip"),
         remove_from_group(1, "vip"),
         Body::AssignUser(assignment),
@@ -221,8 +224,7 @@ fn accepted_records() -> Vec<AuditRecord> {
     rig.accept(operator(ROOT), grant("mia", Role::DataMigration));
     rig.accept(operator(ROOT), edit(&[("mail.server", "smtp://a"), ("mail.password", "sealed")]));
     busy_day(&mut rig);
-    rig.accept(operator(ROOT), issue_for(3, TokenBinding::Device(device(1))));
-    rig.accept(node(1), enrol_of(3, 1, 3, 3));
+    rig.accept(node(1), enrol_on(firmware(3), 2, 3, 3));
     rig.accept(operator("mia"), CommandBody::Escrow(escrow_of(4, 4, 4, 0, 1)));
     rig.accept(operator(ROOT), propose_mass_recovery(60));
     rig.accept(operator("ruth"), CommandBody::ConfirmMassRecovery(1));
@@ -264,8 +266,7 @@ fn only_commands_that_need_a_file_or_an_unrecorded_group_are_incomplete() {
     use AuditAction::*;
     let records = repeatable_records();
     let incomplete = records.iter().filter(|one| !Remedy::of(one).unwrap().missing.is_empty());
-    let expected =
-        [Rekey, Rekey, SignerRenew, CompliancePolicy, SettingChange, EnrolAgain, Escrow, Import];
+    let expected = [Rekey, Rekey, SignerRenew, CompliancePolicy, SettingChange, Escrow, Import];
     assert_eq!(incomplete.map(|record| record.action).collect::<Vec<_>>(), expected);
 }
 

@@ -15,6 +15,7 @@ use holdfast_core::crypto::{BackupKey, RootKeyId};
 use holdfast_core::domain::{Actor, ClusterId, NodeId, RequestId, Text, Timestamp};
 use holdfast_core::fs::{Fs, OpenMode};
 use holdfast_proto::v1::SnapshotProgress;
+use holdfast_state::conversion::{self, Conversion};
 use holdfast_state::{
     Command, CommandBody, Entry, FenceStep, FormerServer, Machine, Position, Rejection, StateMeta,
     StateVersion, StoreError, Table, codec, query,
@@ -142,6 +143,7 @@ pub struct PendingRestore {
     data_dir: DataDir,
     snapshots: Snapshots,
     records: BTreeMap<Table, u64>,
+    conversion: Option<Conversion>,
     state_store: Arc<StateStore>,
 }
 
@@ -165,14 +167,20 @@ impl PendingRestore {
             return Err(RestoreError::InsufficientSpace { needed, free });
         }
         let state_store = StateStore::open(&data_dir.state_store(), StateStoreOptions::default())?;
-        let records = load(&state_store, &target, size, content)?;
+        let (records, is_old) = load(&state_store, &target, size, content)?;
+        let conversion = is_old.then(|| conversion::convert(&state_store)).transpose()?;
         let state_store = Arc::new(state_store);
-        Ok(Self { fs, target, data_dir, snapshots, records, state_store })
+        Ok(Self { fs, target, data_dir, snapshots, records, conversion, state_store })
     }
 
     /// Returns the number of records that the backup has in `table`.
     pub fn record_count(&self, table: Table) -> u64 {
         self.records.get(&table).copied().unwrap_or_default()
+    }
+
+    /// Returns the results of the conversion; `None` unless the backup is of 0.1.0.
+    pub const fn conversion(&self) -> Option<&Conversion> {
+        self.conversion.as_ref()
     }
 
     /// Returns the restored state store.
@@ -291,18 +299,18 @@ fn done(submit: impl FnOnce(DurableCallback) -> Result<(), WalError>) -> Result<
 }
 
 /// Loads a snapshot of `size` bytes into an empty state store, if `target` may restore it. Returns
-/// the number of records in each table.
+/// the number of records in each table, and whether they are of 0.1.0.
 fn load(
     store: &StateStore,
     target: &RestoreTarget,
     size: u64,
     content: &mut dyn Read,
-) -> Result<BTreeMap<Table, u64>, RestoreError> {
+) -> Result<(BTreeMap<Table, u64>, bool), RestoreError> {
     let of_backup = |error| match error {
         SnapshotError::Io(error) => RestoreError::Unreadable(error),
         other => other.into(),
     };
-    let converted = to_current_format(&mut *content).map_err(RestoreError::Unreadable)?;
+    let (converted, is_old) = to_current_format(&mut *content).map_err(RestoreError::Unreadable)?;
     let reader = SnapshotReader::new(Box::new(converted), size, Path::new("in the backup"));
     let reader = reader.map_err(of_backup)?;
     let meta = reader.state_meta();
@@ -321,7 +329,7 @@ fn load(
     loaded.map_err(of_backup)?;
     // Reading to the end also authenticates the backup's last chunk.
     match content.read(&mut [0]).map_err(RestoreError::Unreadable)? {
-        0 => Ok(counts),
+        0 => Ok((counts, is_old)),
         _ => Err(RestoreError::Size),
     }
 }

@@ -139,18 +139,11 @@ fn search_returns_at_most_20_missing_keys() {
 }
 
 #[test]
-fn neither_another_installation_nor_an_unplugged_drive_makes_a_key_look_dead() {
+fn an_unplugged_drive_does_not_make_a_key_look_dead() {
     let mut rig = with_verified_key();
     report(&mut rig, Vec::new());
     let unplugged = summary(&rig, 1);
     assert_eq!((unplugged.status, unplugged.volume_gone), (KeyStatus::Verified(at(5)), true));
-    let body = CommandBody::ReportCompliance(report_of(1, vec![inspected(&[], None)]));
-    rig.send_with(agent(1), certificate(9), 7, body).outcome.unwrap();
-    assert_eq!((summary(&rig, 1).status, has_lost_key(&rig)), (KeyStatus::NotVerified, false));
-    report(&mut rig, vec![inspected(&[], None)]);
-    assert!(has_lost_key(&rig));
-    report(&mut rig, vec![compliance(2, EncryptionState::Encrypted)]);
-    assert!(!has_lost_key(&rig), "a gone volume does not affect the verdict");
 }
 
 #[test]

@@ -8,7 +8,7 @@ use holdfast_core::domain::{
 use holdfast_proto::v1;
 use holdfast_report::{GroupSummary, HostNameMatch};
 use holdfast_state::query::{self, DeviceEvaluation, NamePurpose};
-use holdfast_state::{CommandBody, Denial, Identity, Volume};
+use holdfast_state::{CommandBody, Denial, Registration, Volume};
 
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
@@ -24,6 +24,7 @@ handlers! {
     ListDevices(ListDevicesRequest) => devices;
     ResolveDevice(ResolveDeviceRequest) => resolve_device;
     AddDeviceToGroup(AddDeviceToGroupRequest);
+    RegisterDevice(RegisterDeviceRequest);
     RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
     OrderRotation(OrderRotationRequest);
     ListHostNameMatches(ListHostNameMatchesRequest) => host_name_matches;
@@ -151,9 +152,9 @@ impl Api {
         let (device, read) = self.context.device(&permit, device, stale).await?;
         let links = self.context.device_links(&permit, device.device.clone()).await?;
         let deletion = self.context.deletion_of(&device.device)?;
-        let changes = self.context.primary_user_changes(device.device.id).await?;
+        let change = self.context.primary_user_change(device.device.id).await?;
         Ok(v1::GetDeviceResponse {
-            primary_user_changes: changes.iter().map(super::users::encode_change).collect(),
+            primary_user_change: change.as_ref().map(super::users::encode_change),
             deletion: deletion.as_ref().map(super::deletion::encode_deletion),
             links: Some(super::links::encode_links(&links)),
             device: Some(encode_device(&device)),
@@ -231,8 +232,18 @@ impl ApiRequest for v1::ListDevicesRequest {
 
 parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
     let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
-    let installation = decode::optional_id("installation_id", &request.installation_id)?;
-    Ok((id, CommandBody::AddToGroup { device, group, installation }))
+    Ok((id, CommandBody::AddToGroup { device, group }))
+});
+
+parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let registration = Registration {
+        device: decode::id("device_id", &request.device_id)?,
+        group: decode::optional_id("group", &request.group)?,
+        certificate: decode::optional_id("certificate", &request.certificate)?,
+        firmware_uuid: decode::optional_id("firmware_uuid", &request.firmware_uuid)?,
+    };
+    Ok((id, CommandBody::RegisterDevice(registration)))
 });
 
 parser!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
@@ -335,7 +346,8 @@ fn encode_device(known: &KnownDevice) -> v1::Device {
         first_seen_ms: device.first_seen.as_millis(),
         last_contact_ms: device.last_contact.as_millis(),
         groups: encode::names(groups),
-        shared: device.identity == Identity::Shared,
+        shared: device.is_shared,
+        firmware_uuid: device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default(),
         compliance_status: encode::compliance_status(judged.verdict.status).into(),
         reasons: judged.verdict.codes.iter().collect(),
     }

@@ -7,9 +7,8 @@ use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_client::rpc;
 use holdfast_core::crypto::{CertificateError, EnrolmentToken, not_after};
-use holdfast_core::domain::{DeviceId, FieldError, RequestId, TokenBinding, TokenId, limits};
+use holdfast_core::domain::{FieldError, FirmwareUuid, RequestId, TokenBinding, TokenId, limits};
 use holdfast_core::tls::PeerCertificates;
-use holdfast_proto::v1::issue_token_request::Binding;
 use holdfast_proto::{Rpc as _, v1};
 use holdfast_state::{CommandBody, IssueToken, Token, query};
 use tonic::Request;
@@ -39,13 +38,12 @@ async fn enrol(
     request: Request<Bytes>,
 ) -> Result<Responses, CallError> {
     let address = remote_address(&request);
-    let (id, device, token, csr) =
+    let (id, firmware_uuid, token, csr) =
         rpc::decode::<v1::EnrolRequest>(request.into_inner())?.parse()?;
     tracing::Span::current().record("action", "Enrol");
-    let issued = service.enrol(id, &token, device, address, &csr).await?;
+    let issued = service.enrol(id, &token, firmware_uuid, address, &csr).await?;
     Ok(dispatch::unary::<v1::EnrolRequest>(v1::EnrolResponse {
         not_after_ms: issued.not_after.as_millis(),
-        again: issued.reenrolled,
         position: Some(encode::position(issued.position)),
         chain: issued.chain.into(),
     }))
@@ -86,9 +84,9 @@ impl Api {
     async fn renew(
         &self,
         permit: Permit,
-        (id, own_id, csr): (RequestId, Option<DeviceId>, Bytes),
+        (id, csr): (RequestId, Bytes),
     ) -> Result<v1::RenewCertificateResponse, ServiceError> {
-        let issued = self.enrolment.renew(&permit, id, own_id, &csr).await?;
+        let issued = self.enrolment.renew(&permit, id, &csr).await?;
         Ok(v1::RenewCertificateResponse {
             not_after_ms: issued.not_after.as_millis(),
             position: Some(encode::position(issued.position)),
@@ -143,20 +141,15 @@ impl Api {
     }
 }
 
-parser!(
-    v1::EnrolRequest,
-    (RequestId, (DeviceId, Option<DeviceId>), EnrolmentToken, Bytes),
-    |request| {
-        let id = decode::request_id(&request.request_id)?;
-        let device = decode::id("device_id", &request.device_id)?;
-        let shared_id = decode::optional_id("shared_device_id", &request.shared_device_id)?;
-        Ok((id, (device, shared_id), decode::id("token", &request.token)?, request.csr))
-    }
-);
-
-parser!(v1::RenewCertificateRequest, (RequestId, Option<DeviceId>, Bytes), |request| {
+parser!(v1::EnrolRequest, (RequestId, Option<FirmwareUuid>, EnrolmentToken, Bytes), |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, decode::optional_id("device_id", &request.device_id)?, request.csr))
+    let firmware_uuid = decode::optional_id("firmware_uuid", &request.firmware_uuid)?;
+    Ok((id, firmware_uuid, decode::id("token", &request.token)?, request.csr))
+});
+
+parser!(v1::RenewCertificateRequest, (RequestId, Bytes), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, request.csr))
 });
 
 parser!(v1::RenewExpiredCertificateRequest, ExpiredRenewal, |request| {
@@ -187,13 +180,9 @@ parser!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
     if !limits::TOKEN_TTL_MS.contains(&request.ttl_ms) {
         return Err(FieldError::new("ttl_ms", "must be from a minute to 90 days").into());
     }
-    let binding = match decode::required("binding", request.binding)? {
-        Binding::DeviceId(device) => TokenBinding::Device(decode::id("device_id", &device)?),
-        Binding::Group(group) => {
-            let name = decode::id("group.name", &group.name)?;
-            TokenBinding::group(name, group.count).map_err(decode::at("group.count"))?
-        }
-    };
+    let group = decode::required("group", request.group)?;
+    let name = decode::id("group.name", &group.name)?;
+    let binding = TokenBinding::group(name, group.count).map_err(decode::at("group.count"))?;
     let id = decode::id("token_id", &request.token_id)?;
     Ok((request_id, IssueToken { id, digest, binding, ttl_ms: request.ttl_ms }))
 });
@@ -216,15 +205,10 @@ fn encode_ca(ca: AgentCaView) -> Result<v1::AgentCa, ServiceError> {
 }
 
 fn encode_token(token: &Token) -> v1::EnrolmentToken {
-    let (device_id, group) = match &token.binding {
-        TokenBinding::Device(device) => (device.to_string(), String::new()),
-        TokenBinding::Group { name, .. } => (String::new(), name.to_string()),
-    };
     v1::EnrolmentToken {
         token_id: token.id.to_string(),
-        device_id,
-        group,
-        count: token.binding.count(),
+        group: token.binding.group.to_string(),
+        count: token.binding.count,
         used: token.used,
         issued_by: token.issued_by.to_string(),
         issued_at_ms: token.issued_at.as_millis(),

@@ -59,7 +59,7 @@ conversions! {
     /// Converts a volume kind between its domain and protobuf enums.
     volume_kind: VolumeKind { OperatingSystem, FixedData, RemovableData }
     /// Converts the attribute that a search matched between its domain and protobuf enums.
-    match_kind: MatchKind { HostName, SerialNumber, VolumeId, FormerHostName }
+    match_kind: MatchKind { HostName, SerialNumber, VolumeId, FormerHostName, FirmwareUuid }
     /// Converts a user's role between its domain and protobuf enums.
     role: Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
     /// Converts a device's compliance status between its domain and protobuf enums.

@@ -39,6 +39,7 @@ pub(super) fn encode_links(links: &DeviceLinks) -> v1::DeviceLinks {
     let restricted_by = links.restricted_by.iter().map(|source| v1::RestrictionSource {
         device: Some(encode_device(&source.device)),
         volume_id: volume_id(source.link),
+        firmware: matches!(source.link, Link::Firmware(_)),
         volume_only: matches!(source.link, Link::RemovableDrive(_)),
         groups: source.groups.iter().map(ToString::to_string).collect(),
         dual_control: source.dual_control,
@@ -70,6 +71,8 @@ fn encode_device(device: &LinkedDevice) -> v1::LinkedDevice {
 fn volume_id(link: Link) -> String {
     match link {
         Link::Merge => String::new(),
-        Link::Disk(volume) | Link::RemovableDrive(volume) => volume.to_string(),
+        Link::Disk(volume) | Link::Firmware(volume) | Link::RemovableDrive(volume) => {
+            volume.to_string()
+        }
     }
 }

@@ -1,10 +1,10 @@
-//! The calls of `holdfast.v1.DeviceService` about the users of installations.
+//! The calls of `holdfast.v1.DeviceService` about the users of devices.
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{DeviceId, FieldError};
 use holdfast_proto::v1;
 use holdfast_service::ServiceError;
-use holdfast_state::query::{self, InstallationSummary, PrimaryUserChange, UserSummary};
+use holdfast_state::query::{self, PrimaryUserChange, UserSummary};
 use holdfast_state::{CommandBody, UserChange, UserRemoval};
 
 use super::api::Api;
@@ -25,11 +25,11 @@ impl Api {
         let found = self
             .context
             .read_device(&permit, device, move |view| {
-                query::installations(view, device, &excluded, &domains, now)
+                query::device_users(view, device, &excluded, &domains, now)
             })
             .await?
             .ok_or(ServiceError::NoSuchDevice)?;
-        Ok(v1::ListDeviceUsersResponse { installations: found.iter().map(installation).collect() })
+        Ok(v1::ListDeviceUsersResponse { users: found.iter().map(user).collect() })
     }
 }
 
@@ -41,7 +41,6 @@ parser!(v1::AssignUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let change = UserChange {
         device: decode::id("device_id", &request.device_id)?,
-        installation: decode::id("installation_id", &request.installation_id)?,
         user: decode::named_user(request.user.unwrap_or_default())?,
     };
     check_assignable(&change)?;
@@ -70,26 +69,15 @@ fn check_assignable(change: &UserChange) -> Result<(), FieldError> {
 /// Encodes an announced change of the primary user.
 pub(super) fn encode_change(change: &PrimaryUserChange) -> v1::PrimaryUserChange {
     v1::PrimaryUserChange {
-        installation_id: change.installation.to_string(),
         user: Some(encode::user(&change.user)),
         replaced: change.replaced.as_ref().map(encode::user),
         due_at_ms: change.due_at.as_millis(),
     }
 }
 
-fn installation(installation: &InstallationSummary) -> v1::Installation {
-    v1::Installation {
-        installation_id: installation.id.to_string(),
-        host_name: installation.host_name.to_string(),
-        current: installation.is_current,
-        users: installation.users.iter().map(user).collect(),
-        protector_ids: installation.keys.iter().map(ToString::to_string).collect(),
-    }
-}
-
-fn user(summary: &UserSummary) -> v1::InstallationUser {
+fn user(summary: &UserSummary) -> v1::DeviceUser {
     let entry = &summary.entry;
-    v1::InstallationUser {
+    v1::DeviceUser {
         user: Some(encode::user(&entry.user)),
         assigned: entry.is_assigned(),
         configured: entry.is_configured,

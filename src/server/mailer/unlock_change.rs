@@ -11,7 +11,7 @@ pub(super) fn is_notified(record: &AuditRecord) -> bool {
     record.action == AuditAction::UnlockChange && record.details.has(Detail::Notification)
 }
 
-/// Returns the mail for each user of the installation that reported the change.
+/// Returns the mail for each user of the device that reported the change.
 pub(super) fn compose(
     mailer: &Mailer,
     context: &Context,
@@ -19,7 +19,7 @@ pub(super) fn compose(
 ) -> Result<Vec<Mail>, ServiceError> {
     let computer = computer(&record.host_name);
     let subject = format!("The ways to unlock {computer} were changed");
-    let (users, domains) = (context.users_of_installation(record)?, context.mail_domains()?);
+    let (users, domains) = (context.users_of_device(record)?, context.mail_domains()?);
     Ok(mailer.address_to_each(&subject, &body(record, &computer), &users, &domains))
 }
 

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use holdfast_auth::Operation;
 use holdfast_client::ErrorReason;
 use holdfast_client::setup_file::SetupFile;
-use holdfast_client::views::{DeviceView, describe_installation};
+use holdfast_client::views::DeviceView;
 use holdfast_core::domain::FieldError;
 use holdfast_proto::v1;
 use http::StatusCode;
@@ -78,9 +78,6 @@ impl<'a> Request<'a> {
         action.back.clone_into(&mut page.frame.path);
         form = form.with(action.fields, &self.values).with(&[Field::hidden("back")], &self.values);
         form = portal.with_groups(person, &mut page, form, (action, &self.values)).await?;
-        if action.operation == Operation::AssignUser {
-            form = form.offer("installation_id", self.installation_options().await?.into_iter());
-        }
         let (request_id, device) = (String::new(), "");
         let call = Call { portal, person, form: &self.values, request_id, device };
         call.offer_people(action.operation, &mut form).await?;
@@ -105,18 +102,6 @@ impl<'a> Request<'a> {
         page.form(form);
         let status = errors.first().map_or(StatusCode::OK, |(_, failure)| failure.status);
         Ok((status, page).into_response())
-    }
-
-    /// Returns the installations to which a user can be assigned. Of several, none is preselected.
-    async fn installation_options(&self) -> Result<Vec<(String, String)>, Failure> {
-        let [device] = self.devices.as_slice() else {
-            return Ok(vec![(String::new(), "The only installation of each device".to_owned())]);
-        };
-        let all = self.portal.installations(self.person, device).await?;
-        let none = (all.len() != 1).then(|| (String::new(), "Choose an installation".to_owned()));
-        let options =
-            all.iter().map(|one| (one.installation_id.clone(), describe_installation(one)));
-        Ok(none.into_iter().chain(options).collect())
     }
 
     /// Adds the devices that the action is about, as the servers know them.

@@ -136,16 +136,6 @@ impl Portal {
         Ok((status.clone(), status.into()))
     }
 
-    /// Returns a device's installations that have reported, the current one first.
-    pub(super) async fn installations(
-        &self,
-        person: &PortalUser,
-        device_id: &str,
-    ) -> Result<Vec<v1::Installation>, Failure> {
-        let request = v1::ListDeviceUsersRequest { device_id: device_id.to_owned() };
-        Ok(self.call(person, request).await?.installations)
-    }
-
     /// Returns the device that a name selects for a change, if any, and the records that match.
     pub(super) async fn resolve_device(
         &self,

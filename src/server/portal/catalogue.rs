@@ -91,8 +91,6 @@ const REASON: Field =
 const GROUP: Field = Field::new(Control::Group, "group", "Group").required();
 const USER: Field =
     Field::text("user", "User").hint("With the domain, such as CORP\\alice.").required();
-const INSTALLATION: Field = Field::select("installation_id", "Installation", &[])
-    .hint("Any holder of an enrolment token can add an installation. Compare the key ID.");
 const DAYS: Field = number("days", "Days").hint("1 to 3650.").initially("30");
 const VOLUME: Field = Field::hidden("volume_id");
 const DECISION_REASON: Field = Field::text("reason", "Reason for your decision")
@@ -234,14 +232,14 @@ actions! {
              administrator or for 24 hours.",
             "The merge is undone.";
         USER_ADD "user-add" AssignUser assign_user,
-            "Assign user" / "Assign a user", [USER, INSTALLATION],
+            "Assign user" / "Assign a user", [USER],
             "An assigned user can get the device's keys through self-service. The change waits for \
              a second administrator or for 24 hours.",
             "The user is assigned.";
         USER_REMOVE "user-remove" RemoveUser remove_user dangerous,
             "Remove" / "Remove the user", [USER],
-            "The user loses self-service at once on all present and future installations of this \
-             device, even if the device keeps reporting the user.",
+            "The user loses self-service at once on this device and on its later \
+             records, even if the device keeps reporting the user.",
             "The user is removed.";
     }
     "/groups" => {
@@ -257,19 +255,13 @@ actions! {
             "The group is deleted.";
     }
     "/enrolment" => {
-        TOKEN "token" IssueToken issue_group_token,
+        TOKEN "token" IssueToken issue_token,
             "Create set-up file" / "Create and download a set-up file",
             [GROUP, number("count", "Number of devices").hint("1 to 100,000.").initially("100"),
              number("days", "Days of validity").hint("1 to 90.").initially("7")],
             "The file holds the servers' addresses, their CA and a new enrolment token. Anyone who \
              has it can enrol devices into the group, so keep it secret. It cannot be downloaded \
              again. Its first lines explain how to use it on a device.",
-            "";
-        DEVICE_TOKEN "device-token" IssueToken issue_device_token,
-            "Enrol again" / "Create a set-up file for this device",
-            [Field::hidden("device_id"), number("days", "Days of validity").hint("1 to 90.").initially("1")],
-            "The file lets this device enrol once more, for example after its certificate has \
-             expired. Keep it secret. It cannot be downloaded again.",
             "";
         TOKEN_REVOKE "token-revoke" RevokeToken revoke_token dangerous,
             "Revoke" / "Revoke the token", [Field::hidden("token_id")],

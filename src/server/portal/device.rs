@@ -7,8 +7,7 @@ use askama::Template;
 use axum::extract::{Path, State};
 use holdfast_auth::Operation;
 use holdfast_client::views::{
-    DeletionView, DeviceState, DeviceView, KeyView, LinksView, PrimaryUserChangeView,
-    describe_installation, user_text,
+    DeletionView, DeviceState, DeviceView, KeyView, LinksView, PrimaryUserChangeView, user_text,
 };
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -44,11 +43,10 @@ struct DevicePage {
     deletion: Option<DeletionView>,
     /// All keys that the device has ever had, by volume in boot order, newest first.
     keys: Vec<KeyView>,
-    primary_user_changes: Vec<PrimaryUserChangeView>,
-    /// The installations, without their removed users. The users of an earlier installation still
-    /// have self-service for its keys.
+    primary_user_change: Option<PrimaryUserChangeView>,
+    /// The users, without the removed ones.
     #[serde(skip)]
-    installations: Vec<v1::Installation>,
+    users: Vec<v1::DeviceUser>,
     /// The audit records of the latest disclosures; empty unless the user may read the audit log.
     #[serde(skip)]
     disclosed: Vec<v1::AuditRecord>,
@@ -88,12 +86,10 @@ impl DevicePage {
 
     /// Returns the actions under "More".
     fn rare_actions(&self) -> Vec<Link> {
-        let DeviceView { state, lost, hold, device_id, .. } = &self.device;
+        let DeviceView { state, hold, .. } = &self.device;
         let merge = if *state == DeviceState::Merged { Action::UNMERGE } else { Action::MERGE };
         let hold = if hold.is_some() { Action::LIFT_HOLD } else { Action::HOLD };
-        let enrol = self.frame.action(Action::DEVICE_TOKEN, [("device_id", device_id)]);
-        let links = [merge, hold].into_iter().filter_map(|action| self.action(action, "", ""));
-        links.chain(enrol.filter(|_| lost.is_none())).collect()
+        [merge, hold].into_iter().filter_map(|action| self.action(action, "", "")).collect()
     }
 
     /// Returns the link to the signed evidence, if the user may obtain it for this device.
@@ -131,13 +127,8 @@ impl DevicePage {
         keys
     }
 
-    /// Returns the text above an installation's users; `None` if it is the only installation.
-    fn caption(&self, installation: &v1::Installation) -> Option<String> {
-        (self.installations.len() > 1).then(|| describe_installation(installation))
-    }
-
     /// Returns a user's name, and how the user came to be linked to the device.
-    fn describe(&self, user: &v1::InstallationUser) -> (String, String) {
+    fn describe(&self, user: &v1::DeviceUser) -> (String, String) {
         let frame = &self.frame;
         let kinds = [
             user.primary.then(|| frame.t("primary user")),
@@ -241,8 +232,8 @@ pub(super) async fn page(
         links: found.links.unwrap_or_default().into(),
         deletion: found.deletion.map(Into::into),
         keys: portal.all_keys(&person, &device_id).await?,
-        primary_user_changes: found.primary_user_changes.into_iter().map(Into::into).collect(),
-        installations: Vec::new(),
+        primary_user_change: found.primary_user_change.map(Into::into),
+        users: Vec::new(),
         disclosed: Vec::new(),
         policy: EffectivePolicy::default(),
     };
@@ -251,8 +242,9 @@ pub(super) async fn page(
         let people = marks.into_iter().flatten().map(|mark| (&mark.by, mark.at_ms));
         portal.add_names(&mut page.frame, people)?;
         page.policy = portal.effective_policy(&person, &page.device.groups).await?;
-        page.installations = portal.installations(&person, &device_id).await?;
-        page.installations.iter_mut().for_each(|one| one.users.retain(|user| !user.removed));
+        let request = v1::ListDeviceUsersRequest { device_id: device_id.clone() };
+        page.users = portal.call(&person, request).await?.users;
+        page.users.retain(|user| !user.removed);
         if page.frame.reads_audit {
             let times =
                 page.keys.iter().map(|key| key.disclosed_at_ms).filter(|ms| *ms != 0).collect();

@@ -46,10 +46,8 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
         _ if token.used >= token.count => TokenStatus::UsedUp,
         _ => TokenStatus::Active,
     };
-    let (admits, link) = match token.group.as_str() {
-        "" => ("One device".to_owned(), format!("/devices/{}", token.device_id)),
-        group => (format!("Group {group}"), Params::from([("group", group)]).url("/devices")),
-    };
+    let admits = format!("Group {}", token.group);
+    let link = Params::from([("group", token.group.as_str())]).url("/devices");
     let mut used = Cell::number(token.used.into());
     used.text = format!("{} of {}", used.text, grouped(token.count.into()));
     let revoke = frame.action(Action::TOKEN_REVOKE, [("token_id", &token.token_id)]);

@@ -71,17 +71,6 @@ const MESSAGES: &[(&str, &str)] = &[
          administrator has approved it in the Inbox, or 24 hours have passed. If the Inbox has \
          no such change, the role must be granted again.",
     ),
-    (
-        "INSTALLATION_NOT_ADOPTABLE",
-        "The certificate of this installation is unused, denied or replaced. See the report of \
-         unknown device certificates.",
-    ),
-    (
-        "INSTALLATION_REQUIRED",
-        "Several installations use this device ID since the restore, and one may be an \
-         impostor. The report of unknown device certificates lists them. The genuine one must \
-         be named on the command line.",
-    ),
     ("LINK_DENIED", "One of these credentials is denied. Allow it first, or deny the others too."),
     (
         "LOGIN_IN_USE",
@@ -133,8 +122,7 @@ const MESSAGES: &[(&str, &str)] = &[
          first.",
     ),
     ("UNKNOWN_CHANGE", "This change is no longer pending. It has taken effect, or was discarded."),
-    ("UNKNOWN_INSTALLATION", "The device has no such installation. Open its page again."),
-    ("UNKNOWN_INSTALLATION_USER", "The device has no such user. Its page lists the users."),
+    ("UNKNOWN_DEVICE_USER", "The device has no such user. Its page lists the users."),
     ("UNKNOWN_LOGIN", "No audit record names the login that was to be erased."),
     ("UNKNOWN_USER", "None of your devices has reported this user."),
 ];

@@ -7,7 +7,6 @@ use holdfast_client::wire;
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::{DAY_MS, FieldError, SearchTerm, User};
 use holdfast_proto::v1;
-use holdfast_proto::v1::issue_token_request::Binding;
 
 use super::Portal;
 use super::params::Params;
@@ -75,8 +74,7 @@ impl Call<'_> {
 
     pub(super) async fn add_to_group(&self) -> Result<bool, Failure> {
         let (device_id, group) = (self.device_id(), self.form.text("group"));
-        let installation_id = String::new();
-        Ok(send!(self, AddDeviceToGroupRequest { device_id, group, installation_id }).changed)
+        Ok(send!(self, AddDeviceToGroupRequest { device_id, group }).changed)
     }
 
     pub(super) async fn remove_from_group(&self) -> Result<bool, Failure> {
@@ -140,22 +138,12 @@ impl Call<'_> {
 
     pub(super) async fn assign_user(&self) -> Result<bool, Failure> {
         let (device_id, user) = (self.device_id(), self.user()?);
-        let installation_id = self.installation_id().await?;
-        Ok(send!(self, AssignUserRequest { device_id, installation_id, user }).changed)
+        Ok(send!(self, AssignUserRequest { device_id, user }).changed)
     }
 
     pub(super) async fn remove_user(&self) -> Result<bool, Failure> {
         let (device_id, user) = (self.device_id(), self.user()?);
         Ok(send!(self, RemoveUserRequest { device_id, user }).changed)
-    }
-
-    pub(super) async fn issue_group_token(&self) -> Result<SetupFile, Failure> {
-        let (name, count) = (self.form.text("group"), self.form.number("count")?);
-        self.issue_token(Binding::Group(v1::TokenGroup { name, count })).await
-    }
-
-    pub(super) async fn issue_device_token(&self) -> Result<SetupFile, Failure> {
-        self.issue_token(Binding::DeviceId(self.form.text("device_id"))).await
     }
 
     pub(super) async fn revoke_token(&self) -> Result<bool, Failure> {
@@ -246,20 +234,6 @@ impl Call<'_> {
         Err(FieldError::new("into", problem).into())
     }
 
-    /// Returns the id of the chosen installation, or of the selected device's only one.
-    async fn installation_id(&self) -> Result<String, Failure> {
-        let chosen = self.form.text("installation_id");
-        if !chosen.is_empty() {
-            return Ok(chosen);
-        }
-        let error = match self.portal.installations(self.person, self.device).await?.as_slice() {
-            [only] => return Ok(only.installation_id.clone()),
-            [] => FieldError::new("user", "the device has not reported yet, so it has no users"),
-            _ => FieldError::new("installation_id", "the device has several, so choose one"),
-        };
-        Err(error.into())
-    }
-
     async fn decide_exemption(
         &self,
         user: Option<v1::User>,
@@ -287,14 +261,15 @@ impl Call<'_> {
 
     /// Issues an enrolment token, and returns its set-up file. The token has the id of the form,
     /// so the servers refuse a second submission. The secret exists only in the first response.
-    async fn issue_token(&self, binding: Binding) -> Result<SetupFile, Failure> {
+    pub(super) async fn issue_token(&self) -> Result<SetupFile, Failure> {
+        let (name, count) = (self.form.text("group"), self.form.number("count")?);
         let token = EnrolmentToken::generate(&mut system_rng()).with_id(self.request_id.parse()?);
         let request = v1::IssueTokenRequest {
             request_id: holdfast_core::runtime::random_uuid().to_string(),
             token_id: token.id().to_string(),
             digest: token.digest().to_vec().into(),
             ttl_ms: self.form.number::<u64>("days")?.saturating_mul(DAY_MS),
-            binding: Some(binding),
+            group: Some(v1::TokenGroup { name, count }),
         };
         let issued = self.portal.call(self.person, request).await?;
         Ok(SetupFile::new(token, &self.portal.authorities.node(), &issued)?)

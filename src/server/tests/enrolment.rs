@@ -32,14 +32,15 @@ impl TestServer {
         self.certificates().await.create_agent_ca(request).await.unwrap();
     }
 
-    async fn token(&self, device: DeviceId) -> EnrolmentToken {
+    async fn token(&self) -> EnrolmentToken {
         let token = EnrolmentToken::generate(&mut system_rng());
+        self.bench.create_groups(["berlin"]).await;
         let request = v1::IssueTokenRequest {
             request_id: new_id(),
             token_id: token.id().to_string(),
             digest: token.digest().to_vec().into(),
             ttl_ms: 3_600_000,
-            binding: Some(v1::issue_token_request::Binding::DeviceId(device.to_string())),
+            group: Some(v1::TokenGroup { name: "berlin".into(), count: 1 }),
         };
         self.certificates().await.issue_token(request).await.unwrap();
         token
@@ -48,14 +49,12 @@ impl TestServer {
     async fn enrol(
         &self,
         token: &EnrolmentToken,
-        device: DeviceId,
         csr: Vec<u8>,
     ) -> Result<v1::EnrolResponse, tonic::Status> {
         let channel = self.connect_anonymously(self.port).await.unwrap();
         let request = v1::EnrolRequest {
-            shared_device_id: String::new(),
             request_id: new_id(),
-            device_id: device.to_string(),
+            firmware_uuid: String::new(),
             token: token.expose_text().to_string(),
             csr: csr.into(),
         };
@@ -88,10 +87,9 @@ async fn escrow_key(
 async fn a_device_that_enrolled_is_served_at_the_client_port_until_it_is_denied() {
     let running = TestServer::start(100).await;
     running.create_ca().await;
-    let token = running.token(DEVICE).await;
+    let token = running.token().await;
     let key = DeviceKey::generate().unwrap();
-    let answer = running.enrol(&token, DEVICE, key.csr(None).unwrap()).await.unwrap();
-    assert!(!answer.again);
+    let answer = running.enrol(&token, key.csr(None).unwrap()).await.unwrap();
     // The server trusts the cluster's own CA after its next poll.
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while let Err(status) = escrow_key(&running, credentials(&answer, &key)).await {
@@ -116,6 +114,7 @@ async fn a_device_that_enrolled_is_served_at_the_client_port_until_it_is_denied(
 #[tokio::test]
 async fn setup_files_get_the_public_addresses() {
     let bench = Bench::ready().await;
+    bench.create_groups(["berlin"]).await;
     let public_addresses = vec!["devices.example.org:443".to_owned()];
     let config = Config { public_addresses: public_addresses.clone(), ..config(&bench, 100) };
     let running = TestServer::start_with(bench, config).await;
@@ -124,7 +123,7 @@ async fn setup_files_get_the_public_addresses() {
         token_id: new_id(),
         digest: vec![0; 32].into(),
         ttl_ms: 3_600_000,
-        binding: Some(v1::issue_token_request::Binding::DeviceId(DEVICE.to_string())),
+        group: Some(v1::TokenGroup { name: "berlin".into(), count: 1 }),
     };
     let issued = running.certificates().await.issue_token(request).await.unwrap();
     assert_eq!(issued.into_inner().servers, public_addresses);
@@ -135,38 +134,36 @@ async fn refused_enrolment_reports_a_specific_reason() {
     let running = TestServer::start(100).await;
     let key = DeviceKey::generate().unwrap();
     let csr = || key.csr(None).unwrap();
-    let token = running.token(DEVICE).await;
+    let token = running.token().await;
     let why = |answer: Result<v1::EnrolResponse, tonic::Status>| {
         let status = answer.unwrap_err();
         (status.code(), reason(&status))
     };
-    let early = running.enrol(&token, DEVICE, csr()).await;
+    let early = running.enrol(&token, csr()).await;
     assert_eq!(why(early), (Code::FailedPrecondition, "NO_AGENT_CA".to_owned()));
     running.create_ca().await;
-    let other = DeviceId::from_bytes([9; 16]);
     let denied = |what: &str| (Code::PermissionDenied, what.to_owned());
-    assert_eq!(why(running.enrol(&token, other, csr()).await), denied("TOKEN_FOREIGN_DEVICE"));
     let unknown = EnrolmentToken::generate(&mut system_rng());
-    let found = why(running.enrol(&unknown, DEVICE, csr()).await);
+    let found = why(running.enrol(&unknown, csr()).await);
     assert_eq!(found, (Code::NotFound, "UNKNOWN_TOKEN".to_owned()));
     let foreign = key.csr(Some(&operator("root").spiffe_uri(CLUSTER))).unwrap();
-    let found = why(running.enrol(&token, DEVICE, foreign).await);
+    let found = why(running.enrol(&token, foreign).await);
     assert_eq!(found, (Code::InvalidArgument, "CSR_FOREIGN_NAME".to_owned()));
-    running.enrol(&token, DEVICE, csr()).await.unwrap();
-    assert_eq!(why(running.enrol(&token, DEVICE, csr()).await), denied("TOKEN_USED"));
-    let revoked = running.token(DEVICE).await;
+    running.enrol(&token, csr()).await.unwrap();
+    let other = DeviceKey::generate().unwrap().csr(None).unwrap();
+    assert_eq!(why(running.enrol(&token, other).await), denied("TOKEN_USED"));
+    let revoked = running.token().await;
     let request =
         v1::RevokeTokenRequest { request_id: new_id(), token_id: revoked.id().to_string() };
     running.certificates().await.revoke_token(request).await.unwrap();
-    assert_eq!(why(running.enrol(&revoked, DEVICE, csr()).await), denied("TOKEN_REVOKED"));
+    assert_eq!(why(running.enrol(&revoked, csr()).await), denied("TOKEN_REVOKED"));
     let request = v1::DenyCertificateRequest {
         request_id: new_id(),
-        subject: Actor::Agent(DEVICE).to_string(),
+        subject: Actor::Agent(DeviceId::assigned(token.id(), key.public_key())).to_string(),
         reason: "stolen".to_owned(),
     };
     AdminServiceClient::new(running.alice().await).deny_certificate(request).await.unwrap();
-    let token = running.token(DEVICE).await;
-    assert_eq!(why(running.enrol(&token, DEVICE, csr()).await), denied("CERTIFICATE_DENIED"));
+    assert_eq!(why(running.enrol(&token, csr()).await), denied("CERTIFICATE_DENIED"));
 }
 
 #[tokio::test]
@@ -205,9 +202,9 @@ async fn stalled_enrolment_blocks_only_its_own_connection() {
         while !running.get("/metrics").await.1.contains("holdfast_rpc_in_flight 1\n") {}
         let second = EnrolmentServiceClient::new(stranger).enrol(v1::EnrolRequest::default()).await;
         assert_eq!(reason(&second.unwrap_err()), "OVERLOADED");
-        let token = running.token(DEVICE).await;
+        let token = running.token().await;
         let csr = DeviceKey::generate().unwrap().csr(None).unwrap();
-        running.enrol(&token, DEVICE, csr).await.unwrap();
+        running.enrol(&token, csr).await.unwrap();
     };
     tokio::select! {
         ended = stalled => panic!("{ended:?}"),

@@ -34,13 +34,13 @@ async fn running() -> (TestServer, Channel) {
     let running = TestServer::start(100).await;
     running.bench.create_groups(["berlin"]).await;
     let mut admin = AdminServiceClient::new(running.alice().await);
-    let add = v1::AddDeviceToGroupRequest {
+    let add = v1::RegisterDeviceRequest {
         request_id: new_id(),
         device_id: DEVICE.to_string(),
         group: "berlin".to_owned(),
-        installation_id: String::new(),
+        ..Default::default()
     };
-    assert!(admin.add_device_to_group(add).await.unwrap().into_inner().changed);
+    assert!(admin.register_device(add).await.unwrap().into_inner().changed);
     for device in [DEVICE, OTHER] {
         let channel = running.connect(&running.agents, &Actor::Agent(device)).await;
         let escrow = escrow_for(&running.bench, device);
@@ -206,12 +206,8 @@ async fn group_listing_pages_through_its_devices_among_many() {
     let mut admin = AdminServiceClient::new(running.alice().await);
     running.bench.create_groups(["x"]).await;
     for device_id in members.clone() {
-        let add = v1::AddDeviceToGroupRequest {
-            request_id: new_id(),
-            device_id,
-            group: "x".into(),
-            installation_id: String::new(),
-        };
+        let add =
+            v1::AddDeviceToGroupRequest { request_id: new_id(), device_id, group: "x".into() };
         admin.add_device_to_group(add).await.unwrap();
     }
     let mut message =

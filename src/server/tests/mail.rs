@@ -88,17 +88,6 @@ async fn new_disclosures_are_mailed_and_a_bad_address_blocks_no_other_mail() {
     }
     // Eve has no mailbox, and this mail server accepts no address with an umlaut.
     running.bench.report(80, &["eve", "müller", "carol"]).await;
-    // Another installation under the same id changes neither the recipients nor the text.
-    let report = v1::ReportComplianceRequest {
-        request_id: uuid::Uuid::new_v4().to_string(),
-        device_id: DEVICE.to_string(),
-        host_name: "other".to_owned(),
-        users: vec![v1::User { domain: "CORP".to_owned(), name: "mallory".to_owned() }],
-        ..Default::default()
-    };
-    let mut agents =
-        v1::compliance_service_client::ComplianceServiceClient::new(running.agent().await);
-    agents.report_compliance(report).await.unwrap();
     disclose(&running.bench, 71).await;
     while taken.lock().len() < 2 {
         assert!(Instant::now() < deadline, "no mail came");
@@ -156,7 +145,7 @@ async fn unlock_changes_are_mailed_unless_they_are_automatic_or_invalid() {
         assert!(Instant::now() < deadline, "nothing is noted");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // Bob is a user of another installation under the same device id.
+    // Bob is no longer a user after the next report.
     running.bench.report(80, &["bob"]).await;
     let user = |name: &str| v1::User { domain: "CORP".to_owned(), name: name.to_owned() };
     let report = v1::ReportComplianceRequest {

@@ -31,6 +31,7 @@ const REFUSALS: [&str; 5] =
 const MATRIX: &str = "\
 AdminService/AcceptClock              . . . . X . . . .
 AdminService/AddDeviceToGroup         . . . . X . . . .
+AdminService/RegisterDevice           . . . . X . . . .
 AdminService/AllowCertificate         . . . . X . . . .
 AdminService/ConfirmRestore           . . . . X . . . .
 AdminService/CreateGroup              . . . . X . . . .

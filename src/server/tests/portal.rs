@@ -314,7 +314,6 @@ async fn dual_control_page_waits_for_approval_and_then_continues() {
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: DEVICE.to_string(),
         group: "board".to_owned(),
-        installation_id: String::new(),
     };
     admin.add_device_to_group(add).await.unwrap();
     let channel = portal.running.alice().await;

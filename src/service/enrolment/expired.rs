@@ -95,7 +95,7 @@ impl EnrolmentService {
             return Err(refusal.into());
         }
         self.refuse_shared(device)?;
-        let certificate = self.sign(device, &request.csr).await.inspect_err(|error| {
+        let certificate = self.sign_renewal(device, &request.csr).await.inspect_err(|error| {
             if let ServiceError::Csr(error) = error {
                 count(error.reason());
             }

@@ -73,10 +73,7 @@ async fn node_permits_match_the_state_machines_authorisation() {
         ),
         (Operation::UnsealCluster, unseal(UnsealedBy::Order)),
         (Operation::SealCluster, CommandBody::Seal { reason: Text::free("reason", "x").unwrap() }),
-        (
-            Operation::AddDeviceToGroup,
-            CommandBody::AddToGroup { device: DEVICE, group: berlin(), installation: None },
-        ),
+        (Operation::AddDeviceToGroup, CommandBody::AddToGroup { device: DEVICE, group: berlin() }),
         (Operation::OrderRotation, CommandBody::OrderRotation { device: DEVICE, volume: None }),
         (
             Operation::RemoveDeviceFromGroup,

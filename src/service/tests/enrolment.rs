@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use holdfast_auth::{Caller, Operation};
-use holdfast_core::crypto::testing::{CLUSTER, DEVICE, days_from_now, rng};
+use holdfast_core::crypto::testing::{CLUSTER, days_from_now, rng};
 use holdfast_core::crypto::{CsrError, DeviceKey, EnrolmentToken, Leaf};
 use holdfast_core::domain::limits::DEFAULT_RECORDS_PER_DEVICE;
-use holdfast_core::domain::{Actor, Fingerprint, Text, TokenBinding};
+use holdfast_core::domain::{Actor, DeviceId, Fingerprint, Text, TokenBinding};
 use holdfast_state::{CommandBody, IssueToken, Rejection, query};
 
 use crate::testing::*;
@@ -20,15 +20,16 @@ struct EnrolmentFixture {
 }
 
 impl EnrolmentFixture {
-    /// Creates a fixture with a token for the device, but no agent CA yet.
+    /// Creates a fixture with a token for one device, but no agent CA yet.
     async fn without_ca() -> Self {
         let bench = Bench::ready().await;
+        bench.create_groups(["berlin"]).await;
         let service = EnrolmentService::new(Arc::clone(&bench.context), Arc::clone(&bench.sealing));
         let token = EnrolmentToken::generate(&mut rng());
         let issue = IssueToken {
             id: token.id(),
             digest: token.digest(),
-            binding: TokenBinding::Device(DEVICE),
+            binding: TokenBinding::group("berlin".parse().unwrap(), 1).unwrap(),
             ttl_ms: 3_600_000,
         };
         let permit = bench.permit(&alice(), Operation::IssueToken).unwrap();
@@ -46,7 +47,16 @@ impl EnrolmentFixture {
 
     async fn enrol(&self, n: u8) -> Result<IssuedCertificate, ServiceError> {
         let csr = self.key.csr(None).unwrap();
-        self.service.enrol(request(n), &self.token, (DEVICE, None), None, &csr).await
+        self.service.enrol(request(n), &self.token, None, None, &csr).await
+    }
+
+    async fn enrol_another(&self) -> Result<IssuedCertificate, ServiceError> {
+        let csr = DeviceKey::generate().unwrap().csr(None).unwrap();
+        self.service.enrol(request(41), &self.token, None, None, &csr).await
+    }
+
+    fn device(&self) -> DeviceId {
+        DeviceId::assigned(self.token.id(), self.key.public_key())
     }
 
     fn proposals(&self) -> usize {
@@ -70,16 +80,16 @@ async fn a_device_gets_the_certificate_that_is_recorded() {
     let fixture = EnrolmentFixture::ready().await;
     let issued = fixture.enrol(40).await.unwrap();
     let leaf = Leaf::read(&issued.chain[0]).unwrap();
-    assert_eq!(leaf.uri, Actor::Agent(DEVICE).spiffe_uri(CLUSTER));
+    assert_eq!(leaf.uri, Actor::Agent(fixture.device()).spiffe_uri(CLUSTER));
     assert_eq!(&leaf.public_key, fixture.key.public_key());
     let view = fixture.bench.context.consensus().state_store();
-    let known = query::enrolment(view, DEVICE).unwrap().unwrap();
+    let known = query::enrolment(view, fixture.device()).unwrap().unwrap();
     assert_eq!(known.certificate.der, issued.chain[0]);
     assert_eq!(known.certificate.not_after, leaf.not_after);
     assert_eq!(query::agent_cas(view).unwrap()[0].certificate, issued.chain[1]);
     // A retry signs a new certificate, but returns the recorded one.
     assert_eq!(fixture.enrol(40).await.unwrap().chain, issued.chain);
-    let replayed = fixture.enrol(41).await.unwrap_err();
+    let replayed = fixture.enrol_another().await.unwrap_err();
     assert!(matches!(replayed, ServiceError::Rejected(Rejection::TokenUsed)), "{replayed:?}");
     let counters = fixture.bench.context.counters();
     assert_eq!((counters.enrolments(), counters.enrolments_refused()), (1, 1));
@@ -100,12 +110,12 @@ async fn replayed_token_keeps_its_rejection_reason_when_rate_limited() {
     let fixture = EnrolmentFixture::ready().await;
     fixture.enrol(40).await.unwrap();
     for _ in 0..DEFAULT_RECORDS_PER_DEVICE {
-        let error = fixture.enrol(41).await.unwrap_err();
+        let error = fixture.enrol_another().await.unwrap_err();
         assert!(matches!(error, ServiceError::Rejected(Rejection::TokenUsed)), "{error:?}");
     }
     let before = fixture.proposals();
     for _ in 0..5 {
-        let error = fixture.enrol(41).await.unwrap_err();
+        let error = fixture.enrol_another().await.unwrap_err();
         assert!(matches!(error, ServiceError::Rejected(Rejection::TokenUsed)), "{error:?}");
     }
     assert_eq!(fixture.proposals(), before);
@@ -123,13 +133,8 @@ async fn unknown_token_is_counted_and_proposes_nothing() {
         EnrolmentToken::generate(&mut holdfast_core::crypto::system_rng()),
     );
     for _ in 0..3 {
-        let error = fixture.service.enrol(
-            request(40),
-            &fixture.token,
-            (DEVICE, None),
-            None,
-            b"not even looked at",
-        );
+        let error =
+            fixture.service.enrol(request(40), &fixture.token, None, None, b"not even looked at");
         let error = error.await.unwrap_err();
         assert!(matches!(error, ServiceError::Rejected(Rejection::UnknownToken)), "{error:?}");
     }
@@ -153,11 +158,8 @@ async fn csr_with_a_foreign_name_is_refused_and_the_token_stays_valid() {
     let before = fixture.proposals();
     let foreign = Actor::Operator("root".parse().unwrap()).spiffe_uri(CLUSTER);
     let csr = fixture.key.csr(Some(&foreign)).unwrap();
-    let error = fixture
-        .service
-        .enrol(request(40), &fixture.token, (DEVICE, None), None, &csr)
-        .await
-        .unwrap_err();
+    let error =
+        fixture.service.enrol(request(40), &fixture.token, None, None, &csr).await.unwrap_err();
     assert!(matches!(error, ServiceError::Csr(CsrError::ForeignName)), "{error:?}");
     assert_eq!(fixture.proposals(), before);
     assert_eq!(fixture.refusals().await, [("Enrol".to_owned(), "CSR_FOREIGN_NAME".to_owned(), 1)]);
@@ -175,8 +177,7 @@ async fn token_stays_valid_without_a_ca_and_while_sealed() {
     let sealed = EnrolmentService::new(Arc::clone(&fixture.bench.context), Arc::new(sealed));
     let before = fixture.proposals();
     let csr = fixture.key.csr(None).unwrap();
-    let error =
-        sealed.enrol(request(40), &fixture.token, (DEVICE, None), None, &csr).await.unwrap_err();
+    let error = sealed.enrol(request(40), &fixture.token, None, None, &csr).await.unwrap_err();
     assert!(matches!(error, ServiceError::Sealed(_)), "{error:?}");
     assert_eq!(fixture.proposals(), before);
     let permit = fixture.bench.permit(&alice(), Operation::CreateAgentCa).unwrap();
@@ -222,13 +223,13 @@ async fn a_device_renews_in_the_last_third_of_its_certificates_life() {
         let begin = days_from_now(0).as_millis() - from_days_ago * 86_400_000;
         let not_before = holdfast_core::domain::Timestamp::from_millis(begin);
         let not_after = holdfast_core::domain::Timestamp::from_millis(days(90 - from_days_ago));
-        Caller::authenticated_between(Actor::Agent(DEVICE), not_before, not_after, "01")
+        Caller::authenticated_between(Actor::Agent(fixture.device()), not_before, not_after, "01")
     };
     let next = DeviceKey::generate().unwrap();
     let csr = next.csr(None).unwrap();
     let renew = async |n, caller: &Caller| {
         let permit = fixture.bench.permit(caller, Operation::RenewCertificate).unwrap();
-        fixture.service.renew(&permit, request(n), None, &csr).await
+        fixture.service.renew(&permit, request(n), &csr).await
     };
     let before = fixture.bench.staged().proposed.lock().len();
     let early = renew(50, &caller(59)).await.unwrap_err();
@@ -258,7 +259,7 @@ async fn expired_certificate_is_renewed_only_with_a_signature_of_its_key() {
         let csr = next.csr(None).unwrap();
         ExpiredRenewal {
             request_id: request(n),
-            device: DEVICE,
+            device: fixture.device(),
             signature: key.sign_renewal(Fingerprint::of(&certificate), &csr).unwrap().into(),
             certificate: certificate.clone(),
             csr: csr.into(),

@@ -249,11 +249,7 @@ async fn new_policy_or_exemption_applies_to_all_devices_immediately() {
     let set = SetCompliancePolicy { replaces: 0, text: text.unwrap() };
     fixture.change(Operation::SetCompliancePolicy, CommandBody::SetCompliancePolicy(set)).await;
     assert_eq!(fixture.status_of("pc-b").await, Cell::Compliance(ComplianceStatus::Compliant));
-    let lab = CommandBody::AddToGroup {
-        device: id(1),
-        group: "lab".parse().unwrap(),
-        installation: None,
-    };
+    let lab = CommandBody::AddToGroup { device: id(1), group: "lab".parse().unwrap() };
     fixture.change(Operation::AddDeviceToGroup, lab).await;
     assert_eq!(fixture.status_of("PC-A").await, Cell::Compliance(ComplianceStatus::NoRecoveryKey));
     let summary = fixture.lines(Report::EnterpriseCompliance, all(Filter::default())).await;
@@ -308,11 +304,7 @@ async fn a_wrong_clock_neither_hides_a_key_from_key_health_nor_makes_it_old() {
 async fn group_scoped_caller_sees_no_other_devices() {
     let mut fixture = fleet().await;
     fixture.bench.create_groups(["lab"]).await;
-    let lab = CommandBody::AddToGroup {
-        device: id(3),
-        group: "lab".parse().unwrap(),
-        installation: None,
-    };
+    let lab = CommandBody::AddToGroup { device: id(3), group: "lab".parse().unwrap() };
     fixture.change(Operation::AddDeviceToGroup, lab).await;
     let reach = DeviceScope::of(["lab".parse().unwrap()]).unwrap();
     fixture.bench.grant_for(119, "rita", Role::ReportReader, reach).await;

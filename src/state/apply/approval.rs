@@ -51,7 +51,7 @@ impl<S: Store> Batch<'_, S> {
         let at =
             KeyRef { protector: approval_request.protector, version: approval_request.version };
         let (key, device) = self.disclosable_key(&permitted, user, at)?;
-        let others = BootLayout::of(&self.txn, &key, &device)?.other_keys(&self.txn)?;
+        let others = BootLayout::of(&key, &device).other_keys(&self.txn)?;
         let keys = self.with_disclosable_keys(&permitted, user, key.clone(), &others)?;
         for key in &keys {
             self.check_confirmed(

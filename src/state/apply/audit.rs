@@ -9,8 +9,8 @@ use holdfast_core::domain::{
 
 use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
-use crate::query::{forwarded_from, installation_from, key_record, read_record};
-use crate::records::{Device, InstallationId, keys};
+use crate::query::{forwarded_from, key_record, read_record};
+use crate::records::{Device, keys};
 use crate::{
     Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, Store, StoreError,
     Table, codec,
@@ -33,18 +33,17 @@ pub(super) struct AuditState {
     pub(super) fault: Option<StoreError>,
 }
 
-/// A device's host name, and the installation that reported it.
+/// A device's host name.
 #[derive(Debug, Clone)]
 pub(super) struct DeviceName {
     device: DeviceId,
     host_name: Text,
-    installation: Option<InstallationId>,
 }
 
 impl DeviceName {
     pub(super) fn of(device: &Device) -> Self {
         let host_name = device.host_name.clone();
-        Self { device: device.id, host_name, installation: device.installation }
+        Self { device: device.id, host_name }
     }
 }
 
@@ -194,8 +193,7 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Done { changed })
     }
 
-    /// Returns the current host name of the device that an audit record names. For a key it is the
-    /// name of the key's installation, which no other installation can change.
+    /// Returns the current host name of the device that an audit record names.
     fn host_name_for(&self, fields: &AuditFields) -> Result<Text, StoreError> {
         if let Some(host_name) = &fields.host_name {
             return Ok(host_name.clone());
@@ -208,15 +206,7 @@ impl<S: Store> Batch<'_, S> {
             None => read_record(&self.txn, Table::Devices, &keys::device(id))?
                 .map(|device: Device| DeviceName::of(&device)),
         };
-        let Some(name) = name else { return Ok(Text::default()) };
-        let key = fields.protector.map(|one| key_record(&self.txn, one, fields.version));
-        if let Some(key) = key.transpose()?.flatten().filter(|key| key.device == id)
-            && let Some(own) = key.installation.filter(|own| name.installation != Some(*own))
-        {
-            let reported = installation_from(&self.txn, id, own)?;
-            return Ok(reported.map_or(key.host_name, |reported| reported.host_name));
-        }
-        Ok(name.host_name)
+        Ok(name.map(|name| name.host_name).unwrap_or_default())
     }
 
     fn append(&mut self, position: Position, event: AuditEvent) {

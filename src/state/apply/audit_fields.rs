@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
     AuditCode, AuditDetails, DenialSubject, Detail, DeviceId, DisclosurePolicy, ErasedParts,
-    ExemptionSubject, Fingerprint, Grantee, GroupName, KeyVersion, ProtectorId, ProtectorKind,
-    Reason, Role, SettingEdit, Text, TokenBinding, User, VolumeId, VolumeKind,
+    ExemptionSubject, Grantee, KeyVersion, ProtectorId, ProtectorKind, Reason, Role, SettingEdit,
+    Text, TokenBinding, User, VolumeId, VolumeKind,
 };
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    Disclose, DiscloseOwn, DisclosureFailed, EraseUser, Escrow, FindQuery, IssueToken, Rekey,
-    RequestApproval, RetentionStep, SetCompliancePolicy, UnlockChange, UnsealedBy, UserChange,
-    UserRemoval,
+    Disclose, DiscloseOwn, DisclosureFailed, EraseUser, Escrow, FindQuery, IssueToken,
+    Registration, Rekey, RequestApproval, RetentionStep, SetCompliancePolicy, UnlockChange,
+    UnsealedBy, UserChange, UserRemoval,
 };
 
 /// The command-specific fields of an audit record: the device, volume and key concerned, and the
@@ -33,9 +33,12 @@ pub(super) struct AuditFields {
     pub(super) erased: ErasedParts,
 }
 
-/// Returns the audit details of adding a device to a group, and of the installation that is placed.
-pub(super) fn group_addition(group: &GroupName, installation: Option<Fingerprint>) -> AuditDetails {
-    AuditDetails::of(Detail::Group, group).with_all(Detail::Installation, installation)
+pub(super) fn registration(registration: &Registration) -> AuditFields {
+    let details = AuditDetails::default()
+        .with_all(Detail::Group, registration.group.as_ref())
+        .with_all(Detail::Certificate, registration.certificate)
+        .with_all(Detail::FirmwareUuid, registration.firmware_uuid);
+    (registration.device, details).into()
 }
 
 impl From<AuditDetails> for AuditFields {
@@ -230,17 +233,12 @@ pub(super) fn rekey(rekey: &Rekey) -> AuditDetails {
 
 pub(super) fn token(issue: &IssueToken) -> AuditFields {
     let details = period(issue.ttl_ms).with(Detail::Token, issue.id);
-    match &issue.binding {
-        TokenBinding::Device(device) => (*device, details).into(),
-        TokenBinding::Group { name, count } => {
-            details.with(Detail::Group, name).with(Detail::Devices, count).into()
-        }
-    }
+    let TokenBinding { group, count } = &issue.binding;
+    details.with(Detail::Group, group).with(Detail::Devices, count).into()
 }
 
 pub(super) fn user_change(change: &UserChange) -> AuditFields {
-    let details = AuditDetails::of(Detail::Installation, change.installation);
-    AuditFields { user: Some(change.user.clone()), details, ..change.device.into() }
+    AuditFields { user: Some(change.user.clone()), ..change.device.into() }
 }
 
 pub(super) fn user_removal(removal: &UserRemoval) -> AuditFields {

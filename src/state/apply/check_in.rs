@@ -29,7 +29,7 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Stores one check-in as a report of its device. Returns `Nothing`, and changes nothing, unless
-    /// the digest is current and the record was written by the same installation.
+    /// the digest is current.
     fn check_in(&mut self, batch: &Context<'_>, check_in: &CheckIn) -> RuleResult<Accepted> {
         let device = self.device(check_in.device)?;
         let Some(device) = device.filter(|device| device.digest() == check_in.digest) else {
@@ -47,9 +47,6 @@ impl<S: Store> Batch<'_, S> {
             body: CommandBody::ReportCompliance(report.clone()),
         };
         let context = Context { command: &command, ..*batch };
-        if device.installation != Some(self.sender(&context, device.id)?.installation) {
-            return Ok(Accepted::Nothing);
-        }
         self.refuse_denied(&context)?;
         let response =
             self.store_report(&context, Device::clone(&device), &report, ReportSource::Record)?;

@@ -138,8 +138,9 @@ table! {
 
     AssignUser(change) => V1, Action::UserAssign, of::user_change(change);
     RemoveUser(change) => V1, Action::UserRemove, of::user_removal(change);
-    AddToGroup { device, group, installation } => V1, Action::GroupAdd,
-        (*device, of::group_addition(group, *installation));
+    RegisterDevice(new) => V1, Action::DeviceRegister, of::registration(new);
+    AddToGroup { device, group } => V1, Action::GroupAdd,
+        (*device, AuditDetails::of(Detail::Group, group));
     RemoveFromGroup { device, group } => V1, Action::GroupRemove,
         (*device, AuditDetails::of(Detail::Group, group));
     CreateGroup(group) => V1, Action::GroupCreate, AuditDetails::of(Detail::Group, group);

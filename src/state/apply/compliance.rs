@@ -159,7 +159,9 @@ impl<S: Store> Batch<'_, S> {
         let domains = user_domains_from(&self.txn)?;
         let is_it = |known: &User| known.is_same(user) || domains.is_same_person(user, known);
         let device = self.device(device)?;
-        if device.is_some_and(|device| device.users.iter().any(is_it)) {
+        if device.is_some_and(|device| {
+            device.users.iter().any(is_it) || self.meta.unconfirmed_restore().is_some()
+        }) {
             return Ok(());
         }
         Err(Rejection::UnknownUser.into())

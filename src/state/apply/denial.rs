@@ -39,7 +39,7 @@ impl<S: Store> Batch<'_, S> {
             return Ok(());
         }
         let Some(denied) = self.denial_of(&command.actor, command.certificate)? else {
-            return self.refuse_denied_under_new_id(context);
+            return self.refuse_foreign_record(context);
         };
         if matches!(command.body, CommandBody::Deny { .. })
             && matches!(self.earlier_request(context), Ok(Some(_)))

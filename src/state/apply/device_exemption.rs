@@ -54,7 +54,10 @@ impl<S: Store> Batch<'_, S> {
         let key = keys::scoped_exemption(device, subject);
         let record: Option<ExemptionRecord> = self.txn.record(Table::Exemptions, &key)?;
         let is_unknown = |volume| known.volumes.iter().all(|one| one.id != volume);
-        if record.is_none() && subject.volume().is_some_and(is_unknown) {
+        if record.is_none()
+            && subject.volume().is_some_and(is_unknown)
+            && self.meta.unconfirmed_restore().is_none()
+        {
             return Err(Rejection::UnknownVolume.into());
         }
         Ok(record)

@@ -12,10 +12,9 @@ use holdfast_core::domain::{
 };
 
 use super::audit_fields::cause;
-use super::rotation::set_rotation_due;
 use super::{Batch, Context, RuleResult, generated_text, require_node};
 use crate::query::{Source as _, merge_family, setting_days_from};
-use crate::records::{Device, DeviceState, Enrolment, Mark, MarkKind, keys};
+use crate::records::{Device, DeviceState, Mark, MarkKind};
 use crate::{Accepted, Rejection, StateChange, Store, StoreError, Table, Transition};
 
 impl<S: Store> Batch<'_, S> {
@@ -48,7 +47,7 @@ impl<S: Store> Batch<'_, S> {
         self.flush_devices()?;
         match change.transition {
             Transition::MarkLost => self.deny_lost_device(context, change)?,
-            Transition::MarkFound => self.readmit_found_device(change.device)?,
+            Transition::MarkFound => self.readmit_found_device(context, change.device)?,
             Transition::Retire | Transition::PlaceHold | Transition::LiftHold => {}
         }
         self.finish_change(context, true)
@@ -72,7 +71,11 @@ impl<S: Store> Batch<'_, S> {
 
     /// Orders new keys for a device that was out of the organisation's control, and lifts its
     /// denials unless a record that is merged with it is still lost.
-    fn readmit_found_device(&mut self, id: DeviceId) -> Result<(), StoreError> {
+    fn readmit_found_device(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> Result<(), StoreError> {
         let records = merge_family(&self.txn, id)?;
         let is_still_lost = records.iter().any(|record| record.lost.is_some());
         for mut record in records {
@@ -80,9 +83,8 @@ impl<S: Store> Batch<'_, S> {
             if !is_still_lost && self.is_denied(&agent)? {
                 self.remove_denial(&DenialSubject::Identity(agent))?;
             }
-            if set_rotation_due(&mut record, None) {
-                self.put_device(record);
-            }
+            self.set_rotation_due(context, &mut record, None);
+            self.put_device(record);
         }
         Ok(())
     }
@@ -125,35 +127,6 @@ impl<S: Store> Batch<'_, S> {
             changed = true;
         }
         Ok(Accepted::Done { changed })
-    }
-
-    /// Retires the record of a shared id once all its known machines have moved to another id. Any
-    /// further machine returns the record to use with its next report.
-    pub(super) fn retire_if_vacated(
-        &mut self,
-        context: &Context<'_>,
-        enrolment: &Enrolment,
-    ) -> Result<(), StoreError> {
-        let left = enrolment.replaced.iter().filter(|one| one.became.is_some());
-        let left: Vec<_> = left.map(|one| one.installation).collect();
-        // Any token holder can enrol under an id and leave it, so silence is not enough: every
-        // installation that has ever written under the id must have left.
-        let prefix = enrolment.device.as_bytes();
-        let writers = self.txn.range(Table::Installations, prefix, &[], left.len() + 1)?;
-        let has_left =
-            |key: &[u8]| left.iter().any(|id| keys::installation(enrolment.device, *id) == *key);
-        let is_vacated =
-            left.contains(&enrolment.installation) && writers.iter().all(|(key, _)| has_left(key));
-        let known = self.device(enrolment.device)?;
-        if let Some(known) = known.filter(|known| is_vacated && known.retired.is_none()) {
-            let reason = "the machines that shared this id now have their own ids".to_owned();
-            let retired = Some(self.new_mark(context, generated_text(reason)));
-            let device = self.take_device(known);
-            self.put_device(Device { retired, ..device });
-            let audit_fields = (enrolment.device, cause(AuditCode::SharedId)).into();
-            self.record(context, AuditAction::DeviceRetire, AuditOutcome::Ok, audit_fields);
-        }
-        Ok(())
     }
 
     /// Ends the retirement of a device that has checked in, and returns its record. A lost device

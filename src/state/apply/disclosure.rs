@@ -56,7 +56,7 @@ impl<S: Store> Batch<'_, S> {
         let approval = approval.transpose()?;
         let others = match &approval {
             Some(approval) => approval.other_keys.clone(),
-            None => BootLayout::of(&self.txn, &key, &device)?.other_keys(&self.txn)?,
+            None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
         };
         let keys = self.with_disclosable_keys(&permitted, user, key, &others)?;
         let clearance = self.clearance(context, approval, &keys)?;
@@ -98,7 +98,7 @@ impl<S: Store> Batch<'_, S> {
         for key in &disclosed {
             let device = self.device_of(key)?;
             if keys.is_empty() {
-                omitted = BootLayout::of(&self.txn, key, &device)?.omitted(&disclosed);
+                omitted = BootLayout::of(key, &device).omitted(&disclosed);
             }
             keys.push(summary_of(&self.txn, key, &device)?);
         }

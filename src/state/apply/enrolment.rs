@@ -4,22 +4,19 @@
 //! the command is applied, so a certificate that no log entry names is unusable. The certificate is
 //! stored with the device, so that a retry receives the same, valid certificate.
 
-use std::collections::BTreeSet;
-
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Fingerprint,
-    GroupName, Right, Timestamp, TokenBinding, TokenId, limits,
+    Right, Timestamp, TokenId, limits,
 };
 
 use super::audit_fields::cause;
-use super::groups::check_group_limit;
 use super::placement::cluster_issued_certificate;
 use super::{Batch, Context, RuleResult, require_own_device};
 use crate::query::{
-    SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, groups_from,
-    needs_ca_migration_from, token_from, tokens_from,
+    SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, needs_ca_migration_from,
+    token_from, tokens_from,
 };
-use crate::records::{Enrolment, Membership, Replaced, Token, keys};
+use crate::records::{Device, Enrolment, Token, keys};
 use crate::{
     Accepted, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa, Rejection, Renew, Store,
     StoreError, Table, codec,
@@ -137,8 +134,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Enrols a device with a token. The token is the device's only credential, so the actor is the
-    /// node that received the request.
+    /// Creates a device with a token, and never changes an existing one. The token is the
+    /// device's only credential, so the actor is the node that received the request.
     pub(super) fn enrol(&mut self, context: &Context<'_>, enrol: &Enrol) -> RuleResult<Accepted> {
         let actor = &context.command.actor;
         if !matches!(actor, Actor::Node(_)) {
@@ -152,72 +149,49 @@ impl<S: Store> Batch<'_, S> {
         if self.is_denied(&device)? {
             return Err(Rejection::CertificateDenied(device).into());
         }
-        let known = enrolment_from(&self.txn, enrol.device)?;
-        if let Some(known) = &known
-            && known.token == Some(enrol.token)
-            && known.was_issued_for(context.command.request_id, &enrol.certificate)
+        if let Some(known) = enrolment_from(&self.txn, enrol.device)?
+            && known.was_enrolled_with(enrol.token, &enrol.certificate)
         {
-            self.reset_reporting_certificates(known)?;
-            return Ok(self.repeat_enrolment(context, AuditAction::Enrol, known));
+            let issued = Fingerprint::of(&known.certificate.der);
+            if self.denial_of(&device, Some(issued.into()))?.is_some() {
+                return Err(Rejection::CertificateDenied(device).into());
+            }
+            return Ok(self.repeat_enrolment(context, AuditAction::Enrol, &known));
         }
-        token.admits(enrol.device, self.meta.time)?;
-        self.refuse_shared(enrol.device)?;
-        if enrol.device.is_reserved() {
+        let now = self.meta.time;
+        token.admits(now)?;
+        if self.device(enrol.device)?.is_some() {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;
-        let (membership, memberships) =
-            self.add_to_enrolment_groups(context, enrol, &token, known.as_ref())?;
-        let replaced = self.replaced_by_next(enrol.device, known.as_ref())?;
-        let times = known.as_ref().map_or(0, |known| known.times);
         let enrolment = Enrolment {
             device: enrol.device,
             certificate: enrol.certificate.clone(),
             token: Some(token.id),
-            installation: Fingerprint::of(&enrol.certificate.der),
-            membership,
-            memberships,
-            enrolled_at: self.meta.time,
-            times: times.saturating_add(1),
-            issued_at: self.meta.time,
+            enrolled_at: now,
+            issued_at: now,
             request_id: context.command.request_id,
-            // Earlier certificates can no longer be renewed: the enrolment by token has replaced
-            // them.
             earlier: Vec::new(),
-            replaced,
         };
-        let group = match &token.binding {
-            TokenBinding::Group { name, .. } => Some(name),
-            TokenBinding::Device(_) => None,
-        };
-        let previous = enrolment.replaced.first().and_then(|one| one.certificates.first());
         let details = issued(&enrol.certificate)
             .with(Detail::Token, enrol.token)
-            .with_all(Detail::Group, group)
-            .with_all(Detail::PreviousCertificate, previous);
+            .with(Detail::Group, &token.binding.group)
+            .with_all(Detail::FirmwareUuid, enrol.firmware_uuid);
+        self.record(context, AuditAction::Enrol, AuditOutcome::Ok, (enrol.device, details).into());
+        let mut record = Device { last_contact: now, ..Device::new(enrol.device, now) };
+        self.claim_firmware(context, &mut record, enrol.firmware_uuid)?;
+        self.put_device(record);
+        self.place(enrol.device, &token.binding.group)?;
         self.put_token(&Token { used: token.used.saturating_add(1), ..token })?;
         self.put_enrolment(&enrolment)?;
-        self.end_adoption(enrol.device)?;
-        let again = !enrolment.replaced.is_empty();
-        let action = if again { AuditAction::EnrolAgain } else { AuditAction::Enrol };
-        if again {
-            self.mark_re_enrolled(enrol.device)?;
-            self.meta.enrolled_again += 1;
-        }
-        self.meta.enrolled += u64::from(known.is_none());
-        self.record(context, action, AuditOutcome::Ok, (enrol.device, details).into());
-        Ok(Accepted::Enrolled(enrolment_response(&enrolment, again, false)))
+        self.meta.enrolled += 1;
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false)))
     }
 
     /// Renews a device's certificate. The device may present a certificate older than its newest,
     /// because a response may have been lost. The audit record notes this, because the certificate
     /// may also be a stolen copy.
     pub(super) fn renew(&mut self, context: &Context<'_>, renew: &Renew) -> RuleResult<Accepted> {
-        if let Actor::Agent(presented) = &context.command.actor
-            && *presented != renew.device
-        {
-            return self.leave_shared_id(context, *presented, renew);
-        }
         require_own_device(context, renew.device)?;
         let known = enrolment_from(&self.txn, renew.device)?;
         if let Some(known) = &known
@@ -225,7 +199,6 @@ impl<S: Store> Batch<'_, S> {
         {
             return Ok(self.repeat_enrolment(context, AuditAction::Renew, known));
         }
-        self.refuse_shared(renew.device)?;
         if !may_renew(context, known.as_ref()) && !self.is_adopted(context, renew.device)? {
             return Err(Rejection::UnknownCertificate.into());
         }
@@ -238,8 +211,7 @@ impl<S: Store> Batch<'_, S> {
         self.store_renewal(context, renew, known)
     }
 
-    /// Stores the certificate of a permitted renewal. A presented certificate that the device's
-    /// enrolment does not list starts a new enrolment for its own installation.
+    /// Stores the certificate of a permitted renewal.
     pub(super) fn store_renewal(
         &mut self,
         context: &Context<'_>,
@@ -251,41 +223,25 @@ impl<S: Store> Batch<'_, S> {
         if known.is_none() {
             self.meta.enrolled += 1;
         }
-        let installation = self.sender(context, renew.device)?.installation;
         let presented = context.command.certificate.map(|presented| presented.fingerprint);
-        let (certificate, issued_at) = (renew.certificate.clone(), self.meta.time);
-        let request_id = context.command.request_id;
-        let continues =
-            |known: &&Enrolment| presented.is_none() || known.installation == installation;
-        let again = known.is_some() && known.as_ref().filter(continues).is_none();
-        let mut enrolment = match known.as_ref().filter(continues) {
-            Some(known) => Enrolment {
-                certificate,
-                issued_at,
-                request_id,
-                earlier: earlier_certificates(known),
-                ..known.clone()
-            },
-            // An adopted certificate, or one of the configured CA, remains a separate installation.
-            // It must not merge with an installation that enrolled under the same id with a token.
-            None => Enrolment {
-                device: renew.device,
-                certificate,
-                token: None,
-                installation,
-                membership: None,
-                memberships: known.iter().flat_map(|known| known.memberships.clone()).collect(),
-                enrolled_at: known.as_ref().map_or(Timestamp::default(), |known| known.enrolled_at),
-                times: known.as_ref().map_or(0, |known| known.times),
-                issued_at,
-                request_id,
-                earlier: presented.into_iter().collect(),
-                replaced: known.as_ref().map(Replaced::all_replaced_by_next).unwrap_or_default(),
-            },
+        let mut earlier = known.as_ref().map(earlier_certificates).unwrap_or_default();
+        if let Some(presented) = presented
+            && !known.as_ref().is_some_and(|known| known.lists(&presented))
+        {
+            earlier.insert(0, presented);
+            earlier.truncate(limits::MAX_EARLIER_CERTIFICATES);
+        }
+        let enrolment = Enrolment {
+            device: renew.device,
+            certificate: renew.certificate.clone(),
+            token: known.as_ref().and_then(|known| known.token),
+            enrolled_at: known.map(|known| known.enrolled_at).unwrap_or_default(),
+            issued_at: self.meta.time,
+            request_id: context.command.request_id,
+            earlier,
         };
         let details = if self.is_adopted(context, renew.device)? {
             self.end_adoption(renew.device)?;
-            enrolment.replaced.retain(|one| one.installation != installation);
             issued(&renew.certificate)
                 .with_all(Detail::PresentedCertificate, presented)
                 .with(Detail::Cause, AuditCode::Restore)
@@ -293,64 +249,30 @@ impl<S: Store> Batch<'_, S> {
             renewal_details(&renew.certificate, newest, presented)
         };
         self.put_enrolment(&enrolment)?;
-        if again {
-            self.mark_re_enrolled(renew.device)?;
-            self.meta.enrolled_again += 1;
-        }
-        let action =
-            if again { AuditAction::EnrolAgain } else { context.command.body.audit_action() };
+        let action = context.command.body.audit_action();
         self.record(context, action, AuditOutcome::Ok, (renew.device, details).into());
-        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false)))
     }
 
-    /// Adds an enrolling device to its token's group and to the groups that it inherits. Returns
-    /// the new installation's membership, and all token-created memberships of the device.
-    fn add_to_enrolment_groups(
-        &mut self,
-        context: &Context<'_>,
-        enrol: &Enrol,
-        token: &Token,
-        known: Option<&Enrolment>,
-    ) -> RuleResult<(Option<u64>, Vec<Membership>)> {
-        let mut memberships = known.map(|one| one.memberships.clone()).unwrap_or_default();
-        let shared = self.inherited_id(enrol)?;
-        let mut inherited = BTreeSet::new();
-        if let Some(shared) = shared {
-            let enrolment = enrolment_from(&self.txn, shared)?;
-            memberships = enrolment.map(|one| one.memberships).unwrap_or_default();
-            inherited = groups_from(&self.txn, shared)?;
-        }
-        let membership = match &token.binding {
-            TokenBinding::Device(_) => None,
-            TokenBinding::Group { name, .. } => {
-                Some(ensure_membership(&mut memberships, name, context.position.index))
-            }
-        };
-        let mut groups = groups_from(&self.txn, enrol.device)?;
-        for group in memberships.iter().map(|one| &one.group).chain(&inherited) {
-            check_group_limit(&groups, group)?;
-            groups.insert(group.clone());
-        }
-        if let Some(shared) = shared {
-            let installation = Fingerprint::of(&enrol.certificate.der);
-            self.inherit_groups(context, shared, (enrol.device, installation))?;
-            self.copy_removed_users(shared, enrol.device)?;
-        }
-        Ok((membership, memberships))
+    /// Returns true if the device's record comes from an enrolment with a token.
+    pub(super) fn has_enrolled(&self, device: DeviceId) -> Result<bool, StoreError> {
+        Ok(enrolment_from(&self.txn, device)?
+            .is_some_and(|known| known.enrolled_at != Timestamp::default()))
     }
 
-    /// Returns the installations that a new enrolment of `device` replaces, the newest first.
-    fn replaced_by_next(
-        &mut self,
-        device: DeviceId,
-        known: Option<&Enrolment>,
-    ) -> Result<Vec<Replaced>, StoreError> {
-        if let Some(known) = known {
-            return Ok(Replaced::all_replaced_by_next(known));
+    /// Rejects any command of an agent whose record may be that of another machine: a shared record
+    /// of 0.1.0, or the id of an enrolment in a certificate of the configured agent CA.
+    pub(super) fn refuse_foreign_record(&mut self, context: &Context<'_>) -> RuleResult<()> {
+        let Actor::Agent(id) = context.command.actor else { return Ok(()) };
+        if self.device(id)?.is_some_and(|device| device.is_shared) {
+            return Err(Rejection::DeviceIdShared.into());
         }
-        // A device with a certificate of the configured CA writes without an enrolment record.
-        let writer = self.device(device)?.and_then(|device| device.installation);
-        Ok(writer.map(Replaced::of_configured_ca).into_iter().collect())
+        let is_configured =
+            context.command.certificate.is_some_and(|shown| shown.agent_ca == Some(0));
+        if is_configured && (id.is_assigned() || self.has_enrolled(id)?) {
+            return Err(Rejection::DeviceIdTaken.into());
+        }
+        Ok(())
     }
 
     /// Rejects a device certificate from an unknown or withdrawn agent CA. The signing node may not
@@ -373,7 +295,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> Accepted {
         let details = issued(&known.certificate);
         self.record(context, action, AuditOutcome::Repeated, (known.device, details).into());
-        Accepted::Enrolled(enrolment_response(known, !known.replaced.is_empty(), true))
+        Accepted::Enrolled(enrolment_response(known, true))
     }
 
     fn put_token(&mut self, token: &Token) -> Result<(), StoreError> {
@@ -403,25 +325,12 @@ impl<S: Store> Batch<'_, S> {
     }
 }
 
-/// Returns true if a device may renew with the certificate that it presents: one of the newest
-/// installation, or one of the configured CA that no enrolment has replaced. An unlisted
-/// certificate of the cluster's own CA was signed with a stolen CA key, or lost by a restore.
+/// Returns true if a device may renew with the certificate that it presents: one that its enrolment
+/// lists, or one of the configured CA. An unlisted certificate of the cluster's own CA was signed
+/// with a stolen CA key, or lost by a restore.
 fn may_renew(context: &Context<'_>, known: Option<&Enrolment>) -> bool {
-    if let Some(presented) = cluster_issued_certificate(context) {
-        return known.is_some_and(|known| known.is_current(&presented));
-    }
-    let (Some(presented), Some(known)) = (context.command.certificate, known) else { return true };
-    known.holder_of(&presented.fingerprint).is_none_or(|(holder, _)| holder == known.installation)
-}
-
-/// Returns the id of a device's membership in `group`, which is the log index at which it began.
-/// Adds the membership with id `index` if it does not exist.
-fn ensure_membership(memberships: &mut Vec<Membership>, group: &GroupName, index: u64) -> u64 {
-    if let Some(existing) = memberships.iter().find(|one| one.group == *group) {
-        return existing.since;
-    }
-    memberships.push(Membership { group: group.clone(), since: index });
-    index
+    cluster_issued_certificate(context)
+        .is_none_or(|presented| known.is_some_and(|known| known.lists(&presented)))
 }
 
 /// Returns the certificates with which the device can still renew after its next certificate is
@@ -432,12 +341,11 @@ pub(super) fn earlier_certificates(known: &Enrolment) -> Vec<Fingerprint> {
     earlier_certificates.take(limits::MAX_EARLIER_CERTIFICATES).collect()
 }
 
-pub(super) fn enrolment_response(enrolment: &Enrolment, again: bool, repeated: bool) -> Enrolled {
+pub(super) fn enrolment_response(enrolment: &Enrolment, repeated: bool) -> Enrolled {
     Enrolled {
         certificate: enrolment.certificate.der.clone(),
         not_after: enrolment.certificate.not_after,
         agent_ca: enrolment.certificate.agent_ca,
-        again,
         repeated,
     }
 }

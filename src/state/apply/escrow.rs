@@ -8,9 +8,8 @@ use holdfast_core::domain::{
 };
 
 use super::audit_fields::{AuditFields, kinds};
-use super::installation::Sender;
 use super::{Batch, Context, RuleError, RuleResult, check_users, require_own_device};
-use crate::query::{deleted_key_from, enrolment_from, key_record, volume_from};
+use crate::query::{deleted_key_from, key_record, volume_from};
 use crate::records::{Device, KeyRecord, KeyRef, RememberedResponse, Volume, keys};
 use crate::{Accepted, Escrow, Rejection, Store, StoreError, Table, codec};
 
@@ -53,35 +52,25 @@ impl<S: Store> Batch<'_, S> {
         for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
             self.check_epoch(sealed)?;
         }
-        let sender =
-            imported_by.is_none().then(|| self.sender(context, escrow.device)).transpose()?;
-        // A new version would hide another installation's key from a disclosure by its id.
-        let is_of_another = |key: &KeyRecord| {
-            let other = |sender: Sender| key.installation != Some(sender.installation);
-            !key.is_imported() && sender.is_some_and(other)
-        };
-        if newest_of_id.is_some_and(|key| !is_same_volume(&key, escrow) || is_of_another(&key)) {
+        let is_own = imported_by.is_none();
+        if newest_of_id.is_some_and(|key| !is_same_volume(&key, escrow)) {
             return Err(Rejection::ForeignVolume.into());
         }
         check_users(&escrow.users)?;
         let device = match self.device(escrow.device)? {
             Some(device) => device,
-            None => {
-                let new = self.new_device(escrow.device)?;
-                let silent = imported_by.is_some();
-                let last_contact = if silent { Timestamp::default() } else { new.last_contact };
-                Arc::new(Device { last_contact, ..new })
-            }
+            None => Arc::new(Device::new(escrow.device, self.meta.time)),
         };
         let volume = volume_from(&self.txn, &device, escrow.volume)?;
-        if imported_by.is_some() && volume.as_deref().is_some_and(has_own_key) {
+        // An imported key is older than any key that the device escrows, and must not supersede it.
+        if !is_own && volume.as_deref().is_some_and(Volume::has_own_key) {
             return Err(Rejection::EscrowedByDevice.into());
         }
-        let may_skip = sender.is_some() && self.meta.restored.is_some();
+        let may_skip = is_own && self.meta.restored.is_some();
         let at = next_key(&device, volume.as_deref(), escrow, may_skip)?;
         self.mark_if_unknown(context, escrow.device)?;
-        let device = if sender.is_some() { self.end_retirement(context, device) } else { device };
-        self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by, sender })
+        let device = if is_own { self.end_retirement(context, device) } else { device };
+        self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by })
     }
 
     /// Authorises an escrow, which only the device itself or an operator who may import keys for it
@@ -97,22 +86,6 @@ impl<S: Store> Batch<'_, S> {
         let permitted = self.authorize(context, Right::ImportKeys)?;
         self.check_device_scope(&permitted, device)?;
         Ok(Some(importer))
-    }
-
-    /// Returns the id of the token-created group membership to store with a key that an operator
-    /// imports: one in a group that the operator's own grant names, or `None`. Otherwise a device
-    /// could enrol under an id in advance, and so bring a key that is imported later into the group
-    /// of its token.
-    fn importer_membership(
-        &self,
-        context: &Context<'_>,
-        device: DeviceId,
-    ) -> RuleResult<Option<u64>> {
-        let scope = self.authorize(context, Right::ImportKeys)?.scope;
-        let memberships = enrolment_from(&self.txn, device)?.map(|known| known.memberships);
-        let mut memberships = memberships.into_iter().flatten();
-        let named = memberships.find(|one| scope.is_limited() && scope.includes(&one.group));
-        Ok(named.map(|membership| membership.since))
     }
 
     /// Returns the key record that an identical earlier escrow created, if any.
@@ -142,7 +115,7 @@ impl<S: Store> Batch<'_, S> {
         context: &Context<'_>,
         escrow: &Escrow,
         device: Arc<Device>,
-        KeyToStore { at, digest, imported_by, sender }: KeyToStore,
+        KeyToStore { at, digest, imported_by }: KeyToStore,
     ) -> RuleResult<Accepted> {
         // The record precedes the device's update, because the key stores the record's position.
         let (own, known) = (imported_by.is_none(), device.last_contact != Timestamp::default());
@@ -165,19 +138,13 @@ impl<S: Store> Batch<'_, S> {
             self.count_new_key_after_restore(&device)?;
         }
         let mut device = self.take_device(device);
-        let membership = if let Some(sender) = sender {
-            self.switch_installation(&mut device, sender)?;
-            sender.membership
-        } else {
-            self.importer_membership(context, device.id)?
-        };
+        let is_due = own && self.may_precede_order(&device, escrow)?;
         // An import does not update the description of a device that has checked in itself.
         if own || !known {
             update_device_description(&mut device, escrow, own, self.meta.time);
             self.update_users_before_first_report(&mut device, escrow, own)?;
         }
-        let (installation, host_name) = (device.installation, device.host_name.clone());
-        let users = device.users.clone();
+        let (host_name, users) = (device.host_name.clone(), device.users.clone());
         self.restore_volume(&mut device, escrow.volume)?;
         let new_volume = || Volume::new(escrow.volume, escrow.volume_kind);
         let volume = device.volume_or_insert(escrow.volume, new_volume);
@@ -200,15 +167,13 @@ impl<S: Store> Batch<'_, S> {
             imported_by,
             sealed_for: None,
             source_volume: None,
-            installation,
-            membership,
-            awaits_placement: sender.is_some_and(|sender| sender.awaits_placement),
+            certificate: context.command.certificate.filter(|_| own).map(|shown| shown.fingerprint),
             host_name,
             users,
         };
         volume.kind = escrow.volume_kind;
         volume.key = Some(at);
-        volume.set_rotation_due(false);
+        volume.set_rotation_due(is_due);
         volume.gone = false;
         (volume.key_imported, volume.key_missing) = (!own, false);
         self.put_device(device);
@@ -228,8 +193,6 @@ struct KeyToStore {
     at: KeyRef,
     digest: [u8; 32],
     imported_by: Option<Grantee>,
-    /// The installation that escrows the key; `None` for an import.
-    sender: Option<Sender>,
 }
 
 /// Updates the device's host name from an escrow. An escrow is mainly about a key, so
@@ -242,12 +205,6 @@ fn update_device_description(device: &mut Device, escrow: &Escrow, own: bool, no
     if own {
         device.last_contact = now;
     }
-}
-
-/// Returns true if the device has escrowed the volume's newest key. An imported key is older than
-/// any key that the device escrows, and must not supersede it.
-const fn has_own_key(volume: &Volume) -> bool {
-    volume.key.is_some() && !volume.key_imported
 }
 
 fn is_same_volume(key: &KeyRecord, escrow: &Escrow) -> bool {

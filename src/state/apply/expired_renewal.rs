@@ -11,8 +11,7 @@ use crate::records::Enrolment;
 use crate::{Accepted, Rejection, Renew, Store};
 
 impl<S: Store> Batch<'_, S> {
-    /// Renews a device's newest or adopted certificate after it has expired. The installation
-    /// continues.
+    /// Renews a device's newest or adopted certificate after it has expired.
     pub(super) fn renew_expired(
         &mut self,
         context: &Context<'_>,
@@ -22,7 +21,6 @@ impl<S: Store> Batch<'_, S> {
         let known = enrolment_from(&self.txn, renew.device)?;
         let now = self.meta.time;
         if self.is_adopted(context, renew.device)? {
-            self.refuse_shared(renew.device)?;
             let (device, not_after) = (renew.device, renew.old_not_after);
             let not_before = renew.old_not_before;
             let adopted = ExpiredCertificate { device, is_newest: true, not_before, not_after };
@@ -38,7 +36,6 @@ impl<S: Store> Batch<'_, S> {
         if known.was_issued_for(context.command.request_id, &renew.certificate) {
             return Ok(self.repeat_enrolment(context, AuditAction::RenewExpired, &known));
         }
-        self.refuse_shared(renew.device)?;
         let expired = ExpiredCertificate::of(&known, presented);
         if let Some(refusal) = expired_renewal_refusal_from(&self.txn, expired, now)? {
             return Err(refusal.into());
@@ -58,6 +55,6 @@ impl<S: Store> Batch<'_, S> {
             .with(Detail::ExpiredDays, days);
         let fields = (renew.device, details).into();
         self.record(context, AuditAction::RenewExpired, AuditOutcome::Ok, fields);
-        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false, false)))
+        Ok(Accepted::Enrolled(enrolment_response(&enrolment, false)))
     }
 }

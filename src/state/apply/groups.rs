@@ -1,22 +1,18 @@
 //! Device groups. A device is added to a group by an administrator, or by enrolling with a group
 //! token.
 //!
-//! A device leaves a group only when an administrator removes it. A group that an administrator
-//! assigns covers all keys of the device; the group of a token or of a placement covers only those
-//! of one installation (`query::key_scope`).
+//! A device leaves a group only when an administrator removes it.
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, Fingerprint, GroupName, Right, limits};
+use holdfast_core::domain::{AuditDetails, Detail, DeviceId, GroupName, Right, limits};
 
 use super::access::Authorization;
-use super::audit_fields::group_addition;
 use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::{
-    created_groups_from, device_groups_from, enrolment_from, groups_from, is_in_scope,
-    unplaced_since,
+    created_groups_from, device_groups_from, groups_from, is_in_scope, is_unplaced,
 };
-use crate::records::{DeviceGroups, InstallationGroup, KeyRecord, keys};
+use crate::records::{DeviceGroups, KeyRecord, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -83,44 +79,34 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, exists)
     }
 
-    /// Adds a device to a group, which also places an unplaced device and adopts the certificate
-    /// of one installation. The group covers only the keys of the `named` installation, if there is
-    /// one. The device need not have a record yet.
+    /// Adds a device to a group, which also places an unplaced device.
     pub(super) fn add_to_group(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
         group: &GroupName,
-        named: Option<Fingerprint>,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
-        let installation = self.installation_to_place(device, named)?;
-        let unplaced_since = unplaced_since(&self.txn, device)?;
-        let old = device_groups_from(&self.txn, device)?;
-        let mut new = old.clone();
-        match named.and(installation) {
-            Some(installation) => {
-                // The group takes over the keys that the lost group has restricted.
-                let since = unplaced_since.unwrap_or(context.position.index);
-                new.add(InstallationGroup { installation, group: group.clone(), since });
-            }
-            None => new.assign(group),
+        self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        let changed = self.check_addition(device, group)?;
+        if changed && let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
         }
-        let changed = new != old
-            || unplaced_since.is_some()
-            || self.changes_adoption(device, installation)?;
-        if changed {
-            check_group_limit(&groups_from(&self.txn, device)?, group)?;
-            if let Some(held) = self.hold_if_loosening(context)? {
-                return Ok(held);
-            }
-            self.put_groups(device, &new)?;
-        }
-        self.place(device, installation)?;
-        let fields = (device, group_addition(group, installation)).into();
-        self.finish_change_with(context, changed, fields)
+        let adopted = self.adopt_only_certificate(device)?;
+        self.place(device, group)?;
+        let details = AuditDetails::of(Detail::Group, group).with_all(Detail::Certificate, adopted);
+        self.finish_change_with(context, changed, (device, details).into())
+    }
+
+    /// Checks that a device can be added to a group, and returns whether that changes anything.
+    pub(super) fn check_addition(&self, device: DeviceId, group: &GroupName) -> RuleResult<bool> {
+        let stored = device_groups_from(&self.txn, device)?;
+        check_group_limit(&stored.groups, group)?;
+        Ok(!stored.groups.contains(group)
+            || stored.without_imports.contains(group)
+            || is_unplaced(&self.txn, device)?)
     }
 
     /// Removes a device from a group, whether an administrator or a token added it.
@@ -133,21 +119,15 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+        self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         if let Some(held) = self.hold_if_loosening(context)? {
             return Ok(held);
         }
-        let mut changed = self.edit_groups(device, |groups| groups.remove(group))?;
-        if let Some(mut enrolment) = enrolment_from(&self.txn, device)?
-            && enrolment.groups().any(|own| own == *group)
-        {
-            enrolment.memberships.retain(|membership| membership.group != *group);
-            self.put_enrolment(&enrolment)?;
-            changed = true;
-        }
+        let changed = self.edit_groups(device, |groups| groups.remove(group))?;
         self.finish_change(context, changed)
     }
 
-    /// Edits the groups of a device that do not come from a token. Returns true if they changed.
+    /// Edits the groups of a device. Returns true if they changed.
     pub(super) fn edit_groups(
         &mut self,
         device: DeviceId,

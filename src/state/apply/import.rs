@@ -11,13 +11,8 @@ use holdfast_core::domain::{
 
 use super::groups::check_group_limit;
 use super::{Batch, Context, RuleResult};
-use crate::query::{
-    SCAN_RECORDS, assigned_groups_from, enrolment_from, groups_from, imports_from, key_record,
-    referenced_key,
-};
-use crate::records::{
-    Device, Enrolment, KeyRecord, KeyRef, MatchedImport, SourceVolume, keys, moves_imports,
-};
+use crate::query::{SCAN_RECORDS, groups_from, imports_from, key_record, referenced_key};
+use crate::records::{Device, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
 use crate::{Accepted, ImportedKey, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -58,7 +53,7 @@ impl<S: Store> Batch<'_, S> {
         imported: &ImportedKey,
         by: Option<Grantee>,
     ) -> RuleResult<()> {
-        let (device, membership) = self.device_for_import(imported)?;
+        let device = self.device_for_import(imported)?;
         let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
         let now = self.meta.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());
@@ -83,9 +78,7 @@ impl<S: Store> Batch<'_, S> {
             imported_by: by,
             sealed_for: Some(imported.device),
             source_volume: imported.source_volume.map(source_volume),
-            installation: device.installation,
-            membership,
-            awaits_placement: false,
+            certificate: None,
             host_name: imported.host_name.clone(),
             users: Vec::new(),
         };
@@ -123,25 +116,19 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Returns the device that an imported key is stored under, which is created if it is unknown,
-    /// and the id of the key's group membership, if any. Only a merge puts such a key into the group
-    /// of a token.
-    fn device_for_import(
-        &mut self,
-        imported: &ImportedKey,
-    ) -> RuleResult<(Arc<Device>, Option<u64>)> {
+    /// Returns the device that an imported key is stored under, which is created if it is unknown.
+    fn device_for_import(&mut self, imported: &ImportedKey) -> RuleResult<Arc<Device>> {
         if let Some(known) = self.device(imported.device)? {
-            let membership = known.merged_membership;
             return Ok(match known.merged_into.filter(|new| moves_imports(known.id, *new)) {
-                Some(new) => (self.device(new)?.unwrap_or(known), membership),
-                None => (known, None),
+                Some(new) => self.device(new)?.unwrap_or(known),
+                None => known,
             });
         }
-        let new = self.new_device(imported.device)?;
+        let new = Device::new(imported.device, self.meta.time);
         let (host_name, serial_number) =
             (imported.host_name.clone(), imported.serial_number.clone());
-        let new = Device { host_name, serial_number, last_contact: Timestamp::default(), ..new };
-        Ok((self.put_device(new), None))
+        let new = Device { host_name, serial_number, ..new };
+        Ok(self.put_device(new))
     }
 
     /// Assigns an imported key to the volume that it unlocks, if the device has reported that
@@ -186,38 +173,32 @@ impl<S: Store> Batch<'_, S> {
         device: DeviceId,
     ) -> RuleResult<()> {
         let mut groups = groups_from(&self.txn, device)?;
-        for group in assigned_groups_from(&self.txn, imported)? {
+        for group in groups_from(&self.txn, imported)? {
             check_group_limit(&groups, &group)?;
             groups.insert(group);
         }
         Ok(())
     }
 
-    /// Moves the keys of a device that an import knew only by its host name to `device`, and
-    /// returns the group membership that they receive. Unless the merge is `automatic`, the two
-    /// devices share their groups from now on.
+    /// Moves the keys of a device that an import knew only by its host name to `device`. Unless the
+    /// merge is `automatic`, the two devices share their groups from now on.
     pub(super) fn move_imports(
         &mut self,
         imported: DeviceId,
         device: DeviceId,
         automatic: bool,
-    ) -> RuleResult<Option<u64>> {
-        let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        let membership = if automatic {
-            let matched = MatchedImport { imported, groups: Default::default() };
-            self.edit_groups(device, |groups| groups.matches.push(matched))?;
-            None
-        } else {
-            let assigned = assigned_groups_from(&self.txn, imported)?;
-            self.edit_groups(device, |groups| groups.assigned.extend(assigned))?;
-            self.membership_of(&known)?
-        };
+    ) -> RuleResult<()> {
+        let added = groups_from(&self.txn, imported)?;
+        self.edit_groups(device, |groups| match automatic {
+            true => groups.unconfirmed_merges.extend([imported]),
+            false => added.iter().for_each(|group| groups.add(group)),
+        })?;
         for protector in self.imports_of(imported)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
-            self.move_import(key, device, membership)?;
+            self.move_import(key, device)?;
         }
-        Ok(membership)
+        Ok(())
     }
 
     /// Moves the keys that were imported under a host name from `device` back to that name's device.
@@ -226,40 +207,26 @@ impl<S: Store> Batch<'_, S> {
         imported: DeviceId,
         device: DeviceId,
     ) -> RuleResult<()> {
-        self.edit_groups(device, |groups| groups.matches.retain(|one| one.imported != imported))?;
+        self.edit_groups(device, |groups| {
+            groups.unconfirmed_merges.retain(|one| *one != imported)
+        })?;
         for protector in self.imports_of(device)? {
             let key =
                 referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
             if key.sealed_for == Some(imported) {
                 let key = KeyRecord { volume: key.unreported_volume(), ..key };
-                self.move_import(key, imported, None)?;
+                self.move_import(key, imported)?;
             }
         }
         Ok(())
     }
 
-    /// Returns the id of the group membership that imported keys get when they are merged into
-    /// `device`. Returns `None` if several installations have used the device id: the administrator
-    /// named the id, and not one of them.
-    fn membership_of(&self, device: &Device) -> Result<Option<u64>, StoreError> {
-        let only = |known: &Enrolment| {
-            known.replaced.is_empty() && device.installation == Some(known.installation)
-        };
-        Ok(enrolment_from(&self.txn, device.id)?.filter(only).and_then(|known| known.membership))
-    }
-
     /// Moves an imported key to another device. It is not encrypted again.
-    fn move_import(
-        &mut self,
-        key: KeyRecord,
-        to: DeviceId,
-        membership: Option<u64>,
-    ) -> RuleResult<()> {
+    fn move_import(&mut self, key: KeyRecord, to: DeviceId) -> RuleResult<()> {
         let target = self.device(to)?.ok_or(Rejection::UnknownDevice)?;
         self.txn.remove(Table::Imports, &keys::import(key.device, key.at.protector))?;
         self.txn.put(Table::Imports, &keys::import(to, key.at.protector), Default::default())?;
-        let mut key =
-            KeyRecord { device: to, installation: target.installation, membership, ..key };
+        let mut key = KeyRecord { device: to, ..key };
         self.assign_to_volume(target, &mut key);
         Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?)
     }

@@ -1,5 +1,5 @@
 //! Restrictions follow the disk: a device that reports or escrows a volume which an earlier device
-//! has inherits the restrictions of that device.
+//! has inherits the restrictions of that device. The firmware UUID counts as a built-in volume.
 //!
 //! Any device can claim any volume id, so a claim restricts only the claimant and gives it nothing.
 //! The only effect on an earlier device is that its volume is shown as moved until its next report.
@@ -9,8 +9,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, KeyVersion, ProtectorId,
-    Right, VolumeId, VolumeKind, limits::MAX_RELATED_DEVICES,
+    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, FirmwareUuid, KeyVersion,
+    ProtectorId, Right, VolumeId, VolumeKind, limits::MAX_RELATED_DEVICES,
 };
 
 use super::audit_fields::{AuditFields, cause};
@@ -47,6 +47,26 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         Ok(())
+    }
+
+    /// Fixes the firmware UUID of a device, which inherits from the earlier devices with that UUID.
+    pub(super) fn claim_firmware(
+        &mut self,
+        context: &Context<'_>,
+        device: &mut Device,
+        uuid: Option<FirmwareUuid>,
+    ) -> Result<(), StoreError> {
+        let Some(uuid) = uuid.and_then(FirmwareUuid::unless_placeholder) else { return Ok(()) };
+        // A record whose id is its firmware UUID is indexed only once that is needed.
+        if let Some(earlier) = self.device(DeviceId::new(uuid.uuid()))?
+            && earlier.id != device.id
+            && earlier.firmware() == Some(uuid)
+        {
+            let entry = keys::volume_holder(uuid.as_volume(), earlier.id);
+            self.txn.put(Table::VolumeHolders, &entry, Default::default())?;
+        }
+        device.firmware_uuid = Some(uuid);
+        self.claim_volume(context, device, (uuid.as_volume(), VolumeKind::FixedData))
     }
 
     /// Records that a device has a volume, before the volume is written to the device's record.
@@ -90,11 +110,9 @@ impl<S: Store> Batch<'_, S> {
         }
         let key = keys::inheritance(device.id, extent, volume);
         self.txn.put(Table::Inheritances, &key, codec::encode(&Inheritance { holders }))?;
-        let audit_fields = AuditFields {
-            device: Some(device.id),
-            volume: Some(volume),
-            details,
-            ..AuditFields::default()
+        let audit_fields = match device.firmware_uuid.filter(|uuid| uuid.as_volume() == volume) {
+            Some(uuid) => (device.id, details.with(Detail::FirmwareUuid, uuid)).into(),
+            None => AuditFields { volume: Some(volume), ..(device.id, details).into() },
         };
         self.record(context, AuditAction::InheritanceBegin, AuditOutcome::Ok, audit_fields);
         Ok(())
@@ -166,20 +184,28 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Removes a device's claim to a volume that is removed from the device's record. An
-    /// inheritance of the whole device stays, because any installation can push a volume out of
+    /// inheritance of the whole device stays, because the device can push a volume out of
     /// the record.
     pub(super) fn release_volume(
         &mut self,
-        device: DeviceId,
+        device: &Device,
         volume: VolumeId,
     ) -> Result<(), StoreError> {
+        if device.firmware().is_some_and(|uuid| uuid.as_volume() == volume) {
+            return Ok(());
+        }
+        let device = device.id;
         self.txn.remove(Table::VolumeHolders, &keys::volume_holder(volume, device))?;
         self.txn.remove(Table::Inheritances, &keys::inheritance(device, Extent::Volume, volume))
     }
 
     /// Removes the inheritances that [`Batch::release_volume`] keeps, for a device that is deleted.
-    pub(super) fn delete_inheritances(&mut self, device: DeviceId) -> Result<(), StoreError> {
-        let prefix = keys::inheritances_of(device, Extent::Device);
+    pub(super) fn delete_inheritances(&mut self, device: &Device) -> Result<(), StoreError> {
+        if let Some(uuid) = device.firmware() {
+            self.txn
+                .remove(Table::VolumeHolders, &keys::volume_holder(uuid.as_volume(), device.id))?;
+        }
+        let prefix = device.id.as_bytes().to_vec();
         let all = self.txn.range(Table::Inheritances, &prefix, &[], usize::MAX)?;
         all.iter().try_for_each(|(key, _)| self.txn.remove(Table::Inheritances, key))
     }
@@ -225,14 +251,22 @@ impl<S: Store> Batch<'_, S> {
         } else {
             inherits = volume_holders(&self.txn, volume.as_bytes(), 2)?.len() > 1;
         }
-        if !inherits || is_cloned(&self.txn, volume)? {
+        // After a restore, the decision is repeated before the device reports the volume again.
+        let is_expected = self.meta.unconfirmed_restore().is_some();
+        if !(inherits || is_expected) || is_cloned(&self.txn, volume)? {
             return Err(Rejection::NothingInherited.into());
         }
         if let Some(held) = self.hold_if_loosening(context)? {
             return Ok(held);
         }
         match device {
-            Some(device) => self.remove_inheritance(device, volume)?,
+            Some(device) if inherits => self.remove_inheritance(device, volume)?,
+            // An inheritance from the device itself is empty, and no later claim replaces it.
+            Some(device) => {
+                let key = keys::inheritance(device, Extent::Device, volume);
+                let empty = Inheritance { holders: [device].into() };
+                self.txn.put(Table::Inheritances, &key, codec::encode(&empty))?;
+            }
             None => {
                 let key = keys::cloned_volume(volume);
                 self.txn.put(Table::ClonedVolumes, &key, Default::default())?;

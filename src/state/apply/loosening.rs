@@ -14,8 +14,7 @@ use super::people::link_summary;
 use super::users::assignment_summary;
 use super::{Batch, RuleResult};
 use crate::query::{
-    assigned_groups_from, device_groups_from, device_restrictions, groups_from,
-    is_before_first_key, last_known_grants,
+    device_restrictions, groups_from, is_before_first_key, is_unplaced, last_known_grants,
 };
 use crate::records::{MarkKind, moves_imports};
 use crate::{CommandBody, DataSubject, StateChange, Store, StoreError, Transition, UserChange};
@@ -51,6 +50,9 @@ impl CommandBody {
             Self::LinkCredentials { credentials } => Some(Setting::Link(credentials)),
             Self::Deny { subject, .. } | Self::Allow { subject } => Some(Setting::Denial(subject)),
             Self::AssignUser(change) => Some(Setting::User(change)),
+            Self::RegisterDevice(crate::Registration { device, group: Some(group), .. }) => {
+                Some(Setting::GroupMembership(*device, group))
+            }
             Self::AddToGroup { device, group, .. } | Self::RemoveFromGroup { device, group } => {
                 Some(Setting::GroupMembership(*device, group))
             }
@@ -81,6 +83,17 @@ impl<S: Store> Batch<'_, S> {
 
     /// Returns a summary of how the command loosens a control, or `None` if it does not.
     pub(super) fn loosening(&self, body: &CommandBody) -> RuleResult<Option<String>> {
+        if let CommandBody::RegisterDevice(new) = body
+            && let Some(group) = new.group.clone()
+        {
+            if self.repeats_enrolment(new)?
+                && self.meta.unconfirmed_restore().is_none()
+                && self.policy()?.policy.has_dual_control()
+            {
+                return Ok(Some(format!("place device {} in group {group}", new.device)));
+            }
+            return self.loosening(&CommandBody::AddToGroup { device: new.device, group });
+        }
         match self.unconditional_loosening(body)? {
             Some(summary) => Ok(Some(summary)),
             None => self.dual_control_loosening(body),
@@ -100,7 +113,7 @@ impl<S: Store> Batch<'_, S> {
             // Grants that are limited to the new group could then request and approve its keys.
             CommandBody::AddToGroup { device, group, .. } => {
                 (device_restrictions(&self.txn, *device)?.lost.is_some()
-                    && !device_groups_from(&self.txn, *device)?.covers_all_keys(group))
+                    && !groups_from(&self.txn, *device)?.contains(group))
                 .then(|| format!("add lost device {device} to group {group}"))
             }
             // This merge gives each device's groups access to the keys of the other.
@@ -151,13 +164,10 @@ impl<S: Store> Batch<'_, S> {
                 && groups_from(&self.txn, *device)?.contains(group))
             .then(|| format!("remove device {device} from dual-control group {group}")),
             // The device may have been under dual control before the restore.
-            CommandBody::AddToGroup { device, group, installation }
-                if !policy.requires_dual_control(group)
-                    && self.ends_approvals(*device, *installation)? =>
+            CommandBody::AddToGroup { device, group }
+                if !policy.requires_dual_control(group) && is_unplaced(&self.txn, *device)? =>
             {
-                let which = installation.map(|id| format!("installation {id} of "));
-                let which = which.unwrap_or_default();
-                Some(format!("place {which}device {device} in group {group}, without dual control"))
+                Some(format!("place device {device} in group {group}, without dual control"))
             }
             // Grants that are limited to the new group could then request and approve its keys.
             // Assigning a marked group that a token gave only extends it to the earlier keys.
@@ -171,7 +181,7 @@ impl<S: Store> Batch<'_, S> {
             CommandBody::MergeDevice { old: imported, new: device, automatic: false }
                 if moves_imports(*imported, *device) =>
             {
-                let mut added = assigned_groups_from(&self.txn, *imported)?;
+                let mut added = groups_from(&self.txn, *imported)?;
                 let groups = groups_from(&self.txn, *device)?;
                 // It also gives the device's groups access to the imported keys.
                 if is_marked(&added) && !groups.is_subset(&added) {
@@ -179,7 +189,7 @@ impl<S: Store> Batch<'_, S> {
                         "give the dual-control keys of {imported} to {device}"
                     )));
                 }
-                let assigned = assigned_groups_from(&self.txn, *device)?;
+                let assigned = groups_from(&self.txn, *device)?;
                 added.retain(|group| {
                     !(assigned.contains(group)
                         || policy.requires_dual_control(group) && groups.contains(group))

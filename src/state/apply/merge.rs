@@ -1,8 +1,8 @@
 //! Merges: links between device records that describe the same machine.
 //!
 //! The merged records form a tree whose root stands for the machine. Each record has the
-//! restrictions of all of them. Escrowed keys stay with their device, so a merge changes neither
-//! the scope of a key nor its users. Only keys that were imported by host name move.
+//! restrictions of all of them. Escrowed keys stay with their device, so a merge gives no
+//! group and no user access to them. Only keys that were imported by host name move.
 //!
 //! An automatic merge rests on a host name and a key id that any device can report, so the keys
 //! that it moves keep their scope too. An administrator confirms it by merging the two records.
@@ -30,7 +30,8 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         let pair = [self.managed_device(context, old)?, self.managed_device(context, new)?];
-        let confirms = !automatic && device_groups_from(&self.txn, new)?.match_of(old).is_some();
+        let confirms =
+            !automatic && device_groups_from(&self.txn, new)?.unconfirmed_merges.contains(&old);
         if !confirms {
             self.check_mergeable(&pair)?;
         }
@@ -43,15 +44,15 @@ impl<S: Store> Batch<'_, S> {
         if confirms {
             self.return_imports(old, new)?;
         }
-        let membership =
-            if moves_imports(old, new) { self.move_imports(old, new, automatic)? } else { None };
+        if moves_imports(old, new) {
+            self.move_imports(old, new, automatic)?;
+        }
         let now = self.meta.time;
         self.edit_device(old, |old| {
-            (old.merged_into, old.merged_at, old.merged_membership) = (Some(new), now, membership);
+            (old.merged_into, old.merged_at) = (Some(new), now);
         })?;
         self.edit_device(new, |new| new.merged_from.extend([old]))?;
-        self.copy_removed_users(old, new)?;
-        self.copy_removed_users(new, old)?;
+        self.refresh_shown_users(new)?;
         self.void_proposed_deletion(context, new)?;
         self.finish_change(context, true)
     }
@@ -91,10 +92,11 @@ impl<S: Store> Batch<'_, S> {
             self.return_imports(old, new)?;
         }
         self.edit_device(old, |old| {
-            (old.merged_into, old.merged_membership) = (None, None);
+            old.merged_into = None;
             old.merged_at = Timestamp::default();
         })?;
         self.edit_device(new, |new| new.merged_from.retain(|id| *id != old))?;
+        [old, new].into_iter().try_for_each(|id| self.refresh_shown_users(id))?;
         self.finish_change(context, true)
     }
 
@@ -136,6 +138,7 @@ impl<S: Store> Batch<'_, S> {
         let mut device = self.take_device(known);
         edit(&mut device);
         self.put_device(device);
-        Ok(())
+        // A report in the same batch follows the links in the transaction, and not in the cache.
+        Ok(self.flush_devices()?)
     }
 }

@@ -1,25 +1,22 @@
-//! Devices that enrolled or renewed after the backup from which the cluster was restored.
+//! Registration, and the devices that enrolled or renewed after the backup that was restored.
 //!
-//! Such a device has a valid certificate that the state does not list, and so cannot renew it until
-//! an administrator adopts it. Several installations can use one device id, so an adoption is for
-//! one certificate.
-//!
-//! The group of such an installation is lost too, and may have been under dual control. Its keys
-//! therefore need an approval until an administrator *places* it in a group. Nothing that another
-//! installation does under the same id ends this, because any holder of a token could then choose
-//! the group.
+//! Such a device has a valid certificate that the state does not list, and cannot renew it until an
+//! administrator *adopts* it. If its enrolment is lost, so is its group, which may have been under
+//! dual control. Its keys then need an approval until an administrator *places* it in a group.
 
 use bytes::Bytes;
-use holdfast_core::domain::{Actor, AuditAction, AuditCode, AuditOutcome, DeviceId, Fingerprint};
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditOutcome, DeviceId, Fingerprint, FirmwareUuid, GroupName, Right,
+};
 
 use super::audit_fields::cause;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    MAX_UNKNOWN_CERTIFICATES, Source as _, adopted_certificate_from, enrolment_from,
-    has_known_installation, installation_from, is_placed, is_unplaced, unknown_certificates_from,
+    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, enrolment_from, has_known_certificate,
+    is_unplaced, unknown_certificates_from,
 };
-use crate::records::keys;
-use crate::{CommandBody, Rejection, Store, StoreError, Table};
+use crate::records::{Device, keys};
+use crate::{Accepted, Registration, Rejection, Store, StoreError, Table};
 
 /// Returns the fingerprint of the device's certificate, if one of the cluster's own CAs signed it.
 pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Fingerprint> {
@@ -30,26 +27,85 @@ pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Finger
 }
 
 impl<S: Store> Batch<'_, S> {
-    /// Returns true if a device's command came with a certificate that needs to be placed, provided
-    /// that the device's enrolment does not list it.
-    pub(super) fn awaits_placement(
-        &self,
+    /// Creates a device's empty record unless it has one, and adds what the registration states.
+    pub(super) fn register(
+        &mut self,
         context: &Context<'_>,
+        new: &Registration,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
+            return Ok(accepted);
+        }
+        let (id, known) = (new.device, self.device(new.device)?);
+        let mut device =
+            known.as_deref().cloned().unwrap_or_else(|| Device::new(id, self.meta.time));
+        let firmware = new.firmware_uuid.and_then(FirmwareUuid::unless_placeholder);
+        let firmware = firmware.filter(|uuid| device.firmware_uuid != Some(*uuid));
+        // Only a record that a restore has left incomplete can still get its firmware UUID.
+        let is_fixed = device.firmware().is_some() || self.has_enrolled(id)?;
+        if id == DeviceId::SETUP_CHECK
+            || id.is_name_derived()
+            || new.certificate.map_or(id.is_assigned(), |_| self.meta.restored.is_none())
+            || firmware.is_some() && known.is_some() && is_fixed
+        {
+            return Err(Rejection::NotRegistrable.into());
+        }
+        let (mut certificate, mut changed) =
+            (new.certificate, known.is_none() || firmware.is_some());
+        if let Some(named) = certificate
+            && self.is_known_certificate(id, named)?
+        {
+            certificate = None;
+        }
+        if let Some(group) = &new.group {
+            changed |= self.check_addition(id, group)?;
+        }
+        changed |= certificate.is_some();
+        if changed && let Some(held) = self.hold_if_loosening(context)? {
+            return Ok(held);
+        }
+        self.claim_firmware(context, &mut device, firmware)?;
+        self.put_device(device);
+        match &new.group {
+            Some(group) => self.place(id, group)?,
+            None if self.repeats_enrolment(new)? => self.mark_unplaced(context, id)?,
+            None => {}
+        }
+        if let Some(certificate) = certificate {
+            self.adopt(id, certificate)?;
+        }
+        self.finish_change(context, changed)
+    }
+
+    /// Returns true if a registration is that of a lost enrolment whose device has not returned.
+    /// The device may have been in any group.
+    pub(super) fn repeats_enrolment(&self, new: &Registration) -> Result<bool, StoreError> {
+        Ok(new.certificate.is_some()
+            && !has_known_certificate(&self.txn, new.device)?
+            && unknown_certificates_from(&self.txn, new.device)?.is_empty())
+    }
+
+    /// Returns true if a restore may have lost users, volumes or keys of a device, so that a
+    /// restriction must be accepted even if the record lacks its subject.
+    pub(super) fn may_lack_reports(&self, device: &Device) -> bool {
+        self.meta.restored.is_some_and(|restored| {
+            !restored.confirmed
+                || device.last_contact <= restored.state_time && !device.id.is_name_derived()
+        })
+    }
+
+    fn is_known_certificate(
+        &self,
         device: DeviceId,
+        certificate: Fingerprint,
     ) -> Result<bool, StoreError> {
-        let (Some(restored), Some(shown)) =
-            (self.meta.restored, cluster_issued_certificate(context))
-        else {
-            return Ok(false);
-        };
-        let placed_after = self.txn.value(Table::MarkedDevices, &keys::placed_device(device))?;
-        Ok(placed_after != Some(keys::sequence(restored.index))
-            && !is_placed(&self.txn, device, shown)?)
+        Ok(enrolment_from(&self.txn, device)?.is_some_and(|known| known.lists(&certificate))
+            || adopted_certificate_from(&self.txn, device)? == Some(certificate))
     }
 
     /// Records the certificate of a device's command if the cluster issued it and a restore has
-    /// lost it. Marks the device as unplaced if the command is an escrow, or if the device has no
-    /// enrolment. A rule calls this after its checks.
+    /// lost it. Marks the device as unplaced if its group may be lost too.
+    /// A rule calls this after its checks.
     pub(super) fn mark_if_unknown(
         &mut self,
         context: &Context<'_>,
@@ -59,25 +115,30 @@ impl<S: Store> Batch<'_, S> {
         else {
             return Ok(());
         };
-        let enrolment = enrolment_from(&self.txn, device)?;
-        if enrolment.as_ref().is_some_and(|known| known.lists(&shown)) {
+        if self.is_known_certificate(device, shown)? {
             return Ok(());
         }
         let unknown = unknown_certificates_from(&self.txn, device)?;
-        if unknown.len() < MAX_UNKNOWN_CERTIFICATES
-            && !unknown.contains(&shown)
-            && !self.is_adopted(context, device)?
-        {
-            let key = keys::unknown_certificate(device, &shown);
-            self.txn.put(Table::MarkedDevices, &key, Bytes::new())?;
+        if unknown.contains(&shown) {
+            return Ok(());
         }
-        // Most unknown certificates of enrolled devices are renewals, which need no attention while
-        // their keys are those in the backup.
-        let is_escrow = matches!(context.command.body, CommandBody::Escrow(_));
-        if enrolment.is_some() && !is_escrow
-            || is_unplaced(&self.txn, device)?
-            || !self.awaits_placement(context, device)?
-        {
+        if unknown.len() < MAX_UNKNOWN_CERTIFICATES {
+            self.txn.put(
+                Table::MarkedDevices,
+                &keys::unknown_certificate(device, &shown),
+                Bytes::new(),
+            )?;
+        }
+        // An assigned id has one enrolment, so another certificate is a renewal. Under an id from
+        // 0.1.0, it may be another machine's enrolment.
+        if device.is_assigned() && has_known_certificate(&self.txn, device)? {
+            return Ok(());
+        }
+        self.mark_unplaced(context, device)
+    }
+
+    fn mark_unplaced(&mut self, context: &Context<'_>, device: DeviceId) -> Result<(), StoreError> {
+        if is_unplaced(&self.txn, device)? {
             return Ok(());
         }
         let since = keys::sequence(context.position.index);
@@ -100,115 +161,24 @@ impl<S: Store> Batch<'_, S> {
         Ok(adopted_certificate_from(&self.txn, device)? == Some(shown))
     }
 
-    /// Returns the installation that is placed when a device is added to a group: the `named` one,
-    /// or else the only one of an unplaced device, unless its certificate is denied. Returns `None`
-    /// if no certificate is affected.
-    pub(super) fn installation_to_place(
-        &self,
-        device: DeviceId,
-        named: Option<Fingerprint>,
-    ) -> RuleResult<Option<Fingerprint>> {
-        let unknown = unknown_certificates_from(&self.txn, device)?;
-        let is_denied = |certificate: Fingerprint| {
-            self.denial_of(&Actor::Agent(device), Some(certificate.into())).map(|by| by.is_some())
-        };
-        let Some(named) = named else {
-            // Denied certificates count too, so that a pending change can never pass from the
-            // installation that its proposer saw to another one.
-            return match unknown.as_slice() {
-                [] => Ok(None),
-                _ if !is_unplaced(&self.txn, device)? => Ok(None),
-                [only] if !has_known_installation(&self.txn, device)? => {
-                    Ok((!is_denied(*only)?).then_some(*only))
-                }
-                _ => Err(Rejection::InstallationRequired.into()),
-            };
-        };
-        let enrolment = enrolment_from(&self.txn, device)?;
-        let holder = enrolment.as_ref().and_then(|known| Some((known.holder_of(&named)?.0, known)));
-        let is_wrong = match holder {
-            _ if unknown.contains(&named) => false,
-            // A later installation has replaced the named one.
-            Some((holder, known)) => holder != known.installation,
-            None if enrolment.as_ref().is_some_and(|known| known.installation == named) => false,
-            None if adopted_certificate_from(&self.txn, device)? == Some(named) => false,
-            // A device that has not checked in, or whose list is full, can have any certificate.
-            // Otherwise a mistyped fingerprint would remove the device from the report.
-            None => (1..MAX_UNKNOWN_CERTIFICATES).contains(&unknown.len()),
-        };
-        if self.meta.restored.is_none() || is_wrong || is_denied(named)? {
-            return Err(Rejection::InstallationNotAdoptable.into());
-        }
-        Ok(Some(holder.map_or(named, |(installation, _)| installation)))
+    /// Lets a device renew a certificate that the state does not list.
+    fn adopt(&mut self, device: DeviceId, certificate: Fingerprint) -> Result<(), StoreError> {
+        self.txn.remove(Table::MarkedDevices, &keys::unknown_certificate(device, &certificate))?;
+        let value = Bytes::copy_from_slice(certificate.as_bytes());
+        self.txn.put(Table::MarkedDevices, &keys::adopted_certificate(device), value)
     }
 
-    /// Returns the certificate that is adopted once `installation` is placed. The installation of
-    /// the device's enrolment needs no adoption.
-    fn adoption_for(
-        &self,
+    /// Adopts and returns the certificate of an unplaced device, if it has only one.
+    pub(super) fn adopt_only_certificate(
+        &mut self,
         device: DeviceId,
-        installation: Fingerprint,
     ) -> Result<Option<Fingerprint>, StoreError> {
-        let is_enrolled = enrolment_from(&self.txn, device)?.is_some_and(|known| {
-            known.installation == installation || known.is_current(&installation)
-        });
-        Ok((!is_enrolled).then_some(installation))
-    }
-
-    /// Returns true if adding a device to a group may end the need for approvals that a restore has
-    /// caused. Until the restore is confirmed, that holds only for a device that is unplaced, so
-    /// that lost enrolments can be repeated together with the other changes.
-    pub(super) fn ends_approvals(
-        &self,
-        device: DeviceId,
-        named: Option<Fingerprint>,
-    ) -> Result<bool, StoreError> {
-        if let Some(named) = named
-            && self.meta.unconfirmed_restore().is_none()
-            && !enrolment_from(&self.txn, device)?.is_some_and(|known| known.lists(&named))
-            && !is_placed(&self.txn, device, named)?
-        {
-            return Ok(true);
+        if !is_unplaced(&self.txn, device)? || has_known_certificate(&self.txn, device)? {
+            return Ok(None);
         }
-        is_unplaced(&self.txn, device)
-    }
-
-    /// Returns true if [`Batch::adopt`] would change anything.
-    pub(super) fn changes_adoption(
-        &self,
-        device: DeviceId,
-        installation: Option<Fingerprint>,
-    ) -> Result<bool, StoreError> {
-        let Some(installation) = installation else { return Ok(false) };
-        Ok(self.adoption_for(device, installation)? != adopted_certificate_from(&self.txn, device)?
-            || !unknown_certificates_from(&self.txn, device)?.is_empty())
-    }
-
-    /// Makes `installation` the only one of a device whose unlisted certificate can be renewed.
-    /// Another installation that is still in use is recorded again with its next report.
-    fn adopt(&mut self, device: DeviceId, installation: Fingerprint) -> Result<(), StoreError> {
-        self.remove_unknown_certificates(device)?;
-        let Some(adopted) = self.adoption_for(device, installation)? else {
-            return self.end_adoption(device);
-        };
-        let value = Bytes::copy_from_slice(adopted.as_bytes());
-        self.txn.put(Table::MarkedDevices, &keys::adopted_certificate(device), value)?;
-        if is_placed(&self.txn, device, adopted)? {
-            return Ok(());
-        }
-        let placed = keys::placed_installation(device, &adopted);
-        self.txn.put(Table::MarkedDevices, &placed, Bytes::new())?;
-        // The installation's first report has left this rotation to the placement.
-        if installation_from(&self.txn, device, adopted)?.is_some()
-            && let Some(known) = self.device(device)?
-        {
-            let mut record = self.take_device(known);
-            let present = record.volumes.iter().filter(|volume| !volume.gone);
-            let present: Vec<_> = present.map(|volume| volume.id).collect();
-            self.rotate_inherited_keys(&mut record, adopted, present)?;
-            self.put_device(record);
-        }
-        Ok(())
+        let [only] = *unknown_certificates_from(&self.txn, device)? else { return Ok(None) };
+        self.adopt(device, only)?;
+        Ok(Some(only))
     }
 
     /// Removes a device's adoption, because an enrolment has taken its place.
@@ -227,46 +197,27 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Records that an administrator has chosen a group for a device, and places `installation`.
-    /// Until the restore is confirmed, a choice without an installation counts for any certificate
-    /// of a device that has no enrolment and has not checked in.
-    pub(super) fn place(
-        &mut self,
-        device: DeviceId,
-        installation: Option<Fingerprint>,
-    ) -> Result<(), StoreError> {
-        let was_marked = self.remove_unplaced_mark(device)?;
-        if let Some(installation) = installation {
-            return self.adopt(device, installation);
-        }
-        if let Some(restored) = self.meta.unconfirmed_restore()
-            && !was_marked
-            && !has_known_installation(&self.txn, device)?
-        {
-            let index = keys::sequence(restored.index);
-            self.txn.put(Table::MarkedDevices, &keys::placed_device(device), index)?;
-        }
-        Ok(())
+    /// Adds a device to a group, after which it is no longer unplaced.
+    pub(super) fn place(&mut self, device: DeviceId, group: &GroupName) -> Result<(), StoreError> {
+        self.edit_groups(device, |groups| groups.add(group))?;
+        self.remove_unplaced_mark(device)
     }
 
     /// Removes the placement records of a device that is being deleted.
     pub(super) fn delete_placement(&mut self, device: DeviceId) -> Result<(), StoreError> {
         self.remove_unplaced_mark(device)?;
         self.remove_unknown_certificates(device)?;
-        self.end_adoption(device)?;
-        // Only administrators create these records, so their number is small.
-        let prefix = keys::placed_device(device);
-        let placed = self.txn.range(Table::MarkedDevices, &prefix, &[], usize::MAX)?;
-        placed.iter().try_for_each(|(key, _)| self.txn.remove(Table::MarkedDevices, key))
+        self.end_adoption(device)
     }
 
-    /// Removes the mark of an unplaced device, and returns whether the device had it.
-    fn remove_unplaced_mark(&mut self, device: DeviceId) -> Result<bool, StoreError> {
-        let was_marked = is_unplaced(&self.txn, device)?;
-        if was_marked && let Some(restored) = &mut self.meta.restored {
+    /// Removes the mark of an unplaced device.
+    fn remove_unplaced_mark(&mut self, device: DeviceId) -> Result<(), StoreError> {
+        if is_unplaced(&self.txn, device)?
+            && let Some(restored) = &mut self.meta.restored
+        {
             restored.unplaced = restored.unplaced.saturating_sub(1);
             self.txn.remove(Table::MarkedDevices, &keys::unplaced_device(device))?;
         }
-        Ok(was_marked)
+        Ok(())
     }
 }

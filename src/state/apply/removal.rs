@@ -14,13 +14,11 @@ use crate::query::{
     Source as _, all_approvals, decode_records, device_from, exemptions_from, imports_from,
     key_scope, referenced_key, with_merged,
 };
-use crate::records::{
-    DeletedKey, Device, Installation, InstallationId, KeyRecord, KeyRef, MarkKind, Volume, keys,
-};
+use crate::records::{DeletedKey, Device, DeviceClaims, KeyRecord, KeyRef, MarkKind, Volume, keys};
 use crate::{Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Deletes at most [`limits::MAX_DELETED_RECORDS`] keys and installations of a device and of the
+    /// Deletes at most [`limits::MAX_DELETED_RECORDS`] keys of a device and of the
     /// records that were merged into it. Once none is left, deletes the device records and returns
     /// true.
     pub(super) fn delete_next_records(
@@ -40,15 +38,12 @@ impl<S: Store> Batch<'_, S> {
                 self.meta.approvals_kept = self.meta.approvals_kept.saturating_sub(1);
             }
         }
-        let mut budget = limits::MAX_DELETED_RECORDS - deleted.len();
-        for record in &records {
-            budget -= self.delete_installations(record.id, budget)?;
-        }
         // A step that has used its whole budget may have left something.
-        if budget == 0 {
+        if deleted.len() == limits::MAX_DELETED_RECORDS {
             records.into_iter().for_each(|record| drop(self.put_device(record)));
             return Ok(false);
         }
+        self.bequeath_user_restrictions(id)?;
         for record in &records {
             self.delete_device_record(context, record)?;
         }
@@ -80,7 +75,7 @@ impl<S: Store> Batch<'_, S> {
                 self.txn.put(Table::ArchivedVolumes, &key, codec::encode(&volume))?;
             } else {
                 self.txn.remove(Table::ArchivedVolumes, &key)?;
-                self.release_volume(device.id, volume.id)?;
+                self.release_volume(device, volume.id)?;
             }
         }
         device
@@ -128,30 +123,7 @@ impl<S: Store> Batch<'_, S> {
         Ok(key)
     }
 
-    /// Deletes at most `limit` installations of a device with their index entries, and returns
-    /// their number.
-    fn delete_installations(
-        &mut self,
-        device: DeviceId,
-        limit: usize,
-    ) -> Result<usize, StoreError> {
-        let records = self.txn.range(Table::Installations, device.as_bytes(), &[], limit)?;
-        let installations: Vec<Installation> = decode_records(Table::Installations, &records)?;
-        for ((key, _), installation) in records.iter().zip(installations) {
-            let id = InstallationId::from_slice(key.get(16..).unwrap_or_default());
-            let id = id.map_err(|error| StoreError::Corrupt {
-                table: Table::Installations,
-                what: error.to_string(),
-            })?;
-            for claim in installation.claims() {
-                self.txn.remove(Table::Claims, &keys::claim(claim, device, id))?;
-            }
-            self.txn.remove(Table::Installations, key)?;
-        }
-        Ok(records.len())
-    }
-
-    /// Deletes a device record that has no key or installation left, and everything that is stored
+    /// Deletes a device record that has no key left, and everything that is stored
     /// under its id. An entry on the deny-list stays, so that a lost device remains shut out.
     fn delete_device_record(
         &mut self,
@@ -162,8 +134,9 @@ impl<S: Store> Batch<'_, S> {
         let audit_fields = AuditFields { device: Some(id), ..AuditFields::default() };
         self.record(context, AuditAction::DeviceDelete, AuditOutcome::Ok, audit_fields);
         for volume in &device.volumes {
-            self.release_volume(id, volume.id)?;
+            self.release_volume(device, volume.id)?;
         }
+        self.put_claims(id, &DeviceClaims::default())?;
         for exemption in exemptions_from(&self.txn, &keys::exemptions_of_device(id))? {
             self.remove_exemption(&exemption)?;
         }
@@ -173,13 +146,19 @@ impl<S: Store> Batch<'_, S> {
         if device.lost.is_some() {
             self.txn.remove(Table::MarkedDevices, &keys::marked_device(MarkKind::Lost, id))?;
         }
-        self.delete_inheritances(id)?;
+        self.delete_inheritances(device)?;
         self.delete_placement(id)?;
         self.txn.remove(Table::Deletions, &keys::cancelled_deletion(id))?;
         update_search_index(&mut self.txn, id, None)?;
         self.devices.remove(&id);
-        [Table::Enrolments, Table::DeviceGroups, Table::RemovedUsers, Table::Devices]
-            .into_iter()
-            .try_for_each(|table| self.txn.remove(table, &key))
+        [
+            Table::Enrolments,
+            Table::DeviceGroups,
+            Table::DeviceClaims,
+            Table::RemovedUsers,
+            Table::Devices,
+        ]
+        .into_iter()
+        .try_for_each(|table| self.txn.remove(table, &key))
     }
 }

@@ -4,8 +4,7 @@ use holdfast_core::domain::limits;
 
 use super::listed_keys::ListedKeys;
 use super::{Batch, Context, RuleResult, check_users, require_own_device};
-use crate::query::key_record;
-use crate::records::{Device, Identity, InstallationId, RememberedResponse, Volume};
+use crate::records::{Device, RememberedResponse};
 use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError};
 
 /// The origin of a report that is being stored.
@@ -14,7 +13,7 @@ pub(super) enum ReportSource {
     /// The device sent the report.
     Device,
     /// The report was rebuilt from the device's record for a check-in. It lacks the users and the
-    /// logins, so the installation's record stays as it is.
+    /// logins, so the device's claims stay as they are.
     Record,
 }
 
@@ -37,15 +36,13 @@ impl<S: Store> Batch<'_, S> {
                     rotation_due: Vec::new(),
                     newest: Vec::new(),
                     tpm_orders: Vec::new(),
-                    shared: false,
                     exposed: Vec::new(),
                     digest: None,
                     in_use: Vec::new(),
                     replaceable: Vec::new(),
                 });
             };
-            let sender = self.sender(context, device.id)?;
-            return Ok(self.report_response(&device, sender.installation, report, None)?);
+            return Ok(self.report_response(&device, report, None)?);
         }
         check_users(&report.users)?;
         check_users(&report.logins)?;
@@ -55,7 +52,7 @@ impl<S: Store> Batch<'_, S> {
         // Work on a copy, because the report may still be rejected.
         let device = match known {
             Some(known) => Device::clone(&known),
-            None => self.new_device(report.device)?,
+            None => Device::new(report.device, self.meta.time),
         };
         let response = self.store_report(context, device, report, ReportSource::Device)?;
         self.remember(context, RememberedResponse::Body)?;
@@ -73,12 +70,10 @@ impl<S: Store> Batch<'_, S> {
         let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
         let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
         self.claim_reported_volumes(context, &device, report)?;
-        self.track_reporting_certificate(context, &mut device)?;
-        let sender = self.sender(context, device.id)?;
         self.track_run_keys(&mut device, report);
-        self.update_volumes(&mut device, sender.installation, &report.volumes)?;
-        let is_user_change_pending = source == ReportSource::Device
-            && self.record_installation(context, &mut device, sender, report)?;
+        self.update_volumes(&mut device, &report.volumes)?;
+        let is_user_change_pending =
+            source == ReportSource::Device && self.record_claims(context, &mut device, report)?;
         self.count_check_in_after_restore(&device);
         self.claim_imports(&mut device, &new_keys)?;
         self.track_run(context, &mut device, report.run);
@@ -99,14 +94,13 @@ impl<S: Store> Batch<'_, S> {
         // Only a full report completes a change of the primary user, and without a digest the
         // agent sends no check-in.
         let digest = (self.is_awaited && !is_user_change_pending).then(|| device.digest());
-        Ok(self.report_response(&device, sender.installation, report, digest)?)
+        Ok(self.report_response(&device, report, digest)?)
     }
 
     /// Returns the response to a report: the key status of each volume that the report lists or
-    /// whose newest key `sender` escrowed. Other volumes are omitted, because any token holder can
-    /// enrol under another machine's device id.
+    /// whose newest key the device has escrowed.
     ///
-    /// A listed volume includes its key id, from any installation. The agent needs the id to
+    /// A listed volume includes its key id. The agent needs the id to
     /// detect that its key was superseded, or that a restore has lost the key or brought it back.
     ///
     /// While clones act as the device, each is given the key on its own disk as the newest, and no
@@ -114,14 +108,13 @@ impl<S: Store> Batch<'_, S> {
     fn report_response(
         &mut self,
         device: &Device,
-        sender: InstallationId,
         report: &ReportCompliance,
         digest: Option<u64>,
     ) -> Result<Accepted, StoreError> {
         let (mut visible, mut newest) = (Vec::new(), Vec::new());
         for volume in &device.volumes {
             let listed = report.volumes.iter().rfind(|listed| listed.volume == volume.id);
-            if listed.is_some() || self.escrowed_newest_key(sender, volume)? {
+            if listed.is_some() || volume.has_own_key() {
                 let of_clone = listed.filter(|_| device.has_clones());
                 let own = of_clone.map(|listed| self.newest_listed_key(device, listed));
                 newest.push((volume.id, own.transpose()?.flatten().or(volume.key)));
@@ -129,7 +122,7 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         let due = visible.iter().filter(|volume| volume.rotation_due && !device.has_clones());
-        let ListedKeys { in_use, replaceable } = self.classify_listed_keys(sender, report)?;
+        let ListedKeys { in_use, replaceable } = self.classify_listed_keys(device, report)?;
         let ordered = visible.iter().filter(|volume| volume.tpm_ordered);
         Ok(Accepted::Reported {
             rotation_due: due.map(|volume| volume.id).collect(),
@@ -137,20 +130,8 @@ impl<S: Store> Batch<'_, S> {
             in_use,
             replaceable,
             tpm_orders: ordered.filter_map(|volume| volume.stale_tpm_digest()).collect(),
-            shared: device.identity == Identity::Shared,
             exposed: visible.iter().flat_map(|volume| &volume.exposed).copied().collect(),
             digest,
         })
-    }
-
-    /// Returns true if `sender` itself escrowed the newest key of `volume`.
-    pub(super) fn escrowed_newest_key(
-        &self,
-        sender: InstallationId,
-        volume: &Volume,
-    ) -> Result<bool, StoreError> {
-        let Some(newest) = volume.key else { return Ok(false) };
-        let key = key_record(&self.txn, newest.protector, newest.version)?;
-        Ok(key.is_some_and(|key| !key.is_imported() && key.installation == Some(sender)))
     }
 }

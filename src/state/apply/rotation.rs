@@ -4,8 +4,9 @@
 use holdfast_core::domain::{DeviceId, Right, VolumeId};
 
 use super::{Batch, Context, RuleResult};
+use crate::query::{keyring_from, referenced_key};
 use crate::records::Device;
-use crate::{Accepted, Rejection, Store};
+use crate::{Accepted, Escrow, Rejection, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
     /// Orders a new key for one volume, or for all volumes of a device that have a key.
@@ -19,30 +20,59 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        if volume.is_some_and(|id| known.volume(id).is_none()) {
+        let is_complete = !self.may_lack_reports(&known);
+        if is_complete && volume.is_some_and(|id| known.volume(id).is_none()) {
             return Err(Rejection::UnknownVolume.into());
         }
         let mut selected = known.volumes.iter().filter(|one| volume.is_none_or(|id| id == one.id));
-        if selected.all(|one| one.key.is_none()) {
+        if is_complete && selected.all(|one| one.key.is_none()) {
             return Err(Rejection::NoRecoveryKey.into());
         }
         let mut ordered = Device::clone(&known);
-        let changed = set_rotation_due(&mut ordered, volume);
-        if changed {
-            self.put_device(ordered);
-        }
-        self.finish_change(context, changed)
+        let changed = self.set_rotation_due(context, &mut ordered, volume);
+        self.put_device(ordered);
+        self.finish_change(context, changed || !is_complete)
     }
-}
 
-/// Marks the key of one volume, or of all volumes, as due for rotation. Returns true if any key was
-/// not due before, or its rotation could be deferred.
-pub(super) fn set_rotation_due(device: &mut Device, volume: Option<VolumeId>) -> bool {
-    let mut changed = false;
-    for one in &mut device.volumes {
-        if volume.is_none_or(|id| id == one.id) && one.key.is_some() {
-            changed |= one.set_rotation_due(true);
+    /// Marks the key of one volume, or of all volumes, as due for rotation. Returns true if any key
+    /// was not due before, or its rotation could be deferred.
+    pub(super) fn set_rotation_due(
+        &self,
+        context: &Context<'_>,
+        device: &mut Device,
+        volume: Option<VolumeId>,
+    ) -> bool {
+        if self.meta.restored.is_some() {
+            device.rotation_order_index = context.position.index;
         }
+        let mut changed = false;
+        for one in &mut device.volumes {
+            if volume.is_none_or(|id| id == one.id) && one.key.is_some() {
+                changed |= one.set_rotation_due(true);
+            }
+        }
+        changed
     }
-    changed
+
+    /// Returns true if an escrowed key may be older than the device's last rotation order, because
+    /// a restore had lost it. That holds for a device's first key, and for a key of an earlier
+    /// epoch, because every restore starts an epoch. It holds at most once for each volume.
+    pub(super) fn may_precede_order(
+        &self,
+        device: &Device,
+        escrow: &Escrow,
+    ) -> Result<bool, StoreError> {
+        if device.rotation_order_index == 0 {
+            return Ok(false);
+        }
+        if let Some(newest) = device.volume(escrow.volume).and_then(|volume| volume.key)
+            && referenced_key(&self.txn, newest)?.position.index > device.rotation_order_index
+        {
+            return Ok(false);
+        }
+        let current = keyring_from(&self.txn)?.and_then(|mut keyring| keyring.epochs.pop());
+        Ok(self.meta.needs_epoch
+            || current.is_some_and(|current| escrow.key.epoch < current.epoch)
+            || device.volumes.iter().all(|volume| volume.key.is_none()))
+    }
 }

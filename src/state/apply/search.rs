@@ -27,10 +27,10 @@ pub(super) fn update_search_index<S: Store>(
         texts.map(|text| Claim::search(text.as_str())).collect()
     });
     for claim in before.difference(&after) {
-        txn.remove(Table::Claims, &keys::search_claim(*claim, id))?;
+        txn.remove(Table::Claims, &keys::claim(*claim, id))?;
     }
     for claim in after.difference(&before) {
-        txn.put(Table::Claims, &keys::search_claim(*claim, id), Default::default())?;
+        txn.put(Table::Claims, &keys::claim(*claim, id), Default::default())?;
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ impl<S: Store> Batch<'_, S> {
         let (device, is_repeated) = (self.device_of(&key)?, repeated.is_some());
         let others = match repeated {
             Some((_, others)) => others,
-            None => BootLayout::of(&self.txn, &key, &device)?.other_keys(&self.txn)?,
+            None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
         };
         let user = SelfServiceUser {
             accounts: &own.accounts,

@@ -3,22 +3,21 @@
 use holdfast_core::domain::{AuditAction, AuditOutcome, DAY_MS, Detail, limits};
 
 use super::{Batch, Context, RuleResult, audit_fields, require_own_device};
-use crate::query::installation_from;
-use crate::records::{Installation, LastUnlockChange, RememberedResponse};
+use crate::query::claims_from;
+use crate::records::{DeviceClaims, LastUnlockChange, RememberedResponse};
 use crate::{Accepted, Store, UnlockChange};
 
 impl<S: Store> Batch<'_, S> {
     /// Audits a change of unlock methods, once. The record has [`Detail::Notification`] if the
-    /// installation's users are to be notified, so that every leader sends the same mail.
+    /// device's users are to be notified, so that every leader sends the same mail.
     pub(super) fn report_unlock_change(
         &mut self,
         context: &Context<'_>,
         change: &UnlockChange,
     ) -> RuleResult<Accepted> {
         require_own_device(context, change.device)?;
-        let id = self.sender(context, change.device)?.installation;
-        let own = installation_from(&self.txn, change.device, id)?;
-        let last = own.as_ref().and_then(|own| own.last_unlock_change);
+        let old = claims_from(&self.txn, change.device)?;
+        let last = old.last_unlock_change;
         let request = context.command.request_id;
         if self.earlier_request(context)?.is_some()
             || last.is_some_and(|last| last.request == request)
@@ -26,9 +25,8 @@ impl<S: Store> Batch<'_, S> {
             return Ok(Accepted::Done { changed: false });
         }
         let mut fields = audit_fields::unlock_change(change);
-        fields.details = fields.details.with(Detail::Installation, id);
-        // An installation that has never sent a report has no users to notify.
-        if let Some(old) = own {
+        // A device that has never sent a report has no users to notify.
+        if !old.users.is_unset() {
             let day = self.meta.time.as_millis() / DAY_MS;
             let mut notifications =
                 last.filter(|last| last.day == day).map_or(0, |last| last.notifications);
@@ -36,10 +34,8 @@ impl<S: Store> Batch<'_, S> {
                 notifications += 1;
                 fields.details = fields.details.with(Detail::Notification, notifications);
             }
-            fields.host_name = Some(old.host_name.clone());
             let last_unlock_change = Some(LastUnlockChange { request, day, notifications });
-            let new = Installation { last_unlock_change, ..old.clone() };
-            self.put_installation((change.device, id), Some(&old), &new)?;
+            self.put_claims(change.device, &DeviceClaims { last_unlock_change, ..old })?;
         }
         self.record(context, AuditAction::UnlockChange, AuditOutcome::Ok, fields);
         self.remember(context, RememberedResponse::Body)?;

@@ -1,7 +1,7 @@
 //! Removes an erased user from the tables other than the audit log.
 //!
 //! The tables are read in full, in bounded steps. An index would miss the names in key records,
-//! which outlive the entries of their installation.
+//! which outlive the entries of their device.
 
 use bytes::Bytes;
 use holdfast_core::domain::{DeviceId, Text, User, UserDomains};
@@ -10,10 +10,10 @@ use super::Batch;
 use crate::codec::{self, TableValue};
 use crate::query::{
     SCAN_RECORDS, Source as _, TABLES_WITH_USERS, corruption_error, device_restrictions,
-    installation_key, key_successor, names_user, restrictions, user_domains_from,
+    key_successor, names_user, restrictions, user_domains_from,
 };
 use crate::records::{
-    Approval, Device, ExemptionRecord, Installation, KeyRecord, RemovedUsers, keys,
+    Approval, Device, DeviceClaims, ExemptionRecord, KeyRecord, RemovedUsers, keys,
 };
 use crate::{Record, Store, StoreError, Table};
 
@@ -58,7 +58,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> Result<(), StoreError> {
         let is_other = |other: &User| !domains.is_same_person(user, other);
         match table {
-            Table::Installations => self.erase_from_installation(record, user, domains)?,
+            Table::DeviceClaims => self.erase_from_claims(record, user, domains)?,
             // These users came from an escrow or an import, before any report.
             Table::Devices => {
                 let mut device: Device = decode(table, record)?;
@@ -91,24 +91,24 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    fn erase_from_installation(
+    fn erase_from_claims(
         &mut self,
         record: &Record,
         user: &User,
         domains: &UserDomains,
     ) -> Result<(), StoreError> {
-        let (device, id) = installation_key(&record.0)?;
+        let device = device_of(Table::DeviceClaims, record)?;
         if self.is_held(device)? {
             return Ok(());
         }
-        let old: Installation = decode(Table::Installations, record)?;
-        let mut new = old.clone();
+        let mut new: DeviceClaims = decode(Table::DeviceClaims, record)?;
         new.users.erase(user, domains, self.meta.time);
-        // A replaced installation sends no more reports, so its hashes would be kept for ever.
-        if self.device(device)?.is_none_or(|device| device.installation != Some(id)) {
+        // A retired device sends no more reports, so its hashes would be kept for ever.
+        if self.device(device)?.is_none_or(|device| device.retired.is_some() || device.is_shared) {
             new.users.erased_names.clear();
         }
-        self.store_users((device, id), &old, &new)
+        self.put_claims(device, &new)?;
+        self.refresh_shown_users(device)
     }
 
     fn erase_from_removed_users(
@@ -117,8 +117,7 @@ impl<S: Store> Batch<'_, S> {
         is_other: impl Fn(&User) -> bool,
     ) -> Result<(), StoreError> {
         let table = Table::RemovedUsers;
-        let device = DeviceId::from_slice(&record.0)
-            .map_err(|error| StoreError::Corrupt { table, what: error.to_string() })?;
+        let device = device_of(table, record)?;
         if self.is_held(device)? {
             return Ok(());
         }
@@ -143,6 +142,11 @@ impl<S: Store> Batch<'_, S> {
     fn is_held(&self, device: DeviceId) -> Result<bool, StoreError> {
         Ok(device_restrictions(&self.txn, device)?.hold.is_some())
     }
+}
+
+fn device_of(table: Table, (key, _): &Record) -> Result<DeviceId, StoreError> {
+    DeviceId::from_slice(key)
+        .map_err(|error| StoreError::Corrupt { table, what: error.to_string() })
 }
 
 fn decode<T: TableValue>(table: Table, (key, value): &Record) -> Result<T, StoreError> {

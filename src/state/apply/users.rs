@@ -1,21 +1,16 @@
-//! The users of installations: what reports change, and what administrators assign and remove.
-
-use std::collections::BTreeSet;
+//! The users of devices: what reports change, and what administrators assign and remove.
 
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, Right, Text, User, UserDomains, limits,
+    AuditAction, AuditCode, AuditOutcome, DeviceId, Right, Text, User, UserDomains, limits,
 };
 
 use super::audit_fields::{AuditFields, event};
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    SCAN_RECORDS, Source as _, enrolment_from, installation_from, installation_key,
-    installation_records, observed_domains_from, removed_users_from, setting_from,
-    user_domains_from, with_merged,
+    claims_from, heirs, merge_family, observed_domains_from, removed_users_from, setting_from,
+    user_domains_from, users_and_removals,
 };
-use crate::records::{
-    Claim, Device, Installation, InstallationId, InstallationUsers, RemovedUser, ReportInput, keys,
-};
+use crate::records::{Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys};
 use crate::{
     Accepted, CommandBody, Escrow, Rejection, ReportCompliance, Store, StoreError, Table,
     UserChange, UserRemoval, codec,
@@ -27,7 +22,7 @@ const NETBIOS_NAME_BYTES: usize = 15;
 const MAX_OBSERVED_DOMAINS: usize = 3;
 
 impl<S: Store> Batch<'_, S> {
-    /// Assigns a user to an installation. An assignment gives self-service, so it always waits for
+    /// Assigns a user to a device. An assignment gives self-service, so it always waits for
     /// a second administrator or for the delay.
     pub(super) fn assign_user(
         &mut self,
@@ -37,35 +32,26 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
             return Ok(accepted);
         }
-        self.named_installation(change)?;
+        self.device(change.device)?.ok_or(Rejection::UnknownDevice)?;
         let domains = user_domains_from(&self.txn)?;
         if change.user.domain().is_empty() && domains.is_bare_name_ambiguous() {
             return Err(Rejection::AmbiguousUser.into());
         }
-        // The installation may have left a shared id, even while this change was pending.
-        let mut edits = Vec::new();
-        for (device, old) in installation_records(&self.txn, change.device, change.installation)? {
-            let mut new = old.clone();
-            if new.users.assign(&change.user, context.position.index) {
-                if new.users.assignments() > limits::MAX_DEVICE_USERS {
-                    return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
-                }
-                edits.push((device, old, new));
-            }
+        let (mut claims, _) = users_and_removals(&self.txn, change.device)?;
+        let changed = claims.users.assign(&change.user, context.position.index);
+        if claims.users.assignments() > limits::MAX_DEVICE_USERS {
+            return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
         }
-        if !edits.is_empty()
-            && let Some(held) = self.hold_if_loosening(context)?
-        {
+        if changed && let Some(held) = self.hold_if_loosening(context)? {
             return Ok(held);
         }
-        for (device, old, new) in &edits {
-            self.store_users((*device, change.installation), old, new)?;
-        }
-        self.finish_change(context, !edits.is_empty())
+        self.put_claims(change.device, &claims)?;
+        self.refresh_shown_users(change.device)?;
+        self.finish_change(context, changed)
     }
 
-    /// Removes a user at once from all present and future installations of a device, and cancels
-    /// the user's pending assignments to them.
+    /// Removes a user at once from a device and from the devices that have its restrictions,
+    /// and cancels the user's pending assignments to them.
     pub(super) fn remove_user(
         &mut self,
         context: &Context<'_>,
@@ -75,107 +61,64 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
-        let ids = self.ids_of_machine(&device)?;
-        let (user, domains) = (&removal.user, setting_from(&self.txn, "user.domains")?);
+        let ids = self.with_heirs(device.id)?;
+        let (user, domains): (_, UserDomains) =
+            (&removal.user, setting_from(&self.txn, "user.domains")?);
         let mut pending = Vec::new();
         for change in self.pending_changes()? {
             if let CommandBody::AssignUser(one) = &change.command.body
-                && UserDomains::may_be_same_person(&domains, user, &one.user)
-                && installation_records(&self.txn, one.device, one.installation)?
-                    .iter()
-                    .any(|(id, _)| ids.contains(id))
+                && domains.may_be_same_person(user, &one.user)
+                && ids.contains(&one.device)
             {
                 pending.push(change);
             }
         }
         let mut changed = !pending.is_empty();
         for id in &ids {
-            changed |= self.may_have_user(*id, user, &domains)?;
+            let entries = users_and_removals(&self.txn, *id)?.0.users.entries;
+            changed |= entries
+                .iter()
+                .any(|one| !one.is_removed && domains.may_be_same_person(user, &one.user));
         }
+        let (claims, applying) = users_and_removals(&self.txn, device.id)?;
+        let knows_users =
+            claims.users.counted_until_day.is_some() && !self.may_lack_reports(&device);
         let known = removed_users_from(&self.txn, device.id)?;
         // A mistyped name must not appear to have been removed.
-        if !changed && known.index_of(user, &domains).is_none() {
-            return Err(Rejection::UnknownInstallationUser.into());
+        if knows_users && !changed && applying.index_of(user, &domains).is_none() {
+            return Err(Rejection::UnknownDeviceUser.into());
         }
         let is_new = known.entries.iter().all(|one| !one.user.is_same(user));
         if is_new && known.entries.len() >= limits::MAX_REMOVED_USERS {
             return Err(Rejection::TooManyRemovedUsers(limits::MAX_REMOVED_USERS).into());
         }
         let removed = [RemovedUser { user: user.clone(), index: context.position.index }];
-        for id in ids {
-            self.add_removed_users(id, &removed)?;
-        }
+        self.add_removed_users(device.id, &removed)?;
         for change in &pending {
             self.void_change(context, change, AuditCode::Superseded)?;
         }
         self.finish_change(context, changed || is_new)
     }
 
-    /// Returns the ids under which the installations of a device have keys: its own, those of the
-    /// records that were merged into it, and those that its installations took when it was shared.
-    /// Any token holder can make an id shared.
-    fn ids_of_machine(&self, device: &Device) -> Result<BTreeSet<DeviceId>, StoreError> {
-        let merged = with_merged(&self.txn, device.clone())?.into_iter().map(|record| record.id);
-        let (mut ids, mut unread): (BTreeSet<_>, _) = (merged.collect(), vec![device.id]);
-        while let Some(id) = unread.pop().filter(|_| ids.len() < SCAN_RECORDS) {
-            let replaced = enrolment_from(&self.txn, id)?.map(|known| known.replaced);
-            let taken = replaced.into_iter().flatten().filter_map(|one| one.became);
-            unread.extend(taken.filter(|id| ids.insert(*id)));
+    /// Returns the ids of a device, of the records that are merged with it, and of the devices that
+    /// inherit directly from one of them.
+    fn with_heirs(&self, id: DeviceId) -> Result<Vec<DeviceId>, StoreError> {
+        let records = merge_family(&self.txn, id)?;
+        let heirs = heirs(&self.txn, &records, &[Extent::Device])?;
+        Ok(records.iter().map(|record| record.id).chain(heirs).collect())
+    }
+
+    /// Copies the removals and the need for an assignment of a device that is about to be deleted
+    /// to the devices that inherit them. The retention period would otherwise end them.
+    pub(super) fn bequeath_user_restrictions(&mut self, id: DeviceId) -> Result<(), StoreError> {
+        let (own, removed) = users_and_removals(&self.txn, id)?;
+        for heir in heirs(&self.txn, &merge_family(&self.txn, id)?, &[Extent::Device])? {
+            let mut claims = claims_from(&self.txn, heir)?;
+            claims.users.requires_assignment |= own.users.needs_assignment();
+            self.put_claims(heir, &claims)?;
+            self.add_removed_users(heir, &removed.entries)?;
         }
-        Ok(ids)
-    }
-
-    /// Returns true if an installation of the device has the user, who is not removed, or if too
-    /// many installations have the user's name to tell.
-    fn may_have_user(
-        &self,
-        device: DeviceId,
-        user: &User,
-        domains: &UserDomains,
-    ) -> Result<bool, StoreError> {
-        let claim = Claim::user(user).0;
-        let prefix = [claim, *device.as_bytes()].concat();
-        let claims = self.txn.range(Table::Claims, &prefix, &[], SCAN_RECORDS)?;
-        for (key, _) in &claims {
-            let (_, id) = installation_key(key.get(claim.len()..).unwrap_or_default())?;
-            let found = installation_from(&self.txn, device, id)?;
-            let mut entries = found.iter().flat_map(|found| &found.users.entries);
-            if entries.any(|one| !one.is_removed && domains.may_be_same_person(user, &one.user)) {
-                return Ok(true);
-            }
-        }
-        Ok(claims.len() == SCAN_RECORDS)
-    }
-
-    /// Gives an installation that leaves a shared id its users under the new id. Any token holder
-    /// can force that move, which must not end an assignment or restart the count of active days.
-    pub(super) fn copy_users(
-        &mut self,
-        id: InstallationId,
-        from: DeviceId,
-        to: DeviceId,
-    ) -> Result<(), StoreError> {
-        self.copy_removed_users(from, to)?;
-        let Some(old) = installation_from(&self.txn, from, id)? else { return Ok(()) };
-        // The device record of the new id does not exist yet, so no name or key id may lead to it.
-        let new = Installation {
-            host_name: Text::default(),
-            serial_number: Text::default(),
-            recovery_keys: BTreeSet::new(),
-            former_claims: BTreeSet::new(),
-            ..old
-        };
-        self.put_installation((to, id), None, &new)
-    }
-
-    /// Applies the removals of one device id to another id of the same machine.
-    pub(super) fn copy_removed_users(
-        &mut self,
-        from: DeviceId,
-        to: DeviceId,
-    ) -> Result<(), StoreError> {
-        let removed = removed_users_from(&self.txn, from)?.entries;
-        if removed.is_empty() { Ok(()) } else { self.add_removed_users(to, &removed) }
+        Ok(())
     }
 
     fn add_removed_users(&mut self, id: DeviceId, added: &[RemovedUser]) -> Result<(), StoreError> {
@@ -185,13 +128,13 @@ impl<S: Store> Batch<'_, S> {
         self.refresh_shown_users(id)
     }
 
-    /// Applies the users of a report to the users of the installation `id` that sent it. Audits a
-    /// change of the primary user, and orders the rotation of that installation's keys if needed.
+    /// Applies the users of a report to the users of the device that sent it. Audits a
+    /// change of the primary user, and orders the rotation of that device's keys if needed.
     pub(super) fn update_users(
         &mut self,
         context: &Context<'_>,
-        (device, id): (&mut Device, InstallationId),
-        users: &mut InstallationUsers,
+        device: &mut Device,
+        (users, removals): (&mut DeviceUsers, &RemovedUsers),
         report: &ReportCompliance,
     ) -> Result<(), StoreError> {
         let update = users.update(&ReportInput {
@@ -201,65 +144,54 @@ impl<S: Store> Batch<'_, S> {
             now: self.meta.time,
             verified_ms: self.meta.verified_ms(),
             who: setting_from(&self.txn, "self_service.users")?,
-            removals: &removed_users_from(&self.txn, device.id)?,
+            removals,
             domains: &setting_from(&self.txn, "user.domains")?,
         });
         for (code, user) in update.events {
-            let details = event(code).with(Detail::Installation, id);
+            let details = event(code);
             let (user, host_name) = (Some(user), Some(report.host_name.clone()));
             let fields = AuditFields { user, host_name, ..(device.id, details).into() };
             self.record(context, AuditAction::PrimaryUser, AuditOutcome::Ok, fields);
         }
         for volume in device.volumes.iter_mut().filter(|_| update.needs_rotation) {
             // A rotation that is due already keeps its deferral.
-            if !volume.rotation_due && self.escrowed_newest_key(id, volume)? {
+            if !volume.rotation_due && volume.has_own_key() {
                 volume.set_rotation_due(true);
             }
         }
         Ok(())
     }
 
-    fn named_installation(&mut self, change: &UserChange) -> RuleResult<Installation> {
-        self.device(change.device)?.ok_or(Rejection::UnknownDevice)?;
-        let found = installation_from(&self.txn, change.device, change.installation)?;
-        Ok(found.ok_or(Rejection::UnknownInstallation)?)
-    }
-
-    /// Stores an installation whose users were changed by something other than its own report.
-    pub(super) fn store_users(
-        &mut self,
-        (device, id): (DeviceId, InstallationId),
-        old: &Installation,
-        new: &Installation,
-    ) -> Result<(), StoreError> {
-        self.put_installation((device, id), Some(old), new)?;
-        self.refresh_shown_users(device)
-    }
-
-    /// Updates the users in a device's record from the installation that wrote last.
-    fn refresh_shown_users(&mut self, id: DeviceId) -> Result<(), StoreError> {
-        let Some(device) = self.device(id)? else { return Ok(()) };
-        let shown = device.installation.map(|shown| installation_from(&self.txn, id, shown));
-        if let Some(shown) = shown.transpose()?.flatten() {
+    /// Updates the users in the records of a device and its heirs, after a change that does not
+    /// come from a report.
+    pub(super) fn refresh_shown_users(&mut self, id: DeviceId) -> Result<(), StoreError> {
+        for id in self.with_heirs(id)? {
+            let Some(device) = self.device(id)? else { continue };
+            let (claims, removed) = users_and_removals(&self.txn, id)?;
             let mut device = self.take_device(device);
-            self.show_users(&mut device, &shown)?;
+            if claims.users.is_unset() {
+                let domains = setting_from(&self.txn, "user.domains")?;
+                device.users.retain(|user| removed.index_of(user, &domains).is_none());
+            } else {
+                self.show_users(&mut device, &claims.users)?;
+            }
             self.put_device(device);
         }
         Ok(())
     }
 
-    /// Copies the users of an installation to the device record, from which reports read them.
+    /// Copies a device's users to its record, from which reports read them.
     pub(super) fn show_users(
         &self,
         device: &mut Device,
-        installation: &Installation,
+        users: &DeviceUsers,
     ) -> Result<(), StoreError> {
         let domains = user_domains_from(&self.txn)?;
-        (device.users, device.occasional_users) = installation.users.listed(&domains);
+        (device.users, device.occasional_users) = users.listed(&domains);
         Ok(())
     }
 
-    /// Shows the users that an escrow names, unless the installation has reported. From then on,
+    /// Shows the users that an escrow names, unless the device has reported. From then on,
     /// its record decides, so that an escrow cannot bring back a removed or erased user.
     pub(super) fn update_users_before_first_report(
         &self,
@@ -270,9 +202,11 @@ impl<S: Store> Batch<'_, S> {
         if escrow.users.is_empty() || !(own || device.users.is_empty()) {
             return Ok(());
         }
-        let reported = device.installation.map(|id| installation_from(&self.txn, device.id, id));
-        if reported.transpose()?.flatten().is_none() {
+        let (claims, removed) = users_and_removals(&self.txn, device.id)?;
+        if claims.users.is_unset() {
+            let domains = setting_from(&self.txn, "user.domains")?;
             device.users.clone_from(&escrow.users);
+            device.users.retain(|user| removed.index_of(user, &domains).is_none());
         }
         Ok(())
     }
@@ -307,6 +241,6 @@ impl<S: Store> Batch<'_, S> {
 
 /// Returns the description of an assignment for the administrators who decide on it.
 pub(super) fn assignment_summary(change: &UserChange) -> String {
-    let UserChange { device, installation, user } = change;
-    format!("assign user {user} to device {device}, installation {installation}")
+    let UserChange { device, user } = change;
+    format!("assign user {user} to device {device}")
 }

@@ -3,21 +3,18 @@
 
 use std::sync::Arc;
 
-use holdfast_core::domain::{
-    KeyVersion, VerifiedKey, VolumeCompliance, VolumeId, VolumeKind, limits,
-};
+use holdfast_core::domain::{VolumeCompliance, VolumeId, limits};
 
 use super::Batch;
-use crate::query::{key_record, read_record, referenced_key};
-use crate::records::{Device, InstallationId, Volume, keys};
+use crate::query::{read_record, referenced_key};
+use crate::records::{Device, Volume, keys};
 use crate::{Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
-    /// Stores the volumes of a report from the installation `sender`, and marks all others as gone.
+    /// Stores the volumes of a report, and marks all others as gone.
     pub(super) fn update_volumes(
         &mut self,
         device: &mut Device,
-        sender: InstallationId,
         reports: &[VolumeCompliance],
     ) -> Result<(), StoreError> {
         device.volumes.iter_mut().for_each(|volume| volume.gone = true);
@@ -28,10 +25,8 @@ impl<S: Store> Batch<'_, S> {
             (volume.kind, volume.gone, volume.moved_to) = (report.kind, false, None);
             volume.exposed.retain(|key| report.recovery_keys.contains(key));
             volume.tpm_ordered &= volume.stale_tpm_digest() == Some(report.stale_tpm_digest);
-            let verified_key = self.verified_key(volume, sender, report)?;
-            let stored = VolumeCompliance { verified_key, ..report.clone() };
-            volume.compliance = Some((stored, self.meta.time));
-            volume.key_missing = self.is_key_missing(volume, sender)?;
+            volume.compliance = Some((report.clone(), self.meta.time));
+            volume.key_missing = self.is_key_missing(volume)?;
             // The time runs from this report: a machine may stay offline for days after a recovery.
             if volume.rotation_deferrable && volume.rotation_deferred_at.as_millis() == 0 {
                 volume.rotation_deferred_at = self.meta.time;
@@ -39,7 +34,7 @@ impl<S: Store> Batch<'_, S> {
         }
         // Every USB stick is a volume, so volumes without a key are dropped and not archived.
         for volume in take_oldest(device, |volume| volume.key.is_none()) {
-            self.release_volume(device.id, volume.id)?;
+            self.release_volume(device, volume.id)?;
         }
         for volume in take_oldest(device, |volume| volume.key.is_some() && volume.gone) {
             let key = keys::archived_volume(device.id, volume.id);
@@ -48,37 +43,14 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Returns the verification to store with a report from `sender`. The two systems of a computer
-    /// share one record until they are separated, and neither can verify the other's key, so an
-    /// earlier verification stays valid for as long as the other system lists the key.
-    fn verified_key(
-        &self,
-        volume: &Volume,
-        sender: InstallationId,
-        report: &VolumeCompliance,
-    ) -> Result<Option<VerifiedKey>, StoreError> {
-        if report.verified_key.is_some() || report.kind == VolumeKind::OperatingSystem {
-            return Ok(report.verified_key);
-        }
-        let Some((last, received_at)) = &volume.compliance else { return Ok(None) };
-        let listed = last.verified_key.filter(|key| report.recovery_keys.contains(&key.protector));
-        let Some(earlier) = listed else { return Ok(None) };
-        let key = key_record(&self.txn, earlier.protector, KeyVersion::NONE)?;
-        let is_of_another = key.is_some_and(|key| key.installation != Some(sender));
-        Ok(is_of_another.then_some(VerifiedKey { at: earlier.at.min(*received_at), ..earlier }))
-    }
-
-    /// Returns true if the newest key is known not to be on a volume that `sender` has reported.
-    ///
-    /// Only the key's own installation can establish that. Otherwise any token holder could enrol
-    /// under the device's id and make the help desk distrust a good key.
-    fn is_key_missing(&self, volume: &Volume, sender: InstallationId) -> Result<bool, StoreError> {
+    /// Returns true if the newest key is known not to be on a volume that the device has reported.
+    fn is_key_missing(&self, volume: &Volume) -> Result<bool, StoreError> {
         let Some(newest) = volume.key else { return Ok(false) };
         match volume.lists(newest.protector) {
             Some(true) => Ok(false),
             Some(false) if !volume.key_missing => {
                 let key = referenced_key(&self.txn, newest)?;
-                Ok(key.is_reportable() && key.installation.is_none_or(|owner| owner == sender))
+                Ok(key.is_reportable())
             }
             Some(false) | None => Ok(volume.key_missing),
         }

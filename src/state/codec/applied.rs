@@ -26,7 +26,7 @@ pub fn decode_applied(bytes: &Bytes) -> Result<Applied, CodecError> {
 
 message! {
     Applied = Applied { position, audit, outcome };
-    Enrolled = Enrolled { certificate, agent_ca, again, repeated; not_after: not_after_ms };
+    Enrolled = Enrolled { certificate, agent_ca,  repeated; not_after: not_after_ms };
     DeviceMatch = DeviceMatch {
         host_name, kind;
         device: device_id, first_seen: first_seen_ms, last_contact: last_contact_ms,
@@ -78,7 +78,7 @@ choice! { Accepted = accepted::Answer in Accepted.answer {
     Bootstrapped = Bootstrapped,
     Escrowed(receipt) = Escrowed,
     Reported {
-        rotation_due: rotation_due_volume_ids, newest: newest, shared: shared, exposed: exposed_ids,
+        rotation_due: rotation_due_volume_ids, newest: newest, exposed: exposed_ids,
         digest: digest, in_use: in_use_ids, replaceable: replaceable_ids, tpm_orders: tpm_orders
     } as Reported = Reported,
     CheckedIn(results) = CheckedIn,

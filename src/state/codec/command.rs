@@ -15,9 +15,10 @@ use crate::{
     AgentCa, Bootstrap, CheckIn, ClockReading, Command, CommandBody, DayTotal, DecideApproval,
     DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed, Enrol,
     EpochRecord, Escrow, FindQuery, Forwarded, ImportedKey, IssueToken, KeepSession, LoginAttempt,
-    NewAgentCa, ProposeMassRecovery, RefusalCount, Rekey, Renew, RenewSigner, ReportCompliance,
-    RequestApproval, RequestExemption, Reseal, ResealedKey, Rotate, SetCompliancePolicy,
-    SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredFile, Unseal, UnsealedBy,
+    NewAgentCa, ProposeMassRecovery, RefusalCount, Registration, Rekey, Renew, RenewSigner,
+    ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey, Rotate,
+    SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange, StateVersion, StoredFile,
+    Unseal, UnsealedBy,
 };
 use crate::{CreateLoginLink, UseLoginLink};
 
@@ -165,9 +166,9 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     IssueToken(issue) = IssueToken,
     RevokeToken(token) = RevokeToken,
     Enrol(enrol) = Enrol,
+    RegisterDevice(registration) = RegisterDevice,
     Renew(renew) = Renew,
-    AddToGroup { device: device_id, group: group, installation: installation }
-        as GroupAddition = AddToGroup,
+    AddToGroup { device: device_id, group: group } as GroupAddition = AddToGroup,
     RemoveFromGroup { device: device_id, group: group } as GroupChange = RemoveFromGroup,
     CreateGroup(group) = CreateGroup,
     DeleteGroup(group) = DeleteGroup,
@@ -229,15 +230,10 @@ choice! { FindQuery = find_keys::Query in FindKeys.query {
     Term(term) = Term,
 } }
 
-choice! { TokenBinding = issue_token::Binding {
-    Device(device) = DeviceId,
-    Group { name: name, count: count } as TokenGroup = Group,
-} check |binding| match binding {
-    TokenBinding::Device(_) => Ok(()),
-    TokenBinding::Group { name, count } => TokenBinding::group(name.clone(), *count).map(drop),
-} }
-
 message! {
+    TokenBinding = TokenGroup { count; group: name }
+        check |binding| TokenBinding::group(binding.group.clone(), binding.count).map(drop);
+    Registration = Registration { group, certificate, firmware_uuid; device: device_id };
     Bootstrap = Bootstrap {
         administrator, root_check, signer, epoch, disclosure_policy, version;
         cluster: cluster_id, shares: share_set,
@@ -308,14 +304,14 @@ message! {
 
     AgentCa = AgentCa { number, certificate; private_key: wrapped_private_key };
     NewAgentCa = NewAgentCa { ca, root_check };
-    IssueToken = IssueToken { digest, binding, ttl_ms; id: token_id };
+    IssueToken = IssueToken { digest, ttl_ms; id: token_id, binding: group };
     DeviceCertificate = DeviceCertificate {
         der, public_key, agent_ca;
         not_before: not_before_ms, not_after: not_after_ms,
     } check |certificate| ensure(!certificate.der.is_empty(), "certificate.der", "is missing");
     Enrol = Enrol {
-        token_digest, certificate;
-        token: token_id, device: device_id, shared_id: shared_device_id,
+        token_digest, certificate, firmware_uuid;
+        token: token_id, device: device_id,
     };
     Renew = Renew {
         expired, certificate;

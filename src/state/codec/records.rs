@@ -12,12 +12,12 @@ use super::fields::*;
 use crate::clock::{ClockReading, ClockStep, ClusterClock, MAX_CLOCK_STEPS};
 use crate::records::{
     AgentRun, Approval, ApprovalState, AttemptCounter, BackupFailure, BackupRecord, Decision,
-    Denial, Device, DeviceGroups, Enrolment, ExemptionRecord, Grant, Inheritance, Installation,
-    InstallationGroup, KeyRecord, KeyRef, LoginAttempts, Mark, MassRecovery, MatchedImport,
-    Membership, PendingChange, PolicyRecord, PolicyVersion, RememberedResponse, Replaced,
-    RequestRecord, Seal, Session, Tallies, Tally, Token, Volume, keys,
+    Denial, Device, DeviceClaims, DeviceGroups, Enrolment, ExemptionRecord, Grant, Inheritance,
+    KeyRecord, KeyRef, LoginAttempts, Mark, MassRecovery, PendingChange, PolicyRecord,
+    PolicyVersion, RememberedResponse, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume,
+    keys,
 };
-use crate::records::{InstallationVolume, KnownLogin, Person, RunKey};
+use crate::records::{KnownLogin, Person, RunKey};
 use crate::{
     AgentCa, DayTotal, DiscardedLog, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta,
     StoredFile,
@@ -43,7 +43,7 @@ keyless! {
     Forwarded = Forwarded;
     Tallies = Tallies;
     LoginAttempts = LoginAttempts;
-    Installation = Installation;
+    DeviceClaims = DeviceClaims;
     Volume = Volume;
     Inheritance = Inheritance;
     Person = Person;
@@ -54,17 +54,17 @@ keyed! {
     Device[id: DeviceId::from_slice] = Device {
         occasional_users,
         serial_number, former_host_names, runs, agent_version,
-        host_name, operating_system, manufacturer, model, users, volumes, identity, has_tpm,
+        host_name, operating_system, manufacturer, model, users, volumes, is_shared, has_tpm,
         has_disclosed_import,
-        is_portable, installation, merged_membership, retired, lost, hold;
+        is_portable, firmware_uuid, rotation_order_index, retired, lost, hold;
         id_conflict_at: id_conflict_at_ms,
         first_seen: first_seen_ms, last_contact: last_contact_ms,
         merged_into: merged_into_id, merged_from: merged_from_ids, merged_at: merged_at_ms,
     };
     KeyRecord[at: key_ref] = Key {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
-        request_id, previous, imported_by, sealed_for, source_volume, installation,
-        membership, awaits_placement, host_name, users;
+        request_id, previous, imported_by, sealed_for, source_volume, certificate,
+        host_name, users;
         device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
         first_disclosed_at: first_disclosed_at_ms, disclosed_at: disclosed_at_ms,
     };
@@ -82,10 +82,10 @@ keyed! {
     Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
     Token[id: TokenId::from_slice] = Token {
         digest, used, issued_by, revoked;
-        binding: (device_id, group, count), issued_at: issued_at_ms, expires_at: expires_at_ms,
+        binding: (group, count), issued_at: issued_at_ms, expires_at: expires_at_ms,
     };
     Enrolment[device: DeviceId::from_slice] = Enrolment {
-        certificate, installation, membership, memberships, times, request_id, earlier, replaced;
+        certificate, request_id, earlier;
         token: token_id, enrolled_at: enrolled_at_ms, issued_at: issued_at_ms,
     };
     Session[number: sequence_from] = Session {
@@ -109,7 +109,7 @@ message! {
     StateMeta = StateMeta {
         clock, deletions, keys_deleted, waiting_days, archived, rollbacks, needs_epoch,
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
-        sealed, tokens, enrolled, enrolled_again, id_conflicts, approvals, approvals_kept, mass_recoveries,
+        sealed, tokens, enrolled, id_conflicts, approvals, approvals_kept, mass_recoveries,
         version, restored, compliance_policy, exemptions, exemption_writes, changes_proposed;
         waiting_day_began: waiting_day_began_ms, rehearsed_at: rehearsed_at_ms,
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
@@ -137,7 +137,6 @@ message! {
     };
     RequestRecord = Request { actor, request_id, body_digest, answer; time: time_ms };
     Seal = SealRecord { sealed_by, reason; sealed_at: sealed_at_ms };
-    Replaced = ReplacedEnrolment { installation, membership, certificates, reported, became };
     Person = Person { credentials, provider }
         check |person| Person::check(&person.credentials);
     KnownLogin = KnownLogin { display_name, account_name, groups, accounts; seen_at: seen_at_ms };
@@ -145,16 +144,15 @@ message! {
     Inheritance = Inheritance { ; holders: holder_ids };
     AgentRun = AgentRun { id, alternations; reported_at: reported_at_ms };
     RunKey = RunKey { run, key; reported_at: reported_at_ms };
-    Membership = Membership { group, since };
-    DeviceGroups = DeviceGroups { of_installations, matches; assigned: groups } check |groups| {
-        let fit = groups.assigned.len() <= limits::MAX_DEVICE_GROUPS;
+    DeviceGroups = DeviceGroups {
+        groups, restricting, without_imports;
+        unconfirmed_merges: unconfirmed_merge_ids,
+    } check |groups| {
+        let fit = groups.groups.len() <= limits::MAX_DEVICE_GROUPS;
         ensure(fit, "groups", "are more than a device may be in")
     };
-    InstallationGroup = InstallationGroup { installation, group, since };
-    MatchedImport = MatchedImport { groups; imported: imported_id };
-    InstallationVolume = InstallationVolume { mount_point, boot_order; id: volume_id };
-    Installation = Installation {
-        host_name, serial_number, users, volumes, former_claims, last_unlock_change;
+    DeviceClaims = DeviceClaims {
+        host_name, users, former_claims, last_unlock_change;
         recovery_keys: recovery_key_ids,
     };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {
@@ -239,17 +237,10 @@ by_hand! {
             })
         },
     }
-    // Stored as the device or the group, and the number of permitted enrolments.
-    TokenBinding = (Bytes, String, u32) {
-        to |binding| match binding {
-            Self::Device(device) => (device.to_stored(), String::new(), binding.count()),
-            Self::Group { name, count } => (Bytes::new(), name.to_stored(), *count),
-        },
-        from |(device, group, count), _| Ok(if device.is_empty() {
-            Self::group(group.parse()?, count)?
-        } else {
-            Self::Device(DeviceId::from_slice(&device)?)
-        }),
+    // Stored as the group and the number of permitted enrolments.
+    TokenBinding = (String, u32) {
+        to |binding| (binding.group.to_stored(), binding.count),
+        from |(group, count), _| Ok(Self::group(group.parse()?, count)?),
     }
     // Stored as the state and the time of use.
     ApprovalState = (i32, u64) {

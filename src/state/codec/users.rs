@@ -1,4 +1,4 @@
-//! Encoding of the users of installations.
+//! Encoding of the users of devices.
 
 use bytes::Bytes;
 use holdfast_proto::store::v1 as pb;
@@ -6,8 +6,7 @@ use holdfast_proto::store::v1 as pb;
 use super::CodecError;
 use super::fields::*;
 use crate::records::{
-    ActiveDays, Claim, InstallationUser, InstallationUsers, ObservedDomains, RemovedUser,
-    RemovedUsers,
+    ActiveDays, Claim, DeviceUser, DeviceUsers, ObservedDomains, RemovedUser, RemovedUsers,
 };
 use crate::{UserChange, UserRemoval};
 
@@ -18,11 +17,12 @@ keyless! {
 
 message! {
     ObservedDomains = ObservedDomains { domains, has_local_accounts };
-    InstallationUsers = InstallationUsers {
-        entries, requires_assignment, erased_names, counted_until_day, has_had_self_service;
+    DeviceUsers = DeviceUsers {
+        entries, requires_assignment, erased_names, counted_until_day, has_had_self_service,
+        inherits_assignment;
         erased_until: erased_until_ms,
     };
-    InstallationUser = InstallationUser {
+    DeviceUser = DeviceUser {
         user, is_configured, assigned_index, is_removed, active_days, reported_days, is_primary,
         primary_due_ms, keys_after_index;
         last_login: last_login_ms, reported_login: reported_login_ms, last_active: last_active_ms,
@@ -31,7 +31,7 @@ message! {
     RemovedUsers = RemovedUsers { entries };
     RemovedUser = RemovedUser { user, index };
     UserRemoval = UserRemoval { user; device: device_id };
-    UserChange = UserChange { installation, user; device: device_id };
+    UserChange = UserChange { user; device: device_id };
 }
 
 by_hand! {

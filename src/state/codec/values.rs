@@ -7,19 +7,19 @@ use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, CallerKind, CipherStrength,
     CipherSuite, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
-    EncryptionState, Epoch, ExemptionSubject, FieldError, Fingerprint, Grantee, GroupName, Issuer,
-    KemPublicKey, KeyStatus, KeyVersion, Login, LoginClaims, MatchKind, NodeId, OidcSubject,
-    OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind, ProviderGroup, QuotaScope,
-    Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId, Text, Timestamp, TokenId,
-    UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure, VolumeId, VolumeKind,
-    address_bytes, limits,
+    EncryptionState, Epoch, ExemptionSubject, FieldError, Fingerprint, FirmwareUuid, Grantee,
+    GroupName, Issuer, KemPublicKey, KeyStatus, KeyVersion, Login, LoginClaims, MatchKind, NodeId,
+    OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind, ProviderGroup,
+    QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId, Text, Timestamp,
+    TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure, VolumeId,
+    VolumeKind, address_bytes, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
 use crate::SyncOutcome;
-use crate::records::{ErasureStage, ExemptionState, Identity, KeyRef};
+use crate::records::{ErasureStage, ExemptionState, KeyRef};
 use crate::{AuditPosition, Digest, Position, StateVersion, Transition, Unusable, Wrapped};
 
 /// Generates conversions for enums whose variants have the same names in store.proto.
@@ -45,7 +45,7 @@ macro_rules! enums {
 enums! {
     ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey, FleetPassphrase }
     CipherSuite { X25519, XWing }
-    MatchKind { HostName, SerialNumber, VolumeId, FormerHostName }
+    MatchKind { HostName, SerialNumber, VolumeId, FormerHostName, FirmwareUuid }
     VolumeKind { OperatingSystem, FixedData, RemovableData }
     CipherStrength { Aes128, Aes256, XtsAes128, XtsAes256, Other }
     UnlockMethod {
@@ -62,7 +62,7 @@ enums! {
         NodeAdmit, OperatorRenew, GrantConfirm, UserLink,
         Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
         TokenRevoke, Enrol, EnrolAgain, Renew, RenewExpired, IdConflict, IdConflictEnd, GroupAdd, GroupRemove,
-        GroupCreate, GroupDelete,
+        GroupCreate, GroupDelete, DeviceRegister,
         UserAssign, UserRemove, PrimaryUser, ApprovalRequest,
         ApprovalGrant, ApprovalDeny, DisclosurePolicy, MassRecoveryPropose, MassRecoveryConfirm,
         ChangePropose, ChangeApprove, ChangeCancel, ChangeDue,
@@ -96,7 +96,6 @@ macro_rules! numbered {
 }
 
 numbered! {
-    Identity { Own = 0, EnrolledAgain = 1, Shared = 2 }
     QuotaScope { RequesterHour = 0, RequesterDay = 1, ClusterHour = 2 }
     ExemptionState { Requested = 1, Approved = 2, Refused = 3 }
     Unusable { Mismatch = 1, Pending = 2, Denied = 3, Used = 4, Decided = 5 }
@@ -125,7 +124,17 @@ macro_rules! names {
     )+};
 }
 
-bytes!(ClusterId, DeviceId, Fingerprint, ProtectorId, RequestId, ShareSetId, TokenId, VolumeId);
+bytes!(
+    FirmwareUuid,
+    ClusterId,
+    DeviceId,
+    Fingerprint,
+    ProtectorId,
+    RequestId,
+    ShareSetId,
+    TokenId,
+    VolumeId
+);
 names!(AuditAction, Grantee, GroupName, Issuer, OperatorName, ProviderGroup);
 
 by_hand! {

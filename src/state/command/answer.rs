@@ -32,7 +32,7 @@ pub enum Accepted {
     /// its receipt.
     Escrowed(ReceiptBody),
     /// The compliance report was stored. The lists cover only the volumes that the report names or
-    /// whose newest key the reporting installation escrowed.
+    /// that have a key.
     Reported {
         /// The volumes that must rotate because their newest key was disclosed or a rotation was
         /// ordered.
@@ -41,16 +41,14 @@ pub enum Accepted {
         newest: Vec<(VolumeId, Option<KeyRef>)>,
         /// The digests of the stale TPM enrolments that an administrator has ordered to replace.
         tpm_orders: Vec<u64>,
-        /// Whether other machines share the device id.
-        shared: bool,
         /// Disclosed recovery passwords on the device's volumes, which the agent must remove.
         exposed: Vec<ProtectorId>,
         /// The [`crate::Device::digest`] for the next check-in; `None` for a repeated request,
         /// because the record may hold a newer report by now.
         digest: Option<u64>,
-        /// The keys on volumes without a verified key on which another installation relies.
+        /// The keys on volumes without a verified key on which another device relies.
         in_use: Vec<ProtectorId>,
-        /// The keys on volumes without a verified key on which no other installation relies.
+        /// The keys on volumes without a verified key on which no other device relies.
         replaceable: Vec<ProtectorId>,
     },
     /// The result of each check-in of a batch, in order: `Reported`, or `Nothing` if the device has
@@ -127,8 +125,6 @@ pub struct Enrolled {
     pub not_after: Timestamp,
     /// The number of the agent CA that issued the device's certificate.
     pub agent_ca: u32,
-    /// Whether the enrolment replaced an earlier installation of the device.
-    pub again: bool,
     /// Whether the request was a retry, answered with the certificate that was issued earlier.
     pub repeated: bool,
 }
@@ -165,7 +161,7 @@ pub struct KeySummary {
     pub volume: VolumeId,
     pub protector_kind: ProtectorKind,
     pub volume_kind: VolumeKind,
-    /// The drive letter or mount point that the key's installation last reported for the volume;
+    /// The drive letter or mount point that the key's device last reported for the volume;
     /// empty if it is unknown.
     pub mount_point: Text,
     /// The position at which the boot unlocks the volume, counted from 1; 0 if the boot does not
@@ -189,11 +185,11 @@ pub struct KeySummary {
     pub disclosed_at: Option<Timestamp>,
     /// Whether a key package was escrowed with the key.
     pub has_package: bool,
-    /// The host name that the key's installation last reported.
+    /// The host name that the key's device last reported.
     pub host_name: Text,
-    /// The users that the key's installation last reported.
+    /// The users that the key's device last reported.
     pub users: Vec<User>,
-    /// Whether the device, or a certificate of the key's installation, is on the deny-list.
+    /// Whether the device, or one of its certificates, is on the deny-list.
     pub device_denied: bool,
     /// The lost mark that applies to the key, which every client shows as a warning.
     pub device_lost: Option<Mark>,

@@ -1,7 +1,10 @@
 //! The commands of the agent CA, of enrolment tokens and of devices' certificates.
 
 use bytes::Bytes;
-use holdfast_core::domain::{CertificateKey, DeviceId, Timestamp, TokenBinding, TokenId};
+use holdfast_core::domain::{
+    CertificateKey, DeviceId, Fingerprint, FirmwareUuid, GroupName, Timestamp, TokenBinding,
+    TokenId,
+};
 
 use super::Wrapped;
 
@@ -29,7 +32,7 @@ pub struct IssueToken {
     pub id: TokenId,
     /// The hash of the enrolment token's secret. Only holders of the token know the secret itself.
     pub digest: [u8; 32],
-    /// The device or group for which the token is valid.
+    /// The group and the number of devices for which the token is valid.
     pub binding: TokenBinding,
     /// The enrolment token's lifetime in milliseconds, by the state's clock. It is a duration
     /// rather than an expiry time, so that a retry is an identical request.
@@ -56,19 +59,30 @@ pub struct Enrol {
     pub token: TokenId,
     /// The hash of the token secret presented with the enrolment request.
     pub token_digest: [u8; 32],
+    /// The id in the certificate, from [`DeviceId::assigned`].
     pub device: DeviceId,
-    /// The shared device id that the machine would otherwise have used, whose groups the device
-    /// inherits; `None` if it enrols under its usual id.
-    pub shared_id: Option<DeviceId>,
+    /// The firmware UUID that the machine states.
+    pub firmware_uuid: Option<FirmwareUuid>,
     /// The device's new certificate, which is not released until this command is applied.
     pub certificate: DeviceCertificate,
+}
+
+/// A command that creates the record of a device without a token, or completes it after a restore.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Registration {
+    pub device: DeviceId,
+    /// The group to which the device is added.
+    pub group: Option<GroupName>,
+    /// The certificate whose record a restore has lost, and which the device may renew.
+    pub certificate: Option<Fingerprint>,
+    /// The firmware UUID of the machine.
+    pub firmware_uuid: Option<FirmwareUuid>,
 }
 
 /// A command that renews a device's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Renew {
-    /// The device id for the new certificate: the actor's own, or a new id if the actor leaves an
-    /// id that several machines share.
+    /// The device id for the new certificate, which must be the actor's own.
     pub device: DeviceId,
     /// The device's new certificate, which is not released until this command is applied.
     pub certificate: DeviceCertificate,

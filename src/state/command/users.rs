@@ -1,24 +1,20 @@
-//! Commands about the users of an installation.
+//! Commands about the users of a device.
 
-use holdfast_core::domain::{DeviceId, Fingerprint, User};
+use holdfast_core::domain::{DeviceId, User};
 
-/// An administrator's decision to assign a user to an installation.
+/// An administrator's decision to assign a user to a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserChange {
-    /// The device that has the installation.
+    /// The device to which the user is assigned.
     pub device: DeviceId,
-    /// The installation. It is always explicit, because the device may be re-imaged while an
-    /// assignment is pending.
-    pub installation: Fingerprint,
     /// The user to assign.
     pub user: User,
 }
 
-/// An administrator's decision to remove a user from all present and future installations of a
-/// device.
+/// An administrator's decision to remove a user from a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UserRemoval {
-    /// The device. The removal also covers the records that were merged into it.
+    /// The device. The removal also covers the devices that have its restrictions.
     pub device: DeviceId,
     /// The user to remove. A name without a domain covers that name in every domain.
     pub user: User,

@@ -1,71 +1,57 @@
 //! The keys that one boot needs, which are disclosed together.
 //!
-//! An installation reports which volumes its boot needs. That claim only selects among the keys
-//! that the same installation escrowed, and no other installation can change it. It grants nothing:
-//! the caller authorises each key on its own.
+//! A device reports which volumes its boot needs. That claim only selects among the keys
+//! that the same device escrowed. It grants nothing: the caller authorises each key on its own.
 
-use holdfast_core::domain::{Text, VolumeId, limits};
+use holdfast_core::domain::{Text, VolumeCompliance, VolumeId, limits};
 
-use super::{Source, read_record, referenced_key, volume_from};
-use crate::records::{Device, Installation, InstallationVolume, KeyRecord, KeyRef, Volume, keys};
-use crate::{NamedKey, StoreError, Table};
+use super::{Source, referenced_key, volume_from};
+use crate::records::{Device, KeyRecord, KeyRef, Volume};
+use crate::{NamedKey, StoreError};
 
-/// Maximum number of a volume's key versions that are searched for the key of one installation.
+/// Maximum number of a volume's key versions that are searched for its current key.
 const MAX_SCANNED_VERSIONS: usize = 8;
 
-/// What the installation that escrowed a key has reported about its volumes.
+/// What the device that escrowed a key has reported about its volumes.
 pub(crate) struct BootLayout<'a> {
     key: &'a KeyRecord,
     device: &'a Device,
-    /// Empty for an imported key, which no installation escrowed.
-    volumes: Vec<InstallationVolume>,
+    /// The volumes that the boot needs, in boot order. The list is empty for an imported key, and
+    /// for a shared record, whose report may be that of another machine.
+    needed: Vec<&'a VolumeCompliance>,
 }
 
 impl<'a> BootLayout<'a> {
-    /// Reads the layout for a key of `device`.
-    pub(crate) fn of(
-        source: &impl Source,
-        key: &'a KeyRecord,
-        device: &'a Device,
-    ) -> Result<Self, StoreError> {
-        let own: Option<Installation> = match key.installation.filter(|_| !key.is_imported()) {
-            Some(id) => {
-                read_record(source, Table::Installations, &keys::installation(key.device, id))?
-            }
-            None => None,
-        };
-        Ok(Self { key, device, volumes: own.map(|own| own.volumes).unwrap_or_default() })
+    /// Returns the layout for a key of `device`.
+    pub(crate) fn of(key: &'a KeyRecord, device: &'a Device) -> Self {
+        let present = device.volumes.iter().filter(|volume| !volume.gone);
+        let mut needed: Vec<_> =
+            present.filter_map(|volume| Some(&volume.compliance.as_ref()?.0)).collect();
+        needed.retain(|report| report.boot_order != 0 && !key.is_imported() && !device.is_shared);
+        needed.sort_by_key(|report| report.boot_order);
+        Self { key, device, needed }
     }
 
-    /// Returns the mount point of the key's volume, and its position in the boot order. For an
-    /// imported key, they come from the device's last report and are only displayed.
+    /// Returns the mount point of the key's volume, and its position in the boot order.
     pub(crate) fn name_and_order(&self) -> (Text, u32) {
-        let found = if self.key.is_imported() {
-            let report =
-                self.device.volume(self.key.volume).and_then(|one| one.compliance.as_ref());
-            report.map(|(report, _)| (report.mount_point.clone(), report.boot_order))
-        } else {
-            let volume = self.volumes.iter().find(|volume| volume.id == self.key.volume);
-            volume.map(|volume| (volume.mount_point.clone(), volume.boot_order))
-        };
-        found.unwrap_or_default()
+        let volume = self.device.volume(self.key.volume).filter(|volume| !volume.gone);
+        let report = volume.and_then(|volume| volume.compliance.as_ref());
+        report
+            .map(|(report, _)| (report.mount_point.clone(), report.boot_order))
+            .unwrap_or_default()
     }
 
-    fn needed(&self) -> impl Iterator<Item = &InstallationVolume> {
-        self.volumes.iter().filter(|volume| volume.boot_order != 0)
-    }
-
-    /// Returns the installation's current keys of the first [`limits::MAX_BOOT_KEYS`] volumes that
+    /// Returns the device's current keys of the first [`limits::MAX_BOOT_KEYS`] volumes that
     /// its boot needs, in boot order. The list is empty unless the key is one of two or more, so a
     /// request for an old key or for a USB stick does not disclose the keys of the running system.
     pub(crate) fn keys(&self, source: &impl Source) -> Result<Vec<NamedKey>, StoreError> {
-        let volumes: Vec<_> = self.needed().take(limits::MAX_BOOT_KEYS).collect();
+        let volumes: Vec<_> = self.needed.iter().take(limits::MAX_BOOT_KEYS).collect();
         let mut found = Vec::new();
-        if volumes.len() < 2 || volumes.iter().all(|volume| volume.id != self.key.volume) {
+        if volumes.len() < 2 || volumes.iter().all(|volume| volume.volume != self.key.volume) {
             return Ok(found);
         }
         for volume in volumes {
-            let key = self.current_key(source, volume.id)?;
+            let key = self.current_key(source, volume.volume)?;
             found.extend(key.map(|key| NamedKey { key, mount_point: volume.mount_point.clone() }));
         }
         if found.len() < 2 || found.iter().all(|one| one.key != self.key.at) {
@@ -83,10 +69,11 @@ impl<'a> BootLayout<'a> {
     /// Returns the mount points of the volumes that the boot needs and for which `disclosed` has no
     /// key. The list is empty if the boot does not need the key's own volume.
     pub(crate) fn omitted(&self, disclosed: &[KeyRecord]) -> Vec<Text> {
-        if self.needed().all(|volume| volume.id != self.key.volume) {
+        if self.needed.iter().all(|volume| volume.volume != self.key.volume) {
             return Vec::new();
         }
-        let omitted = self.needed().filter(|one| disclosed.iter().all(|key| key.volume != one.id));
+        let omitted =
+            self.needed.iter().filter(|one| disclosed.iter().all(|key| key.volume != one.volume));
         omitted.map(|volume| volume.mount_point.clone()).collect()
     }
 
@@ -100,7 +87,7 @@ impl<'a> BootLayout<'a> {
         Some(KeyRef { protector: key.protector, version: key.version })
     }
 
-    /// Returns the newest key that the installation escrowed for a volume or, while that key is not
+    /// Returns the newest key that the device escrowed for a volume or, while that key is not
     /// on the volume yet, the verified predecessor. Of clones, it returns the requesting one's key.
     fn current_key(
         &self,
@@ -114,7 +101,7 @@ impl<'a> BootLayout<'a> {
             let Some(at) = next else { break };
             let key = referenced_key(source, at)?;
             next = key.previous;
-            if key.installation == self.key.installation && !key.is_imported() {
+            if !key.is_imported() {
                 if preferred.is_none_or(|verified| verified == at) {
                     return Ok(Some(at));
                 }

@@ -114,8 +114,7 @@ impl<S: Store> Writer<'_, S> {
                 let what = if is_hold { "Lift the legal hold" } else { "Remove the lost mark" };
                 format!("{what} of {}", self.device(change.device)?)
             }
-            CommandBody::AddToGroup { device, group, installation } => {
-                self.notes.extend(installation.map(|id| format!("Installation: {id}")));
+            CommandBody::AddToGroup { device, group } => {
                 self.notes.push(format!("The help desk of {group} gains access to the keys."));
                 let policy = policy_from(self.store)?;
                 if !policy.is_some_and(|one| one.policy.requires_dual_control(group)) {
@@ -139,7 +138,6 @@ impl<S: Store> Writer<'_, S> {
                 format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
             }
             CommandBody::AssignUser(change) => {
-                self.notes.push(format!("Installation: {}", change.installation));
                 if !is_reported(self.store, change)? {
                     self.notes.push("The device has not reported this user.".to_owned());
                 }

@@ -4,7 +4,7 @@ use holdfast_core::domain::{ApprovalId, Text};
 
 use super::links::malformed_key;
 use super::{
-    SCAN_RECORDS, Source, decode_records, installation_from, key_successor, keys, read_record,
+    SCAN_RECORDS, Source, claims_from, decode_records, key_successor, keys, read_record,
     user_domains_from,
 };
 use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
@@ -74,7 +74,7 @@ pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, Store
 
 /// Returns at most `limit` pending changes whose numbers are above `after_id`, in ascending order.
 /// That is also the order in which they become due. The summary of an assignment says if the
-/// installation has not reported the user so far, which may be a typing error.
+/// device has not reported the user so far, which may be a typing error.
 pub fn pending_changes(
     store: &impl Store,
     after_id: u64,
@@ -92,11 +92,10 @@ pub fn pending_changes(
     Ok(changes)
 }
 
-/// Returns true if the installation has reported the user, in any spelling.
+/// Returns true if the device has reported the user, in any spelling.
 pub(super) fn is_reported(source: &impl Source, change: &UserChange) -> Result<bool, StoreError> {
     let domains = user_domains_from(source)?;
-    let installation = installation_from(source, change.device, change.installation)?;
-    let mut entries = installation.into_iter().flat_map(|one| one.users.entries);
+    let mut entries = claims_from(source, change.device)?.users.entries.into_iter();
     Ok(entries.any(|entry| {
         (entry.is_configured || entry.last_login.is_some())
             && (entry.user.is_same(&change.user)

@@ -4,15 +4,21 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, ProtectorId, Timestamp, limits,
+    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, FirmwareUuid, KeyVersion, ProtectorId,
+    Timestamp, limits,
 };
 
+use super::ownership::claimants;
 use super::{
-    Source, decode_records, device_from, device_restrictions, groups_from, is_cloned,
-    is_still_administrator, key_successor, keys, merge_family, policy_from, read_record,
-    setting_days_from, volume_holders, with_merged,
+    SCAN_RECORDS, Source, decode_records, device_from, device_restrictions, groups_from,
+    imports_from, is_cloned, is_still_administrator, key_successor, keys, merge_family,
+    policy_from, read_record, referenced_key, setting_days_from, volume_holders, volumes_of_device,
+    with_merged,
 };
-use crate::records::{CancelledDeletion, DeletedKey, Deletion, Device, Extent, Inheritance};
+use crate::records::{
+    CancelledDeletion, Claim, DeletedKey, Deletion, Device, DeviceState, Extent, Inheritance,
+    KeyRef,
+};
 use crate::{Rejection, StateMeta, Store, StoreError, Table};
 
 impl Deletion {
@@ -118,7 +124,7 @@ pub(crate) fn deletion_blocker(
         return Ok(Some(Rejection::DeletionHeld));
     }
     let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
-    for heir in heirs(source, &records)? {
+    for heir in heirs(source, &records, &Extent::ALL)? {
         let Some(record) = device_from(source, heir)? else { continue };
         // The keys may open the disk that is now under the hold.
         if merge_family(source, heir)?.iter().any(|one| one.hold.is_some()) {
@@ -134,19 +140,26 @@ pub(crate) fn deletion_blocker(
     Ok(None)
 }
 
-/// Returns the other devices that inherit restrictions from these records through a volume.
-fn heirs(source: &impl Source, records: &[Device]) -> Result<BTreeSet<DeviceId>, StoreError> {
+/// Returns the other devices that inherit restrictions from these records through a volume or
+/// the firmware UUID, to one of these extents.
+pub(crate) fn heirs(
+    source: &impl Source,
+    records: &[Device],
+    extents: &[Extent],
+) -> Result<BTreeSet<DeviceId>, StoreError> {
     let mut found = BTreeSet::new();
-    for (record, volume) in records.iter().flat_map(|one| std::iter::repeat(one).zip(&one.volumes))
-    {
-        if is_cloned(source, volume.id)? {
+    let links = records.iter().flat_map(|record| {
+        let firmware = record.firmware().map(FirmwareUuid::as_volume);
+        record.volumes.iter().map(|volume| volume.id).chain(firmware).map(move |id| (record, id))
+    });
+    for (record, volume) in links {
+        if is_cloned(source, volume)? {
             continue;
         }
-        let holders =
-            volume_holders(source, volume.id.as_bytes(), limits::MAX_RELATED_DEVICES + 1)?;
+        let holders = volume_holders(source, volume.as_bytes(), limits::MAX_RELATED_DEVICES + 1)?;
         for (_, other) in holders.into_iter().filter(|(_, other)| *other != record.id) {
-            for extent in Extent::ALL {
-                let key = keys::inheritance(other, extent, volume.id);
+            for extent in extents.iter().copied() {
+                let key = keys::inheritance(other, extent, volume);
                 let inherited: Option<Inheritance> =
                     read_record(source, Table::Inheritances, &key)?;
                 if inherited.is_some_and(|inherited| inherited.holders.contains(&record.id)) {
@@ -159,6 +172,41 @@ fn heirs(source: &impl Source, records: &[Device]) -> Result<BTreeSet<DeviceId>,
     Ok(found)
 }
 
+/// Returns an active device that has last reported on a volume a key of `device`, or of a record
+/// that is merged into it. A reinstalled machine relies on such a key until it has replaced it.
+fn key_holder(source: &impl Source, device: &Device) -> Result<Option<DeviceId>, StoreError> {
+    for record in with_merged(source, device.clone())? {
+        let imported = imports_from(source, record.id, None, usize::MAX)?.into_iter();
+        let mut unread: Vec<_> =
+            imported.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED }).collect();
+        unread.extend(
+            volumes_of_device(source, &record, None, usize::MAX)?.iter().filter_map(|one| one.key),
+        );
+        while let Some(at) = unread.pop() {
+            let key = referenced_key(source, at)?;
+            unread.extend(key.previous);
+            let mut others = claimants(source, Claim::key(at.protector), SCAN_RECORDS)?;
+            if others.len() == SCAN_RECORDS {
+                // A flood of claims must not hide the genuine one.
+                return Ok(others.pop());
+            }
+            // The claims omit the keys of a drive that is disconnected.
+            let holders =
+                volume_holders(source, key.volume.as_bytes(), limits::MAX_RELATED_DEVICES + 1)?;
+            others.extend(holders.into_iter().map(|(_, holder)| holder));
+            let has_key = |other: &Device| {
+                other.state() == DeviceState::Active && other.volume_with(at.protector).is_some()
+            };
+            for other in others {
+                if source.device(other)?.is_some_and(|other| has_key(&other)) {
+                    return Ok(Some(other));
+                }
+            }
+        }
+    }
+    Ok(None)
+}
+
 /// Returns whether `days` have passed at `now` since the device and the records
 /// in it were retired or merged, and since its deletion was last cancelled.
 fn has_outlived_retention(
@@ -167,8 +215,8 @@ fn has_outlived_retention(
     device: &Device,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    // A machine that has left a shared id relies on a key of that id until it gets a new one.
-    let Some(retired) = device.retired.as_ref().filter(|_| !device.is_vacated()) else {
+    // The machines of a shared record cannot report the keys on which they still rely.
+    let Some(retired) = device.retired.as_ref().filter(|_| !device.is_shared) else {
         return Ok(false);
     };
     if now < retired.at.plus_days(days) {
@@ -207,7 +255,8 @@ pub(crate) fn is_deletion_wanted_from(
     Ok(has_outlived_retention(source, days, device, now)?
         && deletion_from(source, device.id)?.is_none()
         && device_restrictions(source, device.id)?.lost.is_none()
-        && deletion_blocker(source, device.id)?.is_none())
+        && deletion_blocker(source, device.id)?.is_none()
+        && key_holder(source, device)?.is_none())
 }
 
 /// Returns why a scheduled deletion must be cancelled, or `None` if it remains valid.
@@ -242,6 +291,9 @@ pub(crate) fn cancellation_cause_from(
         };
         if !days.map_or(Ok(false), has_outlived)? {
             return Ok(Some(cause(AuditCode::RetentionExtended)));
+        }
+        if let Some(holder) = key_holder(source, &device)? {
+            return Ok(Some(cause(AuditCode::Undeletable).with(Detail::OtherDevice, holder)));
         }
     }
     Ok(None)

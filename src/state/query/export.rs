@@ -9,7 +9,7 @@ use holdfast_core::domain::{
 };
 
 use super::{codec, corruption_error};
-use crate::records::{Device, DeviceGroups, Enrolment, ExemptionRecord, KeyRecord, PolicyVersion};
+use crate::records::{Device, DeviceGroups, ExemptionRecord, KeyRecord, PolicyVersion};
 use crate::{DayTotal, StoreError, Table};
 
 /// The decoded content of a state record for the tabular export, without any secrets.
@@ -56,18 +56,15 @@ pub fn exported(
             Table::Devices => ExportedRecord::Device(Box::new(codec::decode(key, value)?)),
             Table::Keys => ExportedRecord::Key(codec::decode::<KeyRecord>(key, value)?.exported()),
             Table::Audit => ExportedRecord::Audit(Box::new(codec::decode(key, value)?)),
-            Table::Enrolments => {
-                let enrolment: Enrolment = codec::decode(key, value)?;
-                ExportedRecord::Groups(enrolment.device, enrolment.groups().collect())
-            }
             Table::DeviceGroups => {
                 let groups: DeviceGroups = codec::decode(key, value)?;
-                ExportedRecord::Groups(DeviceId::from_slice(key)?, groups.all())
+                ExportedRecord::Groups(DeviceId::from_slice(key)?, groups.groups)
             }
             Table::Policies => ExportedRecord::Policy(codec::decode(key, value)?),
             Table::Exemptions => ExportedRecord::Exemption(codec::decode(key, value)?),
             Table::Totals => ExportedRecord::Total(codec::decode(key, value)?),
             Table::Meta
+            | Table::Enrolments
             | Table::Packages
             | Table::Requests
             | Table::Grants
@@ -83,7 +80,7 @@ pub fn exported(
             | Table::DeletedKeys
             | Table::Imports
             | Table::Logins
-            | Table::Installations
+            | Table::DeviceClaims
             | Table::RemovedUsers
             | Table::VolumeHolders
             | Table::Inheritances

@@ -6,14 +6,11 @@ use holdfast_core::domain::{DeviceId, GroupName, SearchTerm};
 
 use super::links::malformed_key;
 use super::search::Candidates;
-use super::{
-    SCAN_RECORDS, Source, decode_records, enrolment_from, is_unplaced, key_successor, keys,
-    read_record,
-};
-use crate::records::{Device, DeviceGroups, DeviceState, Enrolment};
+use super::{SCAN_RECORDS, Source, decode_records, is_unplaced, key_successor, keys, read_record};
+use crate::records::{Device, DeviceGroups, DeviceState};
 use crate::{Store, StoreError, Table};
 
-/// Returns a device's groups: those from its enrolments and those that administrators assigned. An
+/// Returns a device's groups: those from its enrolment and those that administrators assigned. An
 /// unknown device has no groups.
 pub fn groups_of(store: &impl Store, device: DeviceId) -> Result<BTreeSet<GroupName>, StoreError> {
     groups_from(store, device)
@@ -24,21 +21,10 @@ pub(crate) fn groups_from(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<BTreeSet<GroupName>, StoreError> {
-    let mut groups = device_groups_from(source, device)?.all();
-    groups.extend(enrolment_from(source, device)?.iter().flat_map(Enrolment::groups));
-    Ok(groups)
+    Ok(device_groups_from(source, device)?.groups)
 }
 
-/// Returns the groups that administrators assigned to a device, which are stored separately from
-/// the groups of its enrolment tokens.
-pub(crate) fn assigned_groups_from(
-    source: &impl Source,
-    device: DeviceId,
-) -> Result<BTreeSet<GroupName>, StoreError> {
-    Ok(device_groups_from(source, device)?.assigned)
-}
-
-/// Returns the groups of a device that do not come from an enrolment token.
+/// Returns the record of a device's groups.
 pub(crate) fn device_groups_from(
     source: &impl Source,
     device: DeviceId,
@@ -95,7 +81,7 @@ pub fn devices_in(
                 // A merged device keeps its keys, so its name and serial number still find it.
                 Some(search) => search.is_listed(store, &device, &matches_groups)?,
                 // A merged device is listed as the device into which it was merged.
-                None => state.is_some() || !(device.is_replaced_by_merge() || device.is_vacated()),
+                None => state.is_some() || !device.is_replaced_by_merge(),
             };
             let is_in_state = if state == Some(DeviceState::Unplaced) {
                 is_unplaced(store, device.id)?

@@ -101,7 +101,7 @@ fn listed_keys(
     Ok(best)
 }
 
-/// Returns true if the installation that escrowed a key, which another device saw on its volume at
+/// Returns true if the device that escrowed a key, which another device saw on its volume at
 /// `seen_at`, has recently verified that key, or a key with which it has replaced it since.
 fn is_verified_by_owner(
     store: &impl Store,
@@ -109,7 +109,7 @@ fn is_verified_by_owner(
     seen_at: Timestamp,
 ) -> Result<bool, StoreError> {
     let owner = device_from(store, seen.device)?;
-    let Some(owner) = owner.filter(|owner| owner.installation == seen.installation) else {
+    let Some(owner) = owner.filter(|owner| !owner.is_shared && !seen.is_imported()) else {
         return Ok(false);
     };
     let verified = owner.volume(seen.volume).and_then(|volume| verified_key(volume, seen_at));
@@ -120,6 +120,5 @@ fn is_verified_by_owner(
     // Two systems on one machine never run at the same time, so one of them replaces its key while
     // the other cannot report. A key that is seen after its replacement is on a copy of the disk.
     let successor = key_record(store, verified.protector, verified.version)?;
-    Ok(successor
-        .is_some_and(|key| key.installation == seen.installation && key.escrowed_at > seen_at))
+    Ok(successor.is_some_and(|key| !key.is_imported() && key.escrowed_at > seen_at))
 }

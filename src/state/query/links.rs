@@ -17,6 +17,8 @@ pub enum Link {
     Merge,
     /// The other device had this built-in volume earlier.
     Disk(VolumeId),
+    /// The other device had this firmware UUID earlier.
+    Firmware(VolumeId),
     /// The other device had this removable volume earlier. Only that volume's keys are restricted.
     RemovableDrive(VolumeId),
 }
@@ -89,7 +91,7 @@ pub(super) struct RelatedDevice {
     pub(super) id: DeviceId,
     /// The first link on the way to this device; `None` for a device at which the search started.
     pub(super) link: Option<Link>,
-    /// The device's record; `None` if it has only groups, or was deleted.
+    /// The device's record; `None` if it was deleted.
     pub(super) record: Option<Arc<Device>>,
 }
 
@@ -157,7 +159,10 @@ impl Related {
                 if !is_cloned(source, volume)? {
                     let inheritance = codec::decode(key, value);
                     let inheritance = inheritance.map_err(corruption_error(Table::Inheritances))?;
-                    self.add_holders(inheritance, link.unwrap_or(Link::Disk(volume)));
+                    let firmware = record.as_ref().and_then(|device| device.firmware_uuid);
+                    let is_firmware = firmware.is_some_and(|uuid| uuid.as_volume() == volume);
+                    let own = if is_firmware { Link::Firmware(volume) } else { Link::Disk(volume) };
+                    self.add_holders(inheritance, link.unwrap_or(own));
                 }
             }
             self.devices.push(RelatedDevice { id, link, record });

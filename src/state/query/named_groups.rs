@@ -2,15 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{
-    CompliancePolicy, DeviceId, GroupName, PolicyText, SettingGroup, Settings, TokenBinding,
-};
+use holdfast_core::domain::{CompliancePolicy, GroupName, PolicyText, SettingGroup, Settings};
 
-use super::links::malformed_key;
 use super::{
-    SCAN_RECORDS, Source, grants_from, groups_from, key_successor, pending_changes_from,
+    SCAN_RECORDS, Source, decode_records, grants_from, key_successor, pending_changes_from,
     policy_from, policy_version_from, settings_from, tokens_from,
 };
+use crate::records::DeviceGroups;
 use crate::{CommandBody, StateMeta, Store, StoreError, Table};
 
 impl CommandBody {
@@ -21,7 +19,8 @@ impl CommandBody {
             Self::AddToGroup { group, .. } | Self::RemoveFromGroup { group, .. } => {
                 [group.clone()].into()
             }
-            Self::IssueToken(issue) => of_token(&issue.binding).into_iter().collect(),
+            Self::IssueToken(issue) => [issue.binding.group.clone()].into(),
+            Self::RegisterDevice(new) => new.group.iter().cloned().collect(),
             Self::Grant { reach, .. } => reach.groups().cloned().collect(),
             Self::SetDisclosurePolicy(set) => set.policy.parts().dual_control,
             Self::SetCompliancePolicy(set) => of_policy(&set.text),
@@ -29,11 +28,6 @@ impl CommandBody {
             _ => BTreeSet::new(),
         }
     }
-}
-
-fn of_token(binding: &TokenBinding) -> Option<GroupName> {
-    let TokenBinding::Group { name, .. } = binding else { return None };
-    Some(name.clone())
 }
 
 /// Returns the groups of a policy, whose syntax the proposing node has checked.
@@ -64,7 +58,7 @@ pub(crate) fn groups_of_rules_from(
     used.extend(grants_from(source, &[])?.iter().flat_map(|one| one.reach.groups()).cloned());
     for token in tokens_from(source, None, usize::MAX)? {
         if !token.revoked && meta.time < token.expires_at {
-            used.extend(of_token(&token.binding));
+            used.insert(token.binding.group);
         }
     }
     for change in pending_changes_from(source, 0, usize::MAX)? {
@@ -73,20 +67,15 @@ pub(crate) fn groups_of_rules_from(
     Ok(used)
 }
 
-/// Returns the groups that have a device. This reads the groups of all devices.
+/// Returns the groups that have or restrict a device. This reads the groups of all devices.
 pub(crate) fn groups_with_members(source: &impl Source) -> Result<BTreeSet<GroupName>, StoreError> {
-    let mut used = BTreeSet::new();
-    for table in [Table::DeviceGroups, Table::Enrolments] {
-        let mut from = Vec::new();
-        loop {
-            let records = source.range(table, &[], &from, SCAN_RECORDS)?;
-            let Some((last, _)) = records.last() else { break };
-            from = key_successor(last);
-            for (key, _) in &records {
-                let device = DeviceId::from_slice(key).map_err(malformed_key(table))?;
-                used.extend(groups_from(source, device)?);
-            }
+    let (mut used, mut from) = (BTreeSet::new(), Vec::new());
+    loop {
+        let records = source.range(Table::DeviceGroups, &[], &from, SCAN_RECORDS)?;
+        let Some((last, _)) = records.last() else { return Ok(used) };
+        from = key_successor(last);
+        for one in decode_records::<DeviceGroups>(Table::DeviceGroups, &records)? {
+            used.extend(one.groups.into_iter().chain(one.restricting));
         }
     }
-    Ok(used)
 }

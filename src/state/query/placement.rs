@@ -1,10 +1,9 @@
 //! Queries of the device certificates whose records a restore has lost.
 
-use holdfast_core::domain::{Actor, DeviceId, Fingerprint, Text};
+use holdfast_core::domain::{Actor, DeviceId, Fingerprint};
 
 use super::denials::denied_by;
 use super::links::malformed_key;
-use super::ownership::installation_from;
 use super::restrictions::is_unplaced;
 use super::{Source, enrolment_from, keys};
 use crate::{Store, StoreError, Table};
@@ -13,37 +12,22 @@ use crate::{Store, StoreError, Table};
 /// CA's key could otherwise add records without limit.
 pub(crate) const MAX_UNKNOWN_CERTIFICATES: usize = 8;
 
-/// A certificate that a device uses and cannot renew, because a restore has lost its record.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct UnknownCertificate {
-    /// The fingerprint of the certificate, which is also the id of its installation.
-    pub installation: Fingerprint,
-    /// The host name that this installation claims; empty before its first report.
-    pub host_name: Text,
-    /// Whether the device's new keys need an approval until it is placed.
-    pub is_unplaced: bool,
-    /// Whether the cluster knows of another installation with the same device id.
-    pub has_other_installation: bool,
+/// Returns true if the device's new keys need an approval until it is added to a group.
+pub fn is_device_unplaced(store: &impl Store, device: DeviceId) -> Result<bool, StoreError> {
+    is_unplaced(store, device)
 }
 
-/// Returns the unknown certificates of a device that are not denied.
+/// Returns the certificates that a device uses and cannot renew, because a restore has lost their
+/// records. Denied certificates are omitted.
 pub fn unknown_certificates(
     store: &impl Store,
     device: DeviceId,
-) -> Result<Vec<UnknownCertificate>, StoreError> {
-    let all = unknown_certificates_from(store, device)?;
+) -> Result<Vec<Fingerprint>, StoreError> {
     let mut found = Vec::new();
-    for installation in all.iter().copied() {
-        if denied_by(store, &Actor::Agent(device), Some(installation.into()))?.is_some() {
-            continue;
+    for certificate in unknown_certificates_from(store, device)? {
+        if denied_by(store, &Actor::Agent(device), Some(certificate.into()))?.is_none() {
+            found.push(certificate);
         }
-        let reported = installation_from(store, device, installation)?;
-        found.push(UnknownCertificate {
-            installation,
-            host_name: reported.map(|reported| reported.host_name).unwrap_or_default(),
-            is_unplaced: is_unplaced(store, device)?,
-            has_other_installation: all.len() > 1 || has_known_installation(store, device)?,
-        });
     }
     Ok(found)
 }
@@ -62,7 +46,7 @@ pub(crate) fn unknown_certificates_from(
 }
 
 /// Returns true if the device has an enrolment or an adopted certificate.
-pub(crate) fn has_known_installation(
+pub(crate) fn has_known_certificate(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<bool, StoreError> {
@@ -70,8 +54,7 @@ pub(crate) fn has_known_installation(
         || adopted_certificate_from(source, device)?.is_some())
 }
 
-/// Returns the certificate that an administrator has adopted for a device, until it is renewed or
-/// the device enrols again.
+/// Returns the certificate that an administrator has adopted for a device, until it is renewed.
 pub fn adopted_certificate(
     store: &impl Store,
     device: DeviceId,

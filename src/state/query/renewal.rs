@@ -12,12 +12,6 @@ impl Enrolment {
     pub fn renewable_until(&self, days: Option<u32>) -> Timestamp {
         renewable_until(self.certificate.not_after, days)
     }
-
-    /// Returns true if the enrolment lists the certificate, for the current installation or for a
-    /// replaced one.
-    pub fn lists(&self, certificate: &Fingerprint) -> bool {
-        self.holder_of(certificate).is_some()
-    }
 }
 
 /// An expired certificate that a device presents for renewal.

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use holdfast_core::domain::{Actor, DeviceId, GroupName, Text, limits};
 
 use super::links::{Link, Related, malformed_key};
-use super::ownership::{possible_holders, restricting_groups};
+use super::ownership::possible_holders;
 use super::{
-    Source, codec, corruption_error, device_from, groups_from, keys, policy_from, referenced_key,
+    Source, codec, corruption_error, device_from, device_groups_from, keys, policy_from,
+    referenced_key,
 };
-use crate::records::{Device, InstallationId, KeyRecord, KeyRef, Mark, MarkKind};
+use crate::records::{Device, KeyRecord, KeyRef, Mark, MarkKind};
 use crate::{Store, StoreError, Table};
 
 /// The reason in a mark that is assumed because not all linked devices could be examined.
@@ -23,7 +24,7 @@ const ASSUMED_REASON: &str =
     "assumed, because too many devices are linked to this one to rule it out";
 
 /// The reason in a lost mark that is inherited through a disk.
-const INHERITED_REASON: &str = "this device reports a disk of a lost device";
+const INHERITED_REASON: &str = "this device reports a disk or the firmware UUID of a lost device";
 
 /// The operator name that stands for the author of another device's mark.
 const WITHHELD_AUTHOR: &str = "withheld";
@@ -72,42 +73,14 @@ pub(crate) fn restrictions(
     let mut related = Related::default();
     related.add(key.device, None);
     related.add_removable(source, key.device, key.volume)?;
-    // Any token holder can make a machine leave its id, and it is then marked under the new one.
-    if let Some(id) = key.installation {
-        for device in super::ownership::device_ids_of(source, key.device, id)?.into_iter().skip(1) {
-            related.add(device, None);
-        }
-    }
     if key.is_imported() {
         let holders = possible_holders(source, key)?;
         related.truncated |= holders.len() > limits::MAX_IMPORT_CLAIMANTS;
-        for device in holders.into_iter().map(|(device, _)| device).chain(key.sealed_for) {
+        for device in holders.into_iter().chain(key.sealed_for) {
             related.add(device, None);
         }
     }
-    combine(source, related, |device| match device == key.device && !key.is_imported() {
-        true => Ok((restricting_groups(source, key)?, is_key_unplaced(source, key)?)),
-        false => groups_and_placement(source, device),
-    })
-}
-
-/// Returns all groups of a device, and whether it is unplaced.
-fn groups_and_placement(
-    source: &impl Source,
-    device: DeviceId,
-) -> Result<(BTreeSet<GroupName>, bool), StoreError> {
-    Ok((groups_from(source, device)?, is_unplaced(source, device)?))
-}
-
-/// Returns true if a group that a restore has lost may restrict an escrowed key. As any group does,
-/// it restricts the keys of its own installation and all later keys of the device.
-fn is_key_unplaced(source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
-    if let Some(installation) = key.installation.filter(|_| key.awaits_placement)
-        && !is_placed(source, key.device, installation)?
-    {
-        return Ok(true);
-    }
-    Ok(unplaced_since(source, key.device)?.is_some_and(|since| since < key.position.index))
+    combine(source, related, Some(key).filter(|key| !key.is_imported()))
 }
 
 /// Returns true if disclosing a key with these restrictions needs a second person's approval,
@@ -130,23 +103,10 @@ pub(crate) fn is_unplaced(source: &impl Source, device: DeviceId) -> Result<bool
 }
 
 /// Returns the log index at which a device became unplaced; `None` if it is not unplaced.
-pub(crate) fn unplaced_since(
-    source: &impl Source,
-    device: DeviceId,
-) -> Result<Option<u64>, StoreError> {
+fn unplaced_since(source: &impl Source, device: DeviceId) -> Result<Option<u64>, StoreError> {
     let value = source.value(Table::MarkedDevices, &keys::unplaced_device(device))?;
     let since = value.map(|value| codec::sequence_from(&value)).transpose();
     since.map_err(corruption_error(Table::MarkedDevices))
-}
-
-/// Returns true if an administrator has placed an installation after a restore.
-pub(crate) fn is_placed(
-    source: &impl Source,
-    device: DeviceId,
-    installation: InstallationId,
-) -> Result<bool, StoreError> {
-    let key = keys::placed_installation(device, &installation);
-    Ok(source.value(Table::MarkedDevices, &key)?.is_some())
 }
 
 /// Returns the latest lost mark that applies to one of the stored key versions, if any.
@@ -169,29 +129,39 @@ pub(crate) fn latest_lost_mark(
 }
 
 /// Returns the restrictions of a device: its own, and those of the devices that are merged with it
-/// or whose built-in disk it has.
+/// or whose built-in disk or firmware UUID it has.
 pub(crate) fn device_restrictions(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<Restrictions, StoreError> {
     let mut related = Related::default();
     related.add(device, None);
-    combine(source, related, |device| groups_and_placement(source, device))
+    combine(source, related, None)
+}
+
+fn restricting_groups(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<BTreeSet<GroupName>, StoreError> {
+    let stored = device_groups_from(source, device)?;
+    Ok(&stored.groups | &stored.restricting)
 }
 
 fn combine(
     source: &impl Source,
     mut related: Related,
-    groups_of: impl Fn(DeviceId) -> Result<(BTreeSet<GroupName>, bool), StoreError>,
+    escrowed: Option<&KeyRecord>,
 ) -> Result<Restrictions, StoreError> {
     related.search(source)?;
     let mut all = Restrictions { truncated: related.truncated, ..Restrictions::default() };
     // A link is only the first step to a device, so it cannot show that all steps are merges.
     let mut merged = BTreeSet::<DeviceId>::new();
     for device in related.devices {
-        let (groups, unplaced) = groups_of(device.id)?;
-        all.groups.extend(groups);
-        all.unplaced |= unplaced;
+        all.groups.extend(restricting_groups(source, device.id)?);
+        // A group that a restore has lost does not restrict the keys that were in the backup.
+        let own = escrowed.filter(|key| key.device == device.id);
+        all.unplaced |= unplaced_since(source, device.id)?
+            .is_some_and(|since| own.is_none_or(|key| since <= key.position.index));
         let Some(record) = device.record else { continue };
         let (mut lost, hold) = (record.lost.clone(), record.hold.clone());
         if device.link.is_none() || merged.contains(&device.id) {
@@ -280,7 +250,7 @@ pub fn restriction_sources(
     let policy = policy_from(store)?.map(|record| record.policy);
     let mut devices = Vec::new();
     for (device, link) in related.devices.into_iter().filter_map(|one| one.record.zip(one.link)) {
-        let groups = groups_from(store, device.id)?;
+        let groups = restricting_groups(store, device.id)?;
         let dual_control = policy
             .as_ref()
             .is_some_and(|policy| groups.iter().any(|group| policy.requires_dual_control(group)));

@@ -1,4 +1,4 @@
-//! Finds devices by host name, former host name, serial number or volume id.
+//! Finds devices by host name, former host name, serial number, firmware UUID or volume id.
 //!
 //! The claims table indexes the names and the serial number of each device record, and the table of
 //! volume holders its volumes. Any device can claim any value, so a search returns every match, or
@@ -12,23 +12,17 @@ use holdfast_core::domain::{
 };
 
 use super::ownership::claimants;
-use super::{
-    SCAN_RECORDS, Source, device_from, groups_from, installation_from, merge_targets_from,
-    volume_holders,
-};
-use crate::records::{Claim, Device, keys};
-use crate::{StoreError, Table};
+use super::{SCAN_RECORDS, Source, device_from, groups_from, merge_targets_from, volume_holders};
+use crate::StoreError;
+use crate::records::{Claim, Device};
 
 impl Device {
     /// Returns the attribute by which a search for `term` has found this device.
     pub fn matched_by(&self, term: &SearchTerm) -> MatchKind {
-        // The only other match is that of an installation that did not report last.
-        let other =
-            term.volume_id_bytes().map_or(MatchKind::FormerHostName, |_| MatchKind::VolumeId);
-        self.matching_text(term).unwrap_or(other)
+        self.matching_text(term).unwrap_or(MatchKind::VolumeId)
     }
 
-    /// Returns which of the names and the serial number `term` matches; `None` if none.
+    /// Returns which of the names and hardware ids `term` matches; `None` if none.
     fn matching_text(&self, term: &SearchTerm) -> Option<MatchKind> {
         if term.matches_host_name(&self.host_name) {
             Some(MatchKind::HostName)
@@ -36,6 +30,12 @@ impl Device {
             Some(MatchKind::SerialNumber)
         } else if self.former_host_names.iter().any(|name| term.matches_host_name(name)) {
             Some(MatchKind::FormerHostName)
+        } else if self
+            .firmware()
+            .zip(term.volume_id_bytes())
+            .is_some_and(|(uuid, bytes)| uuid.as_bytes().starts_with(&bytes))
+        {
+            Some(MatchKind::FirmwareUuid)
         } else {
             None
         }
@@ -65,9 +65,6 @@ pub(super) struct Candidates<'a> {
     term: &'a SearchTerm,
     /// Each device, with those of its volumes that match the term.
     devices: BTreeMap<DeviceId, Vec<VolumeId>>,
-    /// The devices that have an installation with the term as its host name or serial number.
-    /// Another installation can push those out of the device record, but not out of the installation's own.
-    with_installation: BTreeSet<DeviceId>,
     /// Whether an index has more entries for the term than were read.
     pub(super) is_incomplete: bool,
 }
@@ -80,39 +77,18 @@ impl<'a> Candidates<'a> {
         limit: usize,
     ) -> Result<Self, StoreError> {
         let claim = Claim::search(term.as_str());
-        let named = source.range(Table::Claims, &claim.0, &[], limit)?;
+        let named = claimants(source, claim, limit)?;
         let holders = term.volume_id_bytes().map(|bytes| volume_holders(source, &bytes, limit));
         let holders = holders.transpose()?.unwrap_or_default();
-        let (text, mut reporters) = (Text::name("term", term.as_str()).unwrap_or_default(), vec![]);
-        for claim in [Claim::host_name(&text), Claim::serial_number(&text)].into_iter().flatten() {
-            reporters.extend(claimants(source, claim, limit)?);
-        }
-        let is_incomplete = named.len().max(holders.len()).max(reporters.len()) >= limit;
-        let mut devices: BTreeMap<DeviceId, Vec<VolumeId>> = BTreeMap::new();
-        // A device chooses its key ids, so the entry of an installation may have the same hash.
-        for (key, _) in named.iter().filter(|(key, _)| keys::claimant(key).is_none()) {
-            let id = DeviceId::from_slice(key.get(claim.0.len()..).unwrap_or_default());
-            let id = id.map_err(|error| StoreError::Corrupt {
-                table: Table::Claims,
-                what: error.to_string(),
-            })?;
-            devices.entry(id).or_default();
-        }
+        let is_incomplete = named.len().max(holders.len()) >= limit;
+        // A firmware UUID is among the volume holders, unless it is the id of its device.
+        let with_id = term.volume_id_bytes().and_then(|bytes| DeviceId::from_slice(&bytes).ok());
+        let mut devices: BTreeMap<_, _> =
+            named.into_iter().chain(with_id).map(|id| (id, Vec::new())).collect();
         for (volume, id) in holders {
             devices.entry(id).or_default().push(volume);
         }
-        let mut with_installation = BTreeSet::new();
-        for (device, id) in reporters {
-            let installation = installation_from(source, device, id)?;
-            if installation.is_some_and(|one| {
-                term.matches_host_name(&one.host_name)
-                    || term.matches_serial_number(&one.serial_number)
-            }) {
-                devices.entry(device).or_default();
-                with_installation.insert(device);
-            }
-        }
-        Ok(Self { term, devices, with_installation, is_incomplete })
+        Ok(Self { term, devices, is_incomplete })
     }
 
     /// Returns the records of at most `limit` candidates in id order, starting after `after`.
@@ -128,7 +104,6 @@ impl<'a> Candidates<'a> {
 
     pub(super) fn matches(&self, device: &Device) -> bool {
         device.matching_text(self.term).is_some()
-            || self.with_installation.contains(&device.id)
             || self.devices.get(&device.id).is_some_and(|volumes| !volumes.is_empty())
     }
 
@@ -192,44 +167,4 @@ pub(crate) fn matching_devices(
     }
     found.truncate(limits::MAX_REPLY_DEVICES);
     Ok((found, truncated))
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use holdfast_core::domain::Fingerprint;
-
-    use super::*;
-    use crate::Record;
-
-    /// A state whose only records are these.
-    struct Fixed(Vec<Record>);
-
-    impl Source for Fixed {
-        fn value(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
-            Ok(None)
-        }
-
-        fn range(
-            &self,
-            _: Table,
-            of: &[u8],
-            _: &[u8],
-            _: usize,
-        ) -> Result<Vec<Record>, StoreError> {
-            Ok(self.0.iter().filter(|(key, _)| key.starts_with(of)).cloned().collect())
-        }
-    }
-
-    #[test]
-    fn a_claim_of_an_installation_with_the_same_hash_is_skipped() {
-        let [hostile, real] = [1, 2].map(|n| DeviceId::from_slice(&[n; 16]).unwrap());
-        let (term, claim) = (SearchTerm::new("term", "pc-1").unwrap(), Claim::search("pc-1"));
-        let source = Fixed(vec![
-            (keys::claim(claim, hostile, Fingerprint::of(&[])), Bytes::new()),
-            (keys::search_claim(claim, real), Bytes::new()),
-        ]);
-        let found = Candidates::read(&source, &term, 9).unwrap();
-        assert_eq!(found.devices.into_keys().collect::<Vec<_>>(), [real]);
-    }
 }

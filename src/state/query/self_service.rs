@@ -1,23 +1,23 @@
 //! Self-service: which keys a user may obtain without the help desk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use holdfast_core::domain::{DeviceId, GroupName, Text, Timestamp, User, UserDomains};
 
-use super::ownership::{claimants, is_device_denied, is_installation_forgotten};
+use super::ownership::{claimants, is_device_denied};
 use super::{
-    BootLayout, SCAN_RECORDS, Source, device_from, installation_records, key_record,
-    referenced_key, restrictions, setting_from, summary_of, trusted_user_domains_from,
+    BootLayout, SCAN_RECORDS, Source, device_from, key_record, referenced_key, restrictions,
+    setting_from, summary_of, trusted_user_domains_from, users_and_removals,
 };
-use crate::records::{Claim, Installation, InstallationId, KeyRecord, KeyRef};
+use crate::records::{Claim, KeyRecord, KeyRef};
 use crate::{KeySummary, StateMeta, Store, StoreError};
 
-/// Maximum number of installations whose keys self-service lists for one user account.
-const MAX_INSTALLATIONS: usize = 100;
-/// Maximum number of installations that are examined for one account name. A technician has logged
+/// Maximum number of devices whose keys self-service lists for one user account.
+const MAX_DEVICES: usize = 100;
+/// Maximum number of devices that are examined for one account name. A technician has logged
 /// in on many devices that are not theirs.
 const MAX_CANDIDATES: usize = 10_000;
-/// Maximum number of keys that self-service lists for one installation. Windows may ask for an
+/// Maximum number of keys that self-service lists for one device. Windows may ask for an
 /// older key.
 const MAX_KEYS: usize = 20;
 
@@ -34,9 +34,9 @@ pub fn self_service_keys(
     let (mut devices, now) = (BTreeSet::new(), StateMeta::load(store)?.time);
     for account in accounts {
         let (only, mut count) = (std::slice::from_ref(account), 0);
-        for (device, id) in claimants(store, Claim::user(account), MAX_CANDIDATES)? {
-            if count < MAX_INSTALLATIONS
-                && entitled_account(store, (device, id), u64::MAX, only, &domains, now)?.is_some()
+        for device in claimants(store, Claim::user(account), MAX_CANDIDATES)? {
+            if count < MAX_DEVICES
+                && entitled_account(store, device, u64::MAX, only, &domains, now)?.is_some()
             {
                 devices.insert(device);
                 count += 1;
@@ -47,8 +47,7 @@ pub fn self_service_keys(
     let mut found = Vec::new();
     for id in devices {
         let Some(device) = device_from(store, id)? else { continue };
-        // Counted for each installation, so that one cannot push another's keys off the list.
-        let (mut listed, mut scanned) = (BTreeMap::<_, usize>::new(), 0);
+        let (mut listed, mut scanned) = (0, 0);
         // The volumes that the boot needs come first and gone volumes last, because the last keys
         // are left out.
         let mut volumes: Vec<_> = device.volumes.iter().collect();
@@ -58,16 +57,12 @@ pub fn self_service_keys(
         });
         for volume in volumes {
             let mut next = volume.key;
-            while let Some(at) = next.filter(|_| scanned < SCAN_RECORDS) {
+            while let Some(at) = next.filter(|_| listed < MAX_KEYS && scanned < SCAN_RECORDS) {
                 let key = referenced_key(store, at)?;
                 (next, scanned) = (key.previous, scanned + 1);
-                let count = listed.entry(key.installation).or_default();
-                if *count >= MAX_KEYS {
-                    continue;
-                }
-                let others = BootLayout::of(store, &key, &device)?.other_keys(store)?;
+                let others = BootLayout::of(&key, &device).other_keys(store)?;
                 if !user.obtainable(store, &key, &others)?.is_empty() {
-                    *count += 1;
+                    listed += 1;
                     found.push(summary_of(store, &key, &device)?);
                 }
             }
@@ -113,46 +108,50 @@ impl<'a> SelfServiceUser<'a> {
     }
 
     /// Returns the account that entitles the person to a key: one that has self-service on the
-    /// installation which escrowed the key. Returns `None` for an imported key, because only a
+    /// device which escrowed the key. Returns `None` for an imported key, because only a
     /// device's own claims connect such a key to a user.
     fn account(
         &self,
         source: &impl Source,
         key: &KeyRecord,
     ) -> Result<Option<&'a User>, StoreError> {
-        let Some(id) = key.installation.filter(|_| !key.is_imported()) else { return Ok(None) };
-        let (owner, index) = ((key.device, id), key.position.index);
-        entitled_account(source, owner, index, self.accounts, self.domains, self.now)
+        if key.is_imported() {
+            return Ok(None);
+        }
+        entitled_account(
+            source,
+            key.device,
+            key.position.index,
+            self.accounts,
+            self.domains,
+            self.now,
+        )
     }
 
-    /// Returns true if the key's device is denied, or the key is under a hold, under dual control
-    /// or in an excluded group.
+    /// Returns true if the key's device is denied or shared, or the key is under a hold, under
+    /// dual control or in an excluded group.
     fn is_withheld(&self, source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
         Ok(restrictions(source, key)?.blocks_self_service(source, self.excluded_groups)?
             || is_device_denied(source, key)?
-            || is_installation_forgotten(source, key)?)
+            || source.device(key.device)?.is_some_and(|device| device.is_shared))
     }
 }
 
-/// Returns the first of the accounts that `self_service.users` selects on an installation, for a
+/// Returns the first of the accounts that `self_service.users` selects on a device, for a
 /// key that was escrowed at the log index `key_index`.
 fn entitled_account<'a>(
     source: &impl Source,
-    (device, id): (DeviceId, InstallationId),
+    device: DeviceId,
     key_index: u64,
     accounts: &'a [User],
     domains: &UserDomains,
     now: Timestamp,
 ) -> Result<Option<&'a User>, StoreError> {
-    let records = installation_records(source, device, id)?;
+    let users = users_and_removals(source, device)?.0.users;
     let who = setting_from(source, "self_service.users")?;
-    let is_entitled = |account: &User, installation: &Installation| {
-        installation.users.with_self_service(who, now).any(|entry| {
+    Ok(accounts.iter().find(|account| {
+        users.with_self_service(who, now).any(|entry| {
             key_index > entry.keys_after_index && domains.is_same_person(account, &entry.user)
         })
-    };
-    // A user whom the installation has lost under a later id has lost its earlier keys too.
-    Ok(accounts.iter().find(|account| {
-        !records.is_empty() && records.iter().all(|(_, record)| is_entitled(account, record))
     }))
 }

@@ -8,10 +8,9 @@ use holdfast_core::domain::{
 };
 
 use super::{
-    SCAN_RECORDS, Source, decode_records, device_from, device_ids_of, groups_from,
-    merge_targets_from, read_record,
+    SCAN_RECORDS, Source, decode_records, device_from, groups_from, merge_targets_from, read_record,
 };
-use crate::records::{Claim, Device, Identity, KeyRecord, Volume, keys};
+use crate::records::{Claim, Device, KeyRecord, Volume, keys};
 use crate::{FindQuery, Store, StoreError, Table};
 
 /// Returns a volume of a device, from the device's record or else from the archive.
@@ -69,14 +68,7 @@ pub(crate) fn condition_of(
     let mut status = key.status(device, volume);
     // After a repair, the disk reports under the record into which an administrator merged this one.
     let reported_at = |volume: &Volume| volume.compliance.as_ref().map(|(_, at)| *at);
-    let mut targets = merge_targets_from(source, device)?;
-    // The same applies to the id that the key's installation took because this one is shared.
-    if let Some(owner) = key.installation.filter(|_| device.identity == Identity::Shared) {
-        for id in device_ids_of(source, device.id, owner)?.into_iter().skip(1) {
-            targets.extend(device_from(source, id)?);
-        }
-    }
-    for target in targets {
+    for target in merge_targets_from(source, device)? {
         if let Some(moved) = target.volume(key.volume)
             && reported_at(moved) > volume.and_then(reported_at)
             && moved.lists(key.at.protector) == Some(false)
@@ -123,7 +115,7 @@ pub fn reported_keys(
     // Entries of other kinds can start with the same bytes, so the devices are checked below.
     let claims = store.scan(Table::Claims, &claim, &[], SCAN_RECORDS)?;
     let claimants = claims.iter().filter_map(|(key, _)| keys::claimant(key));
-    let devices: BTreeSet<DeviceId> = claimants.map(|(device, _)| device).collect();
+    let devices: BTreeSet<DeviceId> = claimants.collect();
     let mut found = Vec::new();
     for id in devices {
         if scope.is_limited() && !scope.covers(&groups_from(store, id)?) {

@@ -3,7 +3,7 @@
 
 use holdfast_core::domain::{DeviceId, KeyStatus, KeyVersion, ProtectorId, ProtectorKind};
 
-use super::{Device, Identity, KeyRecord, KeyRef, Volume};
+use super::{Device, KeyRecord, KeyRef, Volume};
 
 impl Volume {
     /// Returns the status of a key that was escrowed for this volume.
@@ -65,14 +65,11 @@ impl KeyRecord {
         if self.at.version != KeyVersion::IMPORTED {
             return volume.map_or(KeyStatus::Superseded, |volume| volume.status_of(self.at));
         }
-        // Once a second installation has used the device id, the report may be an impostor's.
-        let is_trusted =
-            device.identity == Identity::Own || device.installation == self.installation;
         let has_escrowed = device.volumes.iter().any(|volume| volume.key.is_some());
         let is_replaced = self.source_volume.is_some_and(|volume| volume.superseded);
         match volume.and_then(|volume| volume.lists(self.at.protector)) {
             Some(true) => KeyStatus::Imported,
-            Some(false) if is_trusted => KeyStatus::NotOnVolume,
+            Some(false) if !device.is_shared => KeyStatus::NotOnVolume,
             _ if has_escrowed || is_replaced => KeyStatus::Superseded,
             _ => KeyStatus::Imported,
         }

@@ -5,9 +5,7 @@ use holdfast_core::domain::{
     KeyVersion, TokenId, User,
 };
 
-use super::{
-    Bytes, Claim, DeviceId, Extent, InstallationId, KeyRef, MarkKind, ProtectorId, VolumeId,
-};
+use super::{Bytes, Claim, DeviceId, Extent, KeyRef, MarkKind, ProtectorId, VolumeId};
 
 pub(crate) const STATE_META: &[u8] = b"heads";
 pub(crate) const ROOT: &[u8] = b"root";
@@ -77,28 +75,14 @@ pub(crate) fn archived_volume(device: DeviceId, volume: super::VolumeId) -> Byte
     [*device.as_bytes(), *volume.as_bytes()].concat().into()
 }
 
-pub(crate) fn installation(device: DeviceId, id: InstallationId) -> Bytes {
-    [device.as_bytes().as_slice(), id.as_bytes()].concat().into()
-}
-
-pub(crate) fn claim(claim: Claim, device: DeviceId, id: InstallationId) -> Bytes {
-    [claim.0.as_slice(), &installation(device, id)].concat().into()
-}
-
-/// Returns the key of a [`Claim::search`] entry, which belongs to a device and to no installation.
-pub(crate) fn search_claim(claim: Claim, device: DeviceId) -> Bytes {
+/// Returns the key of an entry in the claims index.
+pub(crate) fn claim(claim: Claim, device: DeviceId) -> Bytes {
     [claim.0, *device.as_bytes()].concat().into()
 }
 
-/// Returns the installation in a key that [`claim`] created; `None` for any other bytes.
-pub(crate) fn claimant(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
-    parse_installation(key.get(16..)?)
-}
-
-/// Parses a record key that [`installation`] created. Returns `None` for any other bytes.
-pub(crate) fn parse_installation(key: &[u8]) -> Option<(DeviceId, InstallationId)> {
-    let (device, id) = key.split_at_checked(16)?;
-    Some((DeviceId::from_slice(device).ok()?, InstallationId::from_slice(id).ok()?))
+/// Returns the device in a key that [`claim`] created; `None` for any other bytes.
+pub(crate) fn claimant(key: &[u8]) -> Option<DeviceId> {
+    DeviceId::from_slice(key.get(16..)?).ok()
 }
 
 /// Returns the record key of a device in the index of volume holders.
@@ -130,18 +114,6 @@ pub(crate) const UNPLACED_PREFIX: &[u8] = b"u";
 /// log index at which the device was marked.
 pub(crate) fn unplaced_device(device: DeviceId) -> Bytes {
     [UNPLACED_PREFIX, device.as_bytes()].concat().into()
-}
-
-/// Returns the record key in `Table::MarkedDevices` which shows that an administrator has chosen a
-/// group for a device before it checked in after a restore. The value is the restore's log index.
-pub(crate) fn placed_device(device: DeviceId) -> Bytes {
-    [b"p".as_slice(), device.as_bytes()].concat().into()
-}
-
-/// Returns the record key in `Table::MarkedDevices` which shows that an administrator has placed an
-/// installation. It starts with [`placed_device`].
-pub(crate) fn placed_installation(device: DeviceId, installation: &Fingerprint) -> Bytes {
-    [&*placed_device(device), installation.as_bytes().as_slice()].concat().into()
 }
 
 /// Returns the prefix in `Table::MarkedDevices` of the certificates that a device has used since a

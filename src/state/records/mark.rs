@@ -23,7 +23,7 @@ pub enum DeviceState {
     Active,
     /// The device is out of use.
     Retired,
-    /// The device has only imported keys, and has never had an agent.
+    /// The device was imported or registered, and no agent has contacted the servers for it.
     Unmanaged,
     /// The record was merged into another device, and has not checked in since.
     Merged,
@@ -59,12 +59,6 @@ impl Device {
         } else {
             DeviceState::Active
         }
-    }
-
-    /// Returns true if the record was retired because all machines that shared its id have moved to
-    /// ids of their own. Lists omit such a record.
-    pub fn is_vacated(&self) -> bool {
-        self.retired.as_ref().is_some_and(|mark| matches!(mark.by, Actor::Agent(_)))
     }
 
     /// Returns true if the device is in this state. The record does not show

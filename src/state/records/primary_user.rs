@@ -1,8 +1,8 @@
-//! The active days of users, and the rule that changes an installation's primary user.
+//! The active days of users, and the rule that changes a device's primary user.
 //!
 //! Days and delays are measured in verified time, so neither the device's clock nor the servers'
 //! wall clock can shorten them. Entries are compared as they are spelled, because the rule that
-//! decides which names are one person depends on what other installations report.
+//! decides which names are one person depends on what other devices report.
 
 use holdfast_core::domain::{AuditCode, DAY_MS, User, limits};
 

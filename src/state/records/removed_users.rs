@@ -1,6 +1,4 @@
 //! The users that administrators have removed from a device.
-//!
-//! A removal belongs to the device id, because any token holder can add an installation to it.
 
 use holdfast_core::domain::{User, UserDomains};
 

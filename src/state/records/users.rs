@@ -1,4 +1,4 @@
-//! The users of an installation: console logins, configured users and administrators' decisions.
+//! The users of a device: console logins, configured users and administrators' decisions.
 //!
 //! An entry is stored for each spelling of a name. Which spellings are one person is decided when
 //! the entries are read, so that a change of `user.domains` rewrites nothing.
@@ -22,9 +22,9 @@ pub(crate) struct ObservedDomains {
     pub(crate) has_local_accounts: bool,
 }
 
-/// One user of an installation, with the reasons why the installation has this user.
+/// One user of a device, with the reasons why the device has this user.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InstallationUser {
+pub struct DeviceUser {
     /// The account, as the device or the administrator spelled it.
     pub user: User,
     /// Whether the agent's configuration lists the user.
@@ -32,7 +32,7 @@ pub struct InstallationUser {
     /// The log index at which an administrator last assigned the user.
     pub(crate) assigned_index: Option<u64>,
     /// Whether one of the device's removals covers the user. It is derived whenever the
-    /// installation is read.
+    /// device is read.
     pub is_removed: bool,
     /// The user's last console login, never later than the report that contained it.
     pub last_login: Option<Timestamp>,
@@ -51,7 +51,7 @@ pub struct InstallationUser {
     pub(crate) keys_after_index: u64,
 }
 
-impl InstallationUser {
+impl DeviceUser {
     fn new(user: User) -> Self {
         Self {
             user,
@@ -120,22 +120,25 @@ impl ReportInput<'_> {
     }
 }
 
-/// The consequences of a report's users outside the installation's record.
+/// The consequences of a report's users outside the device's record.
 pub(crate) struct UsersUpdate {
     /// The events to audit.
     pub(crate) events: Vec<PrimaryUserEvent>,
-    /// Whether the installation's keys must be rotated.
+    /// Whether the device's keys must be rotated.
     pub(crate) needs_rotation: bool,
 }
 
-/// The users of one installation: at most [`limits::MAX_DEVICE_USERS`] each that are configured,
+/// The users of one device: at most [`limits::MAX_DEVICE_USERS`] each that are configured,
 /// that an administrator assigned, and that have only logged in.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct InstallationUsers {
-    pub(crate) entries: Vec<InstallationUser>,
+pub(crate) struct DeviceUsers {
+    pub(crate) entries: Vec<DeviceUser>,
     /// Whether only assigned users are main users. This is set by the first assignment, and when
     /// the last main user is erased, because that user could not be notified of a successor.
     pub(crate) requires_assignment: bool,
+    /// Whether a device whose restrictions this one has requires an assignment. It is derived
+    /// whenever the users are read.
+    pub(crate) inherits_assignment: bool,
     /// The time up to which logins of unknown users are ignored, because a user was erased.
     pub(crate) erased_until: Option<Timestamp>,
     /// The hashes of erased names, for as long as the agent's configuration still lists them.
@@ -147,7 +150,7 @@ pub(crate) struct InstallationUsers {
     pub(crate) has_had_self_service: bool,
 }
 
-impl InstallationUsers {
+impl DeviceUsers {
     /// Applies the users of a report.
     ///
     /// A user who gains self-service by a report gets only the keys that are escrowed afterwards.
@@ -224,9 +227,9 @@ impl InstallationUsers {
         active
     }
 
-    fn change(&mut self, user: &User, may_add: bool, change: impl FnOnce(&mut InstallationUser)) {
+    fn change(&mut self, user: &User, may_add: bool, change: impl FnOnce(&mut DeviceUser)) {
         if may_add && !self.entries.iter().any(|entry| entry.user.is_same(user)) {
-            self.entries.push(InstallationUser::new(user.clone()));
+            self.entries.push(DeviceUser::new(user.clone()));
         }
         if let Some(entry) = self.entries.iter_mut().find(|entry| entry.user.is_same(user)) {
             change(entry);
@@ -278,8 +281,8 @@ impl InstallationUsers {
 
     /// Returns the user who qualifies as the next primary user. The days of removed users count
     /// against the others, so that an administrator cannot gain the lead by a removal.
-    fn successor(&self, today: u64, is_shared: bool) -> Option<&InstallationUser> {
-        let days = |entry: &InstallationUser| entry.active_days.count(today);
+    fn successor(&self, today: u64, is_shared: bool) -> Option<&DeviceUser> {
+        let days = |entry: &DeviceUser| entry.active_days.count(today);
         let leader = self.entries.iter().max_by_key(|entry| days(entry))?;
         let others = self.entries.iter().filter(|entry| entry.user != leader.user);
         let other_days = others.map(days).max().unwrap_or(0);
@@ -287,8 +290,18 @@ impl InstallationUsers {
         (is_qualified && self.may_become_primary(leader)).then_some(leader)
     }
 
-    fn may_become_primary(&self, entry: &InstallationUser) -> bool {
-        !(entry.is_primary || entry.is_removed || self.requires_assignment || self.has_configured())
+    fn may_become_primary(&self, entry: &DeviceUser) -> bool {
+        !(entry.is_primary || entry.is_removed || self.needs_assignment() || self.has_configured())
+    }
+
+    /// Returns true if only assigned users are main users.
+    pub(crate) const fn needs_assignment(&self) -> bool {
+        self.requires_assignment || self.inherits_assignment
+    }
+
+    /// Returns true if the device has not reported yet, and no user was assigned to it.
+    pub(crate) const fn is_unset(&self) -> bool {
+        self.counted_until_day.is_none() && self.entries.is_empty()
     }
 
     fn has_configured(&self) -> bool {
@@ -298,7 +311,7 @@ impl InstallationUsers {
     /// Forgets entries without a source, and the least active users beyond the limit. The primary
     /// user and an announced successor are never forgotten.
     fn evict(&mut self, today: u64) {
-        let is_kept = |one: &InstallationUser| one.is_configured || one.assigned_index.is_some();
+        let is_kept = |one: &DeviceUser| one.is_configured || one.assigned_index.is_some();
         self.entries.retain(|entry| is_kept(entry) || entry.last_login.is_some());
         let mut others: Vec<_> = self.entries.iter().filter(|entry| !is_kept(entry)).collect();
         others.sort_by_key(|one| {
@@ -311,7 +324,7 @@ impl InstallationUsers {
     }
 
     /// Returns the primary user, who may have been removed.
-    pub(crate) fn primary(&self) -> Option<&InstallationUser> {
+    pub(crate) fn primary(&self) -> Option<&DeviceUser> {
         self.entries.iter().find(|entry| entry.is_primary)
     }
 
@@ -323,9 +336,9 @@ impl InstallationUsers {
     }
 
     /// Marks the users that the device's removals cover, unless they were assigned to this
-    /// installation afterwards. `domains` is the setting, without the domains that devices report.
+    /// device afterwards. `domains` is the setting, without the domains that devices report.
     pub(crate) fn mark_removed(&mut self, removals: &RemovedUsers, domains: &UserDomains) {
-        let is_removed = |entry: &InstallationUser| {
+        let is_removed = |entry: &DeviceUser| {
             removals.index_of(&entry.user, domains).is_some_and(|index| {
                 let mut later = self.entries.iter().filter(|one| one.assigned_index > Some(index));
                 !later.any(|assigned| entry.is_named(&assigned.user, domains))
@@ -337,24 +350,24 @@ impl InstallationUsers {
 
     /// Returns the assigned users if an assignment is required, otherwise the configured users,
     /// otherwise the primary user. Removed users are included, so that a removal promotes nobody.
-    fn main(&self) -> impl Iterator<Item = &InstallationUser> {
+    fn main(&self) -> impl Iterator<Item = &DeviceUser> {
         self.entries.iter().filter(|entry| self.is_main(entry))
     }
 
-    fn is_main(&self, entry: &InstallationUser) -> bool {
-        if self.requires_assignment {
+    fn is_main(&self, entry: &DeviceUser) -> bool {
+        if self.needs_assignment() {
             entry.assigned_index.is_some()
         } else {
             entry.is_configured || entry.is_primary && !self.has_configured()
         }
     }
 
-    /// Returns the users who may obtain keys of the installation through self-service.
+    /// Returns the users who may obtain keys of the device through self-service.
     pub(crate) fn with_self_service(
         &self,
         who: SelfServiceUsers,
         now: Timestamp,
-    ) -> impl Iterator<Item = &InstallationUser> {
+    ) -> impl Iterator<Item = &DeviceUser> {
         let since = now.as_millis().saturating_sub(u64::from(limits::RECENT_LOGIN_DAYS) * DAY_MS);
         let current = self.entries.iter().filter(|entry| !entry.is_removed);
         current.filter(move |entry| match who {
@@ -369,14 +382,14 @@ impl InstallationUsers {
     /// Returns the users to show, each person once and the main users first, and the number of
     /// users after the main users.
     ///
-    /// While the installation has no main user, its most active user is shown as one, so that the
+    /// While the device has no main user, its most active user is shown as one, so that the
     /// user's exemption applies from the first login. That gives no self-service.
     pub(crate) fn listed(&self, domains: &UserDomains) -> (Vec<User>, u32) {
         let mut others: Vec<_> = self.entries.iter().filter(|entry| !entry.is_removed).collect();
         others.sort_by_key(|entry| Reverse(entry.last_login));
         let mut main: Vec<_> = self.main().collect();
-        if main.is_empty() && !self.requires_assignment {
-            let by_activity = |one: &&InstallationUser| Reverse(one.active_days.bits.count_ones());
+        if main.is_empty() && !self.needs_assignment() {
+            let by_activity = |one: &&DeviceUser| Reverse(one.active_days.bits.count_ones());
             main.extend(others.iter().copied().min_by_key(by_activity));
         }
         let main = main.into_iter().filter(|entry| !entry.is_removed).map(|entry| (entry, 0));
@@ -399,7 +412,7 @@ impl InstallationUsers {
         self.entries.iter().filter(|entry| entry.assigned_index.is_some()).count()
     }
 
-    /// Assigns a user at the log index `index`, with access to all keys of the installation.
+    /// Assigns a user at the log index `index`, with access to all keys of the device.
     /// Returns false if the user is assigned already.
     pub(crate) fn assign(&mut self, user: &User, index: u64) -> bool {
         if self.entries.iter().any(|entry| entry.user.is_same(user) && entry.is_assigned()) {
@@ -414,7 +427,7 @@ impl InstallationUsers {
 
     /// Forgets a person, and ensures that what the device still reports does not add them again.
     pub(crate) fn erase(&mut self, user: &User, domains: &UserDomains, now: Timestamp) {
-        let is_erased = |entry: &InstallationUser| domains.is_same_person(user, &entry.user);
+        let is_erased = |entry: &DeviceUser| domains.is_same_person(user, &entry.user);
         let is_last = self.main().next().is_some() && self.main().all(is_erased);
         self.requires_assignment |= is_last;
         for entry in self.entries.iter().filter(|entry| is_erased(entry)) {

@@ -54,7 +54,7 @@ pub fn enrol_of(t: u8, d: u8, key: u8, fill: u8) -> CommandBody {
         token: token_id(t),
         token_digest: [t; 32],
         device: device(d),
-        shared_id: None,
+        firmware_uuid: None,
         certificate: device_certificate(key, fill, 1_700_000_000_000),
     })
 }
@@ -69,4 +69,15 @@ pub fn renew_of(d: u8, key: u8, fill: u8, old_from: u64) -> CommandBody {
         old_not_after: old.not_after,
         expired: false,
     })
+}
+
+pub fn firmware(n: u8) -> FirmwareUuid {
+    FirmwareUuid::new(uuid::Uuid::from_u128(0xf1 << 120 | u128::from(n)))
+}
+
+/// Returns an enrolment of device `d` with token `t` and certificate `fill`, on a machine with this
+/// firmware UUID.
+pub fn enrol_on(uuid: FirmwareUuid, t: u8, d: u8, fill: u8) -> CommandBody {
+    let CommandBody::Enrol(enrol) = enrol_of(t, d, fill, fill) else { unreachable!() };
+    CommandBody::Enrol(Enrol { firmware_uuid: Some(uuid), ..enrol })
 }

@@ -7,7 +7,7 @@ pub fn group_name(name: &str) -> GroupName {
 }
 
 pub fn add_to_group(d: u8, group: &str) -> CommandBody {
-    CommandBody::AddToGroup { device: device(d), group: group_name(group), installation: None }
+    CommandBody::AddToGroup { device: device(d), group: group_name(group) }
 }
 
 pub fn remove_from_group(d: u8, group: &str) -> CommandBody {
@@ -21,4 +21,15 @@ pub fn reach(groups: &[&str]) -> DeviceScope {
 /// Returns a grant that is limited to these groups.
 pub fn grant_for(to: &str, role: Role, groups: &[&str]) -> CommandBody {
     CommandBody::Grant { grantee: to.parse().unwrap(), role, reach: reach(groups) }
+}
+
+/// Returns the registration of device `d`, which puts it into a group before its first key.
+pub fn register(d: u8, group: &str) -> CommandBody {
+    let (device, group) = (device(d), Some(group_name(group)));
+    CommandBody::RegisterDevice(Registration {
+        device,
+        group,
+        certificate: None,
+        firmware_uuid: None,
+    })
 }

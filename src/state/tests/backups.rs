@@ -234,10 +234,7 @@ fn device_whose_enrolment_is_lost_needs_approvals_until_it_is_placed() {
     restore(&mut rig);
     assert!(needs_approval(&mut rig, 2));
     rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
-    let ambiguous = rig.refuse(operator(ROOT), add_to_group(2, "munich"));
-    assert_eq!(ambiguous, Rejection::InstallationRequired);
-    let (group, installation) = (group_name("munich"), Some(Fingerprint::of(&[2])));
-    rig.accept(operator(ROOT), CommandBody::AddToGroup { device: device(2), group, installation });
+    rig.accept(operator(ROOT), add_to_group(2, "munich"));
     rig.accept(operator(ROOT), add_to_group(3, "berlin"));
     escrow_with(&mut rig, 3, 1);
     assert_eq!([2, 3].map(|key| needs_approval(&mut rig, key)), [false; 2]);

@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::*;
 
-use super::enrolment::issued_certificate;
 use super::oidc::{person, send_with_roles};
 use super::self_service::self_service_request;
 use crate::testing::*;
@@ -153,20 +152,6 @@ fn dual_control_of_one_key_applies_to_the_whole_disclosure() {
     rig.accept(operator(HUGO), request_approval(1));
     rig.accept(operator(RUTH), decide_approval(1, true));
     assert_eq!(listed(rig.run(operator(HUGO), disclose_by(1, 1)).outcome), "/ v1, /s v1");
-}
-
-#[test]
-fn other_installation_neither_gains_nor_renames_nor_separates_the_keys() {
-    let mut rig = laptop();
-    let mut as_impostor = |id, body| {
-        rig.send_with(agent(1), issued_certificate(9), id, body).outcome.unwrap();
-    };
-    as_impostor(1, CommandBody::Escrow(escrow_of(1, 5, 5, 0, 5)));
-    as_impostor(2, CommandBody::Escrow(escrow_of(1, 2, 12, 1, 5)));
-    let claim = vec![mounted(5, "/mine", 1), mounted(3, "/theirs", 2), mounted(4, "/stick", 3)];
-    as_impostor(3, CommandBody::ReportCompliance(report_of(1, claim)));
-    assert_eq!(disclosed(&mut rig, 5), "/mine v1, not /theirs, not /stick");
-    assert_eq!(disclosed(&mut rig, 3), "/ v1, /home v1, /srv v1");
 }
 
 #[test]

@@ -112,12 +112,6 @@ fn a_change_of_the_device_or_a_denial_requires_a_full_report() {
 }
 
 #[test]
-fn another_installation_cannot_confirm_a_report() {
-    let (mut rig, digest) = reported();
-    assert_eq!(send(&mut rig, check_ins(&[(1, digest)], certificate(8))), [Accepted::Nothing]);
-}
-
-#[test]
 fn a_repeated_report_returns_no_digest() {
     let (mut rig, _) = reported();
     let [first, second] = [0, 1].map(|_| rig.send(agent(1), 777, report(1)).outcome.unwrap());

@@ -111,10 +111,7 @@ fn device_is_exempt_only_while_all_its_users_are() {
     assert!(matches!(unnamed, Rejection::UnknownUser), "{unnamed:?}");
     let outside = refused(&mut rig, operator("bea"), request("eve", Some(device(1))));
     assert!(matches!(outside, Rejection::OutsideGroups), "{outside:?}");
-    rig.accept(
-        operator(ROOT),
-        CommandBody::AddToGroup { device: device(1), group: berlin, installation: None },
-    );
+    rig.accept(operator(ROOT), CommandBody::AddToGroup { device: device(1), group: berlin });
     rig.accept(operator("bea"), request("eve", Some(device(1))));
     assert_eq!(exemption(&rig, &["eve"]), Exemption::Temporary);
     assert_eq!(elsewhere(&rig), Exemption::None, "that device is outside bea's groups");

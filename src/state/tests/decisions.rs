@@ -21,10 +21,7 @@ fn key_request_is_decided_by_confirmed_approvers_in_scope_other_than_the_request
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig.accept(operator(ROOT), grant("new", Role::AdvancedHelpDesk));
     let group = "berlin".parse().unwrap();
-    rig.accept(
-        operator(ROOT),
-        CommandBody::AddToGroup { device: device(1), group, installation: None },
-    );
+    rig.accept(operator(ROOT), CommandBody::AddToGroup { device: device(1), group });
     rig.accept(operator(ADA), request_approval(1));
     let record = rig.last_audit();
     let waiting = |rig: &Rig| query::request_of_record(rig.store(), &record, at(rig.now)).unwrap();

@@ -40,7 +40,7 @@ fn last_audit_summary(rig: &Rig) -> (AuditAction, String, Option<DeviceId>) {
 
 #[test]
 fn only_administrators_create_cas_and_issue_and_revoke_tokens() {
-    let one = TokenBinding::Device(device(1));
+    let one = group("berlin", 1);
     for body in [agent_ca(2, 1), issue_for(2, one.clone()), CommandBody::RevokeToken(token_id(1))] {
         let mut rig = issued(one.clone());
         for actor in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
@@ -52,24 +52,23 @@ fn only_administrators_create_cas_and_issue_and_revoke_tokens() {
 }
 
 #[test]
-fn device_token_enrols_once_and_a_replay_is_rejected() {
-    let mut rig = issued(TokenBinding::Device(device(1)));
+fn single_token_enrols_once_and_a_replay_is_rejected() {
+    let mut rig = issued(group("berlin", 1));
     let first = expect_enrolled(rig.send(node(1), 7, enrol_of(1, 1, 1, 0x11)));
     assert_eq!(first.certificate, device_certificate(1, 0x11, 1_700_000_000_000).der);
-    assert!(!first.again && !first.repeated);
+    assert!(!first.repeated);
     assert_eq!(last_audit_summary(&rig), (AuditAction::Enrol, "ok".into(), Some(device(1))));
     assert_eq!(used(&rig), 1);
-    // The token is used up, whether the request, the key or the device differs.
-    assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 0x22)), Rejection::TokenUsed);
+    // The token is used up for any other key.
     assert_eq!(rig.refuse_as(node(1), 7, enrol_of(1, 1, 2, 0x22)), Rejection::TokenUsed);
-    assert_eq!(rig.refuse(node(2), enrol_of(1, 2, 2, 0x22)), Rejection::TokenForeignDevice);
+    assert_eq!(rig.refuse(node(2), enrol_of(1, 2, 2, 0x22)), Rejection::TokenUsed);
     let kept = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!(kept.certificate.der, first.certificate);
 }
 
 #[test]
 fn enrolment_retry_through_any_node_gets_the_stored_certificate() {
-    let mut rig = issued(TokenBinding::Device(device(1)));
+    let mut rig = issued(group("berlin", 1));
     let first = expect_enrolled(rig.send(node(1), 7, enrol_of(1, 1, 1, 0x11)));
     // The response was lost. Another node has signed a new certificate, and the token has since
     // expired.
@@ -82,10 +81,7 @@ fn enrolment_retry_through_any_node_gets_the_stored_certificate() {
 
 #[test]
 fn each_invalid_token_is_rejected_with_its_own_reason() {
-    let mut rig = issued(TokenBinding::Device(device(1)));
-    let foreign = rig.refuse(node(1), enrol_of(1, 2, 1, 1));
-    assert_eq!(foreign, Rejection::TokenForeignDevice);
-    assert_eq!(rig.last_audit().device, Some(device(2)));
+    let mut rig = issued(group("berlin", 1));
     assert_eq!(rig.refuse(node(1), enrol_of(9, 1, 1, 1)), Rejection::UnknownToken);
     let CommandBody::Enrol(enrol) = enrol_of(1, 1, 1, 1) else { unreachable!() };
     let forged = CommandBody::Enrol(Enrol { token_digest: [9; 32], ..enrol.clone() });
@@ -107,7 +103,7 @@ fn each_invalid_token_is_rejected_with_its_own_reason() {
 
 #[test]
 fn only_nodes_may_propose_an_enrolment() {
-    let mut rig = issued(TokenBinding::Device(device(1)));
+    let mut rig = issued(group("berlin", 1));
     for actor in [agent(1), operator(ROOT)] {
         let refused = rig.refuse(actor, enrol_of(1, 1, 1, 1));
         assert!(matches!(refused, Rejection::NotGranted { .. }), "{refused:?}");
@@ -118,26 +114,27 @@ fn only_nodes_may_propose_an_enrolment() {
 fn group_token_enrols_at_most_its_count_of_devices() {
     let mut rig = issued(group("berlin", 2));
     for d in [1, 2] {
-        assert!(!expect_enrolled(rig.run(node(1), enrol_of(1, d, d, d))).again);
-        let known = query::enrolment(rig.store(), device(d)).unwrap().unwrap();
-        assert_eq!(known.groups().next().unwrap().as_str(), "berlin");
+        expect_enrolled(rig.run(node(1), enrol_of(1, d, d, d)));
+        assert_eq!(
+            query::groups_of(rig.store(), device(d)).unwrap(),
+            [group_name("berlin")].into()
+        );
     }
     assert_eq!(rig.refuse(node(1), enrol_of(1, 3, 3, 3)), Rejection::TokenUsed);
     assert_eq!(rig.machine.meta().enrolled, 2);
 }
 
 #[test]
-fn re_enrolment_is_audited_separately_and_counted() {
+fn neither_a_retry_nor_another_key_changes_an_existing_record() {
     let mut rig = issued(group("berlin", 5));
-    expect_enrolled(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
-    let again = expect_enrolled(rig.run(node(1), enrol_of(1, 1, 2, 0x22)));
-    assert!(again.again);
-    assert_eq!(last_audit_summary(&rig), (AuditAction::EnrolAgain, "ok".into(), Some(device(1))));
-    let first = Fingerprint::of(&[0x11; 10]).to_string();
-    assert!(rig.last_audit().details.to_string().contains(&first), "the one before is named");
-    let meta = rig.machine.meta();
-    assert_eq!((meta.enrolled, meta.enrolled_again), (1, 1));
-    assert_eq!(used(&rig), 2);
+    expect_enrolled(rig.run(node(1), enrol_on(firmware(1), 1, 1, 1)));
+    assert_eq!(rig.last_audit().details.get(Detail::FirmwareUuid), Some(&*firmware(1).to_string()));
+    rig.accept(operator(ROOT), remove_from_group(1, "berlin"));
+    let changed = rig.changes(|rig| {
+        assert!(expect_enrolled(rig.run(node(2), enrol_on(firmware(2), 1, 1, 1))).repeated)
+    });
+    assert_eq!(changed, [(Table::Meta, 1), (Table::Audit, 1)]);
+    assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 2, 2)), Rejection::DeviceIdTaken);
 }
 
 #[test]
@@ -152,12 +149,12 @@ fn denied_device_cannot_re_enrol_with_a_token() {
     assert_eq!(rig.refuse_as(node(1), 7, enrol_of(1, 1, 1, 0x33)), denied);
     assert_eq!(rig.refuse(agent(1), renew_of(1, 1, 1, 0)), denied);
     rig.accept(operator(ROOT), allow(&agent(1).to_string()));
-    assert!(expect_enrolled(rig.run(node(1), enrol_of(1, 1, 2, 0x22))).again);
+    assert!(expect_enrolled(rig.run(node(1), enrol_of(1, 1, 1, 0x22))).repeated);
 }
 
 #[test]
 fn device_renews_its_own_certificate_after_two_thirds_of_its_lifetime() {
-    let mut rig = issued(TokenBinding::Device(device(1)));
+    let mut rig = issued(group("berlin", 1));
     expect_enrolled(rig.run(node(1), enrol_of(1, 1, 1, 0x11)));
     let begin = 1_700_000_000_000;
     let due = begin + 60 * 86_400_000;
@@ -180,7 +177,7 @@ fn device_renews_its_own_certificate_after_two_thirds_of_its_lifetime() {
     assert_eq!(other.certificate, vec![0x33; 10]);
     assert_eq!(rig.last_audit().details.code(Detail::Cause), Some(AuditCode::OlderCertificate));
     let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
-    assert_eq!((known.times, known.token), (1, Some(token_id(1))));
+    assert_eq!(known.token, Some(token_id(1)));
 }
 
 /// Returns a certificate of the cluster's first CA, as [`enrol_of`] and [`renew_of`] create it.
@@ -223,12 +220,6 @@ fn certificate_forged_with_a_ca_key_cannot_be_renewed() {
     let forgotten =
         rig.send_with(agent(1), issued_certificate(0x11), 90, renew_of(1, 4, 0x44, 0)).outcome;
     assert_eq!(forgotten, Err(Rejection::UnknownCertificate));
-    // An enrolment by token replaces all earlier certificates.
-    expect_enrolled(rig.run(node(1), enrol_of(1, 1, 5, 0x55)));
-    let copy =
-        rig.send_with(agent(1), issued_certificate(0x37), 91, renew_of(1, 6, 0x66, 0)).outcome;
-    assert_eq!(copy, Err(Rejection::UnknownCertificate));
-    expect_enrolled(rig.send_with(agent(1), issued_certificate(0x55), 92, renew_of(1, 6, 0x66, 0)));
 }
 
 #[test]
@@ -239,7 +230,7 @@ fn a_device_with_a_certificate_from_elsewhere_renews_into_the_cluster() {
     expect_enrolled(rig.send_with(agent(4), shown, 8, renew_of(4, 2, 0x22, 1_700_000_000_000)));
     assert_eq!(rig.last_audit().details.code(Detail::Cause), Some(AuditCode::OtherCa));
     let meta = rig.machine.meta();
-    assert_eq!((meta.enrolled, meta.enrolled_again), (1, 0));
+    assert_eq!(meta.enrolled, 1);
 }
 
 #[test]
@@ -269,7 +260,7 @@ fn ca_numbers_are_sequential_and_creation_is_idempotent() {
 #[test]
 fn issuing_and_revoking_tokens_is_idempotent() {
     let mut rig = rig();
-    let body = issue_for(1, TokenBinding::Device(device(1)));
+    let body = issue_for(1, group("berlin", 1));
     assert_eq!(rig.send(operator(ROOT), 5, body.clone()).outcome, CHANGED);
     assert_eq!(rig.last_audit().action, AuditAction::TokenIssue);
     rig.now += 1000;

@@ -37,7 +37,7 @@ fn newest_expired_certificate_is_renewed_once_and_a_retry_is_answered() {
     let record = rig.last_audit();
     assert_eq!((record.action, record.device), (AuditAction::RenewExpired, Some(device(1))));
     let after = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
-    assert_eq!((after.installation, after.membership), (before.installation, before.membership));
+    assert_eq!((after.token, after.enrolled_at), (before.token, before.enrolled_at));
     let repeated = Accepted::Enrolled(Enrolled { repeated: true, ..renewed });
     assert_eq!(renew(&mut rig, 0x11, 0x22), Ok(repeated));
     assert_eq!(renew(&mut rig, 0x11, 0x23), Err(Rejection::CertificateSuperseded));

@@ -40,9 +40,6 @@ const SIGNER: &str = "store-v1-signer.txt";
 /// The golden file for users who authenticate with an access token.
 const OIDC: &str = "store-v1-oidc.txt";
 
-/// The golden file for shared device ids and failed disclosures.
-const IDENTITY: &str = "store-v1-identity.txt";
-
 /// The golden file for compliance policies and exemptions.
 const COMPLIANCE: &str = "store-v1-compliance.txt";
 
@@ -220,8 +217,8 @@ fn enrolment_history() -> Vec<Command> {
         (operator(ROOT), 0, 0, bootstrap()),
         (operator(ROOT), 0, 0, agent_ca(1, 0xca)),
         (operator(ROOT), 0, 0, agent_ca(1, 0xcb)),
-        (operator(ROOT), 0, 0, issue_for(1, TokenBinding::Device(device(1)))),
-        (operator(ROOT), 0, 0, issue_for(1, TokenBinding::Device(device(2)))),
+        (operator(ROOT), 0, 0, issue_for(1, group("berlin", 1))),
+        (operator(ROOT), 0, 0, issue_for(1, group("berlin", 1))),
         (operator(ROOT), 0, 0, issue_for(2, group("berlin", 2))),
         (node(1), 0, 0, enrol_of(1, 2, 1, 0x11)),
         (node(1), 0, 0, enrol_of(1, 1, 1, 0x11)),
@@ -251,8 +248,6 @@ fn enrolment_matches_the_golden_file() {
     assert_matches_golden(&mut rig, &enrolment_history(), ENROLMENT);
     assert_eq!(query::tokens(rig.store(), None, 9).unwrap().len(), 3);
     assert_eq!(rig.machine.meta().enrolled, 2);
-    // A second token, and a renewal with a certificate that the enrolment does not list.
-    assert_eq!(rig.machine.meta().enrolled_again, 2);
 }
 
 /// Returns a history with device groups, grants for them, and imports. Some commands are rejected.
@@ -502,19 +497,6 @@ fn imports_match_the_golden_file() {
         let keys = query::key_history(rig.store(), id, None, None, 9, &DeviceScope::ALL).unwrap();
         assert_eq!(keys.len(), count);
     }
-}
-
-#[test]
-fn shared_device_ids_match_the_golden_file() {
-    let mut rig = Rig::empty();
-    let bodies = super::identity::history().into_iter().zip(1..);
-    let history = bodies.map(|((actor, certificate, body), id)| Command {
-        certificate,
-        ..command(actor, id, body)
-    });
-    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), IDENTITY);
-    let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
-    assert_eq!(known.replaced[0].became, Some(device(2)));
 }
 
 /// Returns the history's commands, responses and records, one per line.

@@ -19,7 +19,7 @@ fn enrolling() -> Rig {
     rig.accept(operator(ROOT), agent_ca(1, 0xca));
     rig.accept(operator(ROOT), issue_for(1, group("berlin", 9)));
     rig.accept(operator(ROOT), issue_for(2, group("munich", 9)));
-    rig.accept(operator(ROOT), issue_for(3, TokenBinding::Device(device(1))));
+    rig.accept(operator(ROOT), issue_for(3, group("berlin", 1)));
     rig
 }
 
@@ -102,7 +102,7 @@ fn a_device_is_taken_out_of_the_group_that_it_enrolled_into() {
     }
     assert!(groups(&rig, 1).is_empty());
     let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
-    assert_eq!((known.times, known.token), (2, Some(token_id(2))), "the rest of it stays");
+    assert_eq!(known.token, Some(token_id(1)), "the rest of it stays");
     rig.accept(node(1), enrol_of(2, 1, 1, 0x13));
     assert_eq!(groups(&rig, 1), ["munich"], "who enrols anew comes in anew");
 }

@@ -54,7 +54,7 @@ fn commands() -> Vec<Command> {
         unseal_by_shares(1),
         bootstrap_with_shares(),
         agent_ca(1, 3),
-        issue_for(1, TokenBinding::Device(device(1))),
+        issue_for(1, group("berlin", 1)),
         issue_for(2, group("berlin", 3)),
         CommandBody::RevokeToken(token_id(1)),
         enrol_of(2, 1, 1, 1),
@@ -90,6 +90,7 @@ fn commands() -> Vec<Command> {
         change_state(1, Transition::PlaceHold),
         CommandBody::AuditEvidence(device(1)),
         CommandBody::CreateGroup(group_name("lab")),
+        register(7, "lab"),
         CommandBody::DeleteGroup(group_name("lab")),
         super::settings::edit("device.retire_after_days=90"),
         super::settings::edit("mail.server=a mail.addresses.corp=b"),
@@ -220,6 +221,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::OrderTpmEnrolment { .. }
         | CommandBody::ChangeDeviceState(_)
         | CommandBody::CreateGroup(_)
+        | CommandBody::RegisterDevice(_)
         | CommandBody::DeleteGroup(_)
         | CommandBody::RemoveFromGroup { .. } => operator(ROOT),
         CommandBody::CountLoginAttempt(_) | CommandBody::ClearLoginAttempts(_) => node(1),

@@ -9,19 +9,16 @@ use model::{Access, BERLIN, BOARD, Model, PARIS, Step};
 
 fn device_step() -> impl Strategy<Value = Step> {
     let (device, agent, volume) = (|| 1_u8..=3, || 0_usize..4, || 1_u8..=4);
-    let token = || prop::option::weighted(0.9, prop::sample::select(vec![BERLIN, PARIS, BOARD]));
+    let token = || prop::sample::select(vec![BERLIN, PARIS, BOARD]);
     prop_oneof![
-        6 => (token(), device(), prop::option::of(device()))
-            .prop_map(|(token, device, shared)| Step::Enrol { token, device, shared }),
-        1 => device().prop_map(Step::UseConfiguredCa),
+        6 => (token(), 1_u8..=3).prop_map(|(token, firmware)| Step::Enrol { token, firmware }),
+        1 => Just(Step::UseConfiguredCa),
         5 => (agent(), 1_u8..=3, volume(), any::<bool>()).prop_map(
             |(agent, host, volume, claims)| Step::Report { agent, host, volume, claims }
         ),
         6 => (agent(), volume()).prop_map(|(agent, volume)| Step::Escrow { agent, volume }),
         3 => Just(Step::Resend),
         2 => agent().prop_map(Step::Renew),
-        1 => device().prop_map(Step::Share),
-        2 => (agent(), device()).prop_map(|(agent, device)| Step::Leave { agent, device }),
         1 => agent().prop_map(Step::Flood),
         3 => agent().prop_map(Step::ClaimBoot),
         1 => (1_u8..=2, device()).prop_map(|(host, device)| Step::MergeMatch { host, device }),
@@ -55,8 +52,8 @@ proptest! {
     }
 }
 
-const fn enrol(token: &'static str, device: u8) -> Step {
-    Step::Enrol { token: Some(token), device, shared: None }
+const fn enrol(token: &'static str, firmware: u8) -> Step {
+    Step::Enrol { token, firmware }
 }
 
 /// Returns an escrow by the agent that was created last.
@@ -85,15 +82,6 @@ fn enrolment_before_or_after_a_restore_does_not_capture_a_key_that_is_sent_again
 }
 
 #[test]
-fn placing_an_impostor_gives_no_access_to_the_keys_of_the_genuine_installation() {
-    let mut model = Model::new();
-    model.run(&[enrol(BOARD, 1), escrow(1), enrol(PARIS, 1), escrow(2), Step::Restore]);
-    model.run(&[Step::Resend, Step::Place { agent: 0, group: PARIS }]);
-    assert_eq!(model.help_desks(0), [("all", Access::WithApproval)]);
-    assert_eq!(model.help_desks(1), [("all", Access::Direct), (PARIS, Access::Direct)]);
-}
-
-#[test]
 fn device_that_renewed_after_the_backup_keeps_the_access_to_its_earlier_key() {
     let mut model = Model::new();
     model.run(&[enrol(BERLIN, 1), escrow(1), Step::Backup, Step::Renew(0), Step::Restore]);
@@ -108,31 +96,10 @@ fn device_that_renewed_after_the_backup_keeps_the_access_to_its_earlier_key() {
 }
 
 #[test]
-fn groups_of_a_shared_id_are_inherited_by_one_installation() {
-    let by_token = Step::Enrol { token: None, device: 2, shared: Some(1) };
-    for inherit in [by_token, Step::Leave { agent: 0, device: 2 }] {
-        let mut model = Model::new();
-        model.run(&[Step::Assign { device: 1, group: PARIS }, Step::Share(1), inherit, escrow(1)]);
-        assert_eq!(model.help_desks(0), [("all", Access::Direct), (PARIS, Access::Direct)]);
-        model.run(&[enrol(BERLIN, 2), escrow(2)]);
-        assert_eq!(model.help_desks(1), [("all", Access::Direct), (BERLIN, Access::Direct)]);
-    }
-}
-
-#[test]
-fn certificate_of_a_shared_id_does_not_renew_into_another_installation() {
-    let mut model = Model::new();
-    model.run(&[Step::Share(1), Step::Leave { agent: 0, device: 2 }, Step::UseConfiguredCa(2)]);
-    // The fourth agent from the end still has the certificate with which it left the shared id.
-    model.run(&[escrow(1), Step::Renew(0), Step::Leave { agent: 3, device: 2 }]);
-    assert_eq!(model.agents(), 5, "the second request for the id is refused");
-}
-
-#[test]
 fn automatic_merge_gives_no_access_in_either_direction() {
     let mut model = Model::new();
     model.run(&[Step::Import(1), Step::AssignImported { host: 1, group: BERLIN }]);
-    model.run(&[Step::Assign { device: 1, group: PARIS }, enrol(PARIS, 1), report(1, 1)]);
+    model.run(&[enrol(PARIS, 1), report(1, 1)]);
     model.run(&[escrow(1), Step::MergeMatch { host: 1, device: 1 }, Step::Import(1)]);
     for (key, group) in [(0, BERLIN), (1, PARIS), (2, BERLIN)] {
         assert_eq!(model.help_desks(key), [("all", Access::Direct), (group, Access::Direct)]);
@@ -140,18 +107,14 @@ fn automatic_merge_gives_no_access_in_either_direction() {
 }
 
 #[test]
-fn administrator_gives_access_after_an_automatic_merge() {
-    let assign = Step::Assign { device: 1, group: PARIS };
-    for decision in [Step::Merge { host: 1, device: 1 }, assign] {
-        let mut model = Model::new();
-        model.run(&[Step::Import(1), enrol(PARIS, 1), report(1, 1)]);
-        model.run(&[Step::MergeMatch { host: 1, device: 1 }]);
-        assert_eq!(model.help_desks(0), [("all", Access::Direct)]);
-        model.run(&[decision]);
-        assert_eq!(model.help_desks(0), [("all", Access::Direct), (PARIS, Access::Direct)]);
-        model.run(&[Step::Remove { device: 1, group: PARIS }]);
-        assert_eq!(model.help_desks(0), [("all", Access::Direct)]);
-    }
+fn only_the_confirmation_of_an_automatic_merge_gives_access() {
+    let mut model = Model::new();
+    model.run(&[Step::Import(1), enrol(PARIS, 1), report(1, 1)]);
+    model
+        .run(&[Step::MergeMatch { host: 1, device: 1 }, Step::Assign { device: 1, group: BERLIN }]);
+    assert_eq!(model.help_desks(0), [("all", Access::Direct)]);
+    model.run(&[Step::Merge { host: 1, device: 1 }, Step::Remove { device: 1, group: BERLIN }]);
+    assert_eq!(model.help_desks(0), [("all", Access::Direct), (PARIS, Access::Direct)]);
 }
 
 #[test]
@@ -168,13 +131,13 @@ fn withdrawn_claim_does_not_end_dual_control_of_an_imported_key() {
 fn flood_of_volumes_does_not_end_the_restrictions_of_a_moved_disk() {
     let mut model = Model::new();
     model.run(&[enrol(BOARD, 1), report(1, 1), enrol(BERLIN, 2), report(2, 1), escrow(2)]);
-    model.run(&[enrol(PARIS, 2), Step::Flood(0)]);
+    model.run(&[Step::Flood(0)]);
     let expected = [("all", Access::WithApproval), (BERLIN, Access::WithApproval)];
     assert_eq!(model.help_desks(0), expected);
 }
 
 #[test]
-fn claim_about_the_boot_adds_no_key_of_another_installation() {
+fn claim_about_the_boot_adds_no_key_of_another_device() {
     let mut model = Model::new();
     model.run(&[enrol(BERLIN, 1), escrow(1), escrow(2), enrol(PARIS, 1), escrow(3), escrow(4)]);
     model.run(&[Step::ClaimBoot(0), Step::ClaimBoot(1)]);

@@ -1,4 +1,4 @@
-//! Tests of reports that list the keys of other installations.
+//! Tests of reports that list the keys of other devices.
 
 use holdfast_core::domain::*;
 
@@ -23,7 +23,7 @@ fn verified(v: u8, kind: VolumeKind) -> VolumeCompliance {
 }
 
 impl Site {
-    /// Creates device 1, whose installation 0x11 has verified keys for system volume 1 and data
+    /// Creates device 1, which has verified keys for system volume 1 and data
     /// volume 2.
     fn new() -> Self {
         let mut site = Self(Rig::ready(), 1000);
@@ -38,8 +38,9 @@ impl Site {
         site
     }
 
+    /// Enrols a device. Those with odd numbers are on one computer.
     fn enrol(&mut self, d: u8, certificate: u8) {
-        expect_enrolled(self.0.run(node(1), enrol_of(1, d, certificate, certificate)));
+        expect_enrolled(self.0.run(node(1), enrol_on(firmware(d % 2), 1, d, certificate)));
     }
 
     fn send(&mut self, d: u8, certificate: u8, body: CommandBody) -> Accepted {
@@ -99,51 +100,12 @@ fn keys_of_a_retired_or_merged_device_are_replaceable() {
 fn reinstallation_may_replace_keys_unless_the_earlier_system_exists() {
     let mut site = Site::new();
     assert_eq!(site.report(1, 0x11, vec![attached(2, DATA)]), [vec![], vec![2]], "its own key");
-    site.enrol(1, 0x22);
+    site.enrol(3, 0x22);
     let both = |kind| vec![attached(1, kind), attached(2, DATA)];
-    assert_eq!(site.report(1, 0x22, both(DATA)), [vec![1, 2], vec![]]);
-    assert_eq!(site.report(1, 0x22, both(SYSTEM)), [vec![], vec![1, 2]]);
-    assert_eq!(site.report(1, 0x22, vec![attached(2, DATA)]), [vec![], vec![2]]);
-    site.report(1, 0x11, Vec::new());
-    assert_eq!(site.report(1, 0x22, vec![attached(2, DATA)]), [vec![2], vec![]]);
-}
-
-#[test]
-fn two_systems_keep_their_keys_verified_and_leave_no_third_record() {
-    let mut site = Site::new();
-    let first = site.key(1).status;
-    site.enrol(1, 0x22);
-    site.report(1, 0x22, vec![attached(1, DATA)]);
-    assert_eq!((site.key(1).status, first), (first, KeyStatus::Verified(at(5))));
-    site.report(1, 0x11, vec![verified(1, SYSTEM)]);
-    site.report(1, 0x22, vec![attached(1, DATA)]);
-
-    site.send(1, 0x22, renew_of(3, 0x33, 0x33, 0));
-    assert_eq!(site.report(3, 0x33, vec![attached(1, DATA)]), [vec![1], vec![]]);
-    assert_eq!((site.key(1).status, site.record(1).state()), (first, DeviceState::Active));
-    site.send(1, 0x11, renew_of(4, 0x44, 0x44, 0));
-    assert!(site.record(1).is_vacated());
-    assert_eq!(site.report(3, 0x33, vec![attached(1, DATA)]), [vec![1], vec![]]);
-
-    site.send(4, 0x44, CommandBody::Escrow(escrow_of(4, 1, 4, 0, 4)));
+    assert_eq!(site.report(3, 0x22, both(DATA)), [vec![1, 2], vec![]]);
+    assert_eq!(site.report(3, 0x22, both(SYSTEM)), [vec![], vec![1, 2]]);
+    assert_eq!(site.report(3, 0x22, vec![attached(2, DATA)]), [vec![], vec![2]]);
     site.0.now += 1;
-    let replaced = VolumeCompliance { volume: volume(1), ..verified(4, SYSTEM) };
-    site.report(4, 0x44, vec![replaced.clone()]);
-    let seen = VolumeCompliance { kind: DATA, verified_key: None, ..replaced };
-    assert_eq!(site.report(3, 0x33, vec![seen]), [vec![4], vec![]]);
-    assert_eq!([1, 4].map(|p| site.key(p).status), [KeyStatus::Superseded, first]);
-    assert_eq!(site.record(3).volumes[0].moved_to, None);
-}
-
-#[test]
-fn token_holder_cannot_retire_a_device_by_leaving_its_id() {
-    let mut site = Site::new();
-    site.enrol(1, 0x22);
-    site.enrol(1, 0x33);
-    for certificate in [0x22, 0x33, 0x22, 0x33] {
-        site.report(1, certificate, Vec::new());
-    }
-    site.send(1, 0x33, renew_of(3, 0x44, 0x44, 0));
-    site.send(1, 0x22, renew_of(4, 0x55, 0x55, 0));
-    assert_eq!(site.record(1).state(), DeviceState::Active);
+    site.report(1, 0x11, Vec::new());
+    assert_eq!(site.report(3, 0x22, vec![attached(2, DATA)]), [vec![2], vec![]]);
 }

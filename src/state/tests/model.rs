@@ -26,7 +26,7 @@ pub(super) struct ModelKey {
     pub(super) escrow: Escrow,
     pub(super) version: u32,
     /// Whether the key is its volume's newest (`newest`), and then whether it has to be replaced
-    /// (`rotation_due`) and whether its installation has reported the volume without it (`missing`).
+    /// (`rotation_due`) and whether its device has reported the volume without it (`missing`).
     newest: bool,
     rotation_due: bool,
     missing: bool,
@@ -40,10 +40,7 @@ pub(super) struct ModelKey {
     pub(super) position: Position,
     pub(super) audit_sequence: u64,
     pub(super) importer: Option<holdfast_core::domain::Grantee>,
-    installation: Option<Fingerprint>,
-    /// The token's group that the key is in, until an administrator removes the device from that
-    /// group.
-    group: Option<GroupName>,
+    certificate: Option<Fingerprint>,
     /// The host name and the users at the time of the escrow.
     described: (String, Vec<User>),
 }
@@ -65,20 +62,10 @@ pub(super) struct ModelDevice {
     pub(super) gone: BTreeSet<VolumeId>,
     pub(super) first_seen: u64,
     pub(super) last_contact: u64,
-    /// Whether the device has enrolled more than once (`again`), and whether several machines share
-    /// its id (`shared`).
-    pub(super) again: bool,
-    pub(super) shared: bool,
     /// The volumes that another device has claimed since this one reported them.
     pub(super) moved: BTreeSet<VolumeId>,
-    /// The installation that wrote last.
-    writer: Option<Fingerprint>,
-    /// The host name and the users that each installation last reported.
-    reported: BTreeMap<Fingerprint, (String, Vec<User>)>,
-    /// The volumes that each installation last reported.
-    layouts: BTreeMap<Fingerprint, BTreeMap<VolumeId, VolumeCompliance>>,
-    /// The ids of the recovery keys that each installation last reported.
-    key_ids: BTreeMap<Fingerprint, Vec<ProtectorId>>,
+    /// The host name and the ids of the recovery keys in the last report.
+    reported: Option<(String, Vec<ProtectorId>)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -136,10 +123,7 @@ pub(super) struct Model {
     pub(super) agent_cas: Vec<AgentCa>,
     pub(super) tokens: Vec<ModelToken>,
     pub(super) enrolments: BTreeMap<DeviceId, ModelEnrolment>,
-    pub(super) enrolled_again: u64,
     pub(super) groups: BTreeMap<DeviceId, BTreeSet<GroupName>>,
-    /// The groups that tokens have added each device to, oldest first.
-    token_groups: BTreeMap<DeviceId, Vec<GroupName>>,
 }
 
 enum RequestMatch {
@@ -213,6 +197,7 @@ impl Model {
                 | CommandBody::ConfirmRestore => {
                     unreachable!("see tests/backups")
                 }
+                CommandBody::RegisterDevice(_) => unreachable!("see tests/placement"),
                 CommandBody::CreateGroup(_) | CommandBody::DeleteGroup(_) => {
                     unreachable!("see tests/groups")
                 }

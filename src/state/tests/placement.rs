@@ -45,13 +45,17 @@ fn renew(rig: &mut Rig, d: u8, certificate: u8, day: u64) -> Result<(), Rejectio
 }
 
 fn place(d: u8, certificate: u8) -> CommandBody {
-    let (group, installation) = (group_name("berlin"), Some(id(certificate)));
-    CommandBody::AddToGroup { device: device(d), group, installation }
+    let (group, certificate) = (Some(group_name("berlin")), Some(id(certificate)));
+    CommandBody::RegisterDevice(Registration {
+        device: device(d),
+        group,
+        certificate,
+        firmware_uuid: None,
+    })
 }
 
 fn listed(rig: &Rig, d: u8) -> Vec<Fingerprint> {
-    let unknown = query::unknown_certificates(rig.store(), device(d)).unwrap();
-    unknown.into_iter().map(|one| one.installation).collect()
+    query::unknown_certificates(rig.store(), device(d)).unwrap()
 }
 
 #[test]
@@ -63,61 +67,58 @@ fn placed_device_renews_before_and_after_its_certificate_has_expired() {
         assert_eq!(renew(&mut rig, 2, GENUINE, day), Err(Rejection::UnknownCertificate));
         rig.accept(operator(ROOT), add_to_group(2, "berlin"));
         let audited = rig.last_audit().details;
-        assert_eq!(audited.get(Detail::Installation), Some(id(GENUINE).to_string().as_str()));
+        assert_eq!(audited.get(Detail::Certificate), Some(id(GENUINE).to_string().as_str()));
         report(&mut rig, 2, GENUINE);
         assert_eq!(listed(&rig, 2), []);
         assert_eq!(renew(&mut rig, 2, IMPOSTOR, day), Err(Rejection::UnknownCertificate));
         assert_eq!(renew(&mut rig, 2, GENUINE, day), Ok(()));
-        // The installation keeps its id, and with it its keys and its users.
-        let enrolment = query::enrolment(rig.store(), device(2)).unwrap().unwrap();
-        assert_eq!(enrolment.installation, id(GENUINE));
         assert_eq!(query::adopted_certificate(rig.store(), device(2)).unwrap(), None);
         assert_eq!(renew(&mut rig, 2, GENUINE + 1, day), Ok(()));
     }
 }
 
 #[test]
-fn only_the_named_one_of_several_installations_is_adopted() {
-    for enrols_after_the_restore in [false, true] {
-        let mut rig = restored();
-        report(&mut rig, 2, GENUINE);
-        if enrols_after_the_restore {
-            rig.accept(operator(ROOT), issue_for(2, group("other", 5)));
-            rig.accept(node(1), enrol_of(2, 2, IMPOSTOR, IMPOSTOR));
-        } else {
-            report(&mut rig, 2, IMPOSTOR);
-        }
-        let refused = rig.refuse(operator(ROOT), add_to_group(2, "berlin"));
-        assert_eq!(refused, Rejection::InstallationRequired);
-        rig.accept(operator(ROOT), place(2, GENUINE));
-        assert_eq!(renew(&mut rig, 2, GENUINE, 70), Ok(()));
-        assert_eq!(renew(&mut rig, 2, IMPOSTOR, 70), Err(Rejection::UnknownCertificate));
-    }
-}
-
-#[test]
-fn certificate_that_the_device_has_not_used_is_not_adopted() {
+fn only_the_named_one_of_several_certificates_is_adopted() {
     let mut rig = restored();
+    report(&mut rig, 2, GENUINE);
     report(&mut rig, 2, IMPOSTOR);
-    assert_eq!(rig.refuse(operator(ROOT), place(2, 0xee)), Rejection::InstallationNotAdoptable);
-    assert_eq!(listed(&rig, 2), [id(IMPOSTOR)]);
+    rig.accept(operator(ROOT), add_to_group(2, "berlin"));
+    rig.accept(operator(ROOT), place(2, 0xee));
+    assert_eq!(listed(&rig, 2).len(), 2, "a mistyped fingerprint hides no certificate");
+    rig.accept(operator(ROOT), place(2, GENUINE));
+    assert_eq!(renew(&mut rig, 2, GENUINE, 70), Ok(()));
+    assert_eq!(renew(&mut rig, 2, IMPOSTOR, 70), Err(Rejection::UnknownCertificate));
 }
 
 #[test]
-fn denied_or_replaced_certificate_is_not_adopted() {
+fn registration_takes_no_reserved_id_and_changes_no_firmware_uuid() {
+    let CommandBody::RegisterDevice(any) = register(1, "berlin") else { unreachable!() };
+    let reserved =
+        [DeviceId::assigned(token_id(1), &[1; 65]), DeviceId::of_name("pc"), DeviceId::SETUP_CHECK];
+    let reserved = reserved.map(|device| Registration { device, ..any.clone() });
+    for bad in
+        reserved.into_iter().chain([Registration { firmware_uuid: Some(firmware(1)), ..any }])
+    {
+        assert_eq!(
+            restored().refuse(operator(ROOT), CommandBody::RegisterDevice(bad)),
+            Rejection::NotRegistrable
+        );
+    }
+    assert_eq!(Rig::ready().refuse(operator(ROOT), place(2, GENUINE)), Rejection::NotRegistrable);
+    assert_eq!(
+        restored().refuse(operator(ROOT), add_to_group(2, "berlin")),
+        Rejection::UnknownDevice
+    );
+}
+
+#[test]
+fn denied_certificate_is_neither_listed_nor_renewed() {
     let mut rig = restored();
     report(&mut rig, 2, IMPOSTOR);
     rig.accept(operator(ROOT), deny(&id(IMPOSTOR).to_string()));
     assert_eq!(listed(&rig, 2), []);
-    assert_eq!(rig.refuse(operator(ROOT), place(2, IMPOSTOR)), Rejection::InstallationNotAdoptable);
-    rig.accept(operator(ROOT), add_to_group(2, "berlin"));
-    assert_eq!(query::adopted_certificate(rig.store(), device(2)).unwrap(), None);
-
-    rig.accept(operator(ROOT), issue_for(2, group("berlin", 5)));
-    rig.accept(node(1), enrol_of(2, 1, 2, 0x12));
-    assert_eq!(rig.refuse(operator(ROOT), place(1, 0x11)), Rejection::InstallationNotAdoptable);
-    let never_restored = Rig::ready().refuse(operator(ROOT), place(2, GENUINE));
-    assert_eq!(never_restored, Rejection::InstallationNotAdoptable);
+    rig.accept(operator(ROOT), place(2, IMPOSTOR));
+    assert_eq!(renew(&mut rig, 2, IMPOSTOR, 70), Err(Rejection::CertificateDenied(agent(2))));
 }
 
 #[test]
@@ -132,14 +133,11 @@ fn certificate_that_was_renewed_after_the_backup_is_adopted_only_by_name() {
 }
 
 #[test]
-fn adoption_precedes_a_check_in_and_ends_with_a_new_enrolment_or_the_renewal_period() {
+fn adoption_precedes_a_check_in_and_ends_with_the_renewal_period() {
     let mut rig = restored();
     for d in 2..=4 {
         rig.accept(operator(ROOT), place(d, GENUINE));
     }
-    rig.accept(operator(ROOT), issue_for(2, group("berlin", 5)));
-    rig.accept(node(1), enrol_of(2, 3, 3, 0x33));
-    assert_eq!(renew(&mut rig, 3, GENUINE, 70), Err(Rejection::UnknownCertificate));
     assert_eq!(renew(&mut rig, 2, GENUINE, 100), Ok(()));
     assert!(matches!(renew(&mut rig, 4, GENUINE, 456), Err(Rejection::RenewalTooLate(_))));
 }
@@ -152,19 +150,49 @@ fn at_most_eight_unknown_certificates_are_recorded_for_a_device() {
 }
 
 #[test]
-fn renewed_device_rotates_its_key_only_once_it_is_placed() {
+fn restrictions_on_a_repeated_enrolment_apply_to_the_keys_that_arrive_later() {
     let mut rig = restored();
-    send(&mut rig, 1, 0x11, CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1))).unwrap();
-    let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
-    send(&mut rig, 1, GENUINE, CommandBody::ReportCompliance(report)).unwrap();
-    let due = |rig: &Rig| query::device(rig.store(), device(1)).unwrap().unwrap().rotation_due();
-    assert_eq!((due(&rig), rig.machine.meta().restored.unwrap().unplaced), (vec![], 0));
-    rig.accept(operator(ROOT), place(1, GENUINE));
-    assert_eq!(due(&rig), [volume(1)]);
+    let removal = CommandBody::RemoveUser(UserRemoval { device: device(2), user: user("eve") });
+    let order = CommandBody::OrderRotation { device: device(2), volume: Some(volume(2)) };
+    for body in [place(2, GENUINE), removal, order, CommandBody::ConfirmRestore] {
+        assert_eq!(rig.accept(operator(ROOT), body), Accepted::Done { changed: true });
+    }
+    let report =
+        ReportCompliance { users: vec![user("eve"), user("bob")], ..report_of(2, Vec::new()) };
+    send(&mut rig, 2, GENUINE, CommandBody::ReportCompliance(report)).unwrap();
+    for (expected, due) in [(0, vec![volume(2)]), (1, vec![])] {
+        send(&mut rig, 2, GENUINE, CommandBody::Escrow(escrow_of(2, 2, 2, expected, 2))).unwrap();
+        assert_eq!(query::device(rig.store(), device(2)).unwrap().unwrap().rotation_due(), due);
+    }
+    let keys = |name| query::self_service_keys(rig.store(), &[user(name)], &[], &[]).unwrap().len();
+    assert_eq!(["eve", "bob"].map(keys), [0, 2]);
 }
 
 #[test]
-fn placing_an_installation_outside_dual_control_waits_even_before_it_checks_in() {
+fn lost_renewal_of_an_assigned_id_needs_no_approval_but_a_lost_group_does() {
+    for group in [Some(group_name("berlin")), None] {
+        let (mut rig, device) = (restored(), DeviceId::assigned(token_id(1), &[1; 65]));
+        let lost = Registration {
+            device,
+            group,
+            certificate: Some(id(GENUINE)),
+            firmware_uuid: Some(firmware(1)),
+        };
+        rig.accept(operator(ROOT), CommandBody::RegisterDevice(lost.clone()));
+        let escrow = CommandBody::Escrow(Escrow { device, ..escrow_of(2, 2, 2, 0, 2) });
+        rig.send_with(Actor::Agent(device), issued_certificate(GENUINE + 1), 1, escrow)
+            .outcome
+            .unwrap();
+        assert_eq!(query::is_device_unplaced(rig.store(), device).unwrap(), lost.group.is_none());
+        assert_eq!(
+            query::device(rig.store(), device).unwrap().unwrap().firmware(),
+            lost.firmware_uuid
+        );
+    }
+}
+
+#[test]
+fn placing_a_device_outside_dual_control_waits_even_before_it_checks_in() {
     let mut rig = restored();
     rig.accept(operator(ROOT), set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
     rig.escrow(escrow_of(9, 9, 9, 0, 9));

@@ -228,7 +228,6 @@ fn check_devices(store: &MemoryStore, model: &Model) {
         assert_eq!(found.users, expected.users);
         assert_eq!(found.first_seen.as_millis(), expected.first_seen);
         assert_eq!(found.last_contact.as_millis(), expected.last_contact);
-        assert_eq!(found.identity, expected.identity());
         assert_eq!(found.serial_number.as_str(), expected.serial_number);
         assert!(found.former_host_names.iter().map(Text::as_str).eq(&expected.former_host_names));
         assert_eq!(found.id_conflict_at.map(Timestamp::as_millis), expected.id_conflict_at);
@@ -320,12 +319,10 @@ fn check_enrolment(store: &MemoryStore, model: &Model) {
     });
     assert_eq!(found.collect::<Vec<_>>(), known);
     assert_eq!(meta.enrolled, model.enrolments.len() as u64);
-    assert_eq!(meta.enrolled_again, model.enrolled_again);
     for (device, expected) in &model.enrolments {
         let found = query::enrolment(store, *device).unwrap().unwrap();
         assert_eq!(found.certificate, expected.certificate);
         assert_eq!(found.token, expected.token);
-        assert_eq!(found.times, expected.times);
     }
     for d in 0..4 {
         assert_eq!(query::groups_of(store, device(d)).unwrap(), model.groups_of(device(d)));

@@ -14,13 +14,13 @@ fn a_report_writes_its_device_and_request_and_no_audit_record() {
     let mut rig = Rig::ready();
     let body = report(1, vec![compliance(1, EncryptionState::Encrypted)]);
     let each = [(Table::Meta, 1), (Table::Devices, 1), (Table::Requests, 1)];
-    // The first report also stores its installation's host name, user and key id, and indexes the
+    // The first report also stores its device's host name, user and key id, and indexes the
     // device's host name and serial number. The cluster's first user adds a known domain.
     let first = [
         &each[..],
         &[
             (Table::Controls, 1),
-            (Table::Installations, 1),
+            (Table::DeviceClaims, 1),
             (Table::Claims, 6),
             (Table::VolumeHolders, 1),
         ],

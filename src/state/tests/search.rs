@@ -32,8 +32,7 @@ fn report_name(rig: &mut Rig, d: u8, host_name: &str) {
 
 fn report_run(rig: &mut Rig, run: u64) {
     let report = ReportCompliance { run: Some(run), ..report_of(1, Vec::new()) };
-    let accepted = rig.accept(agent(1), CommandBody::ReportCompliance(report));
-    assert!(matches!(accepted, Accepted::Reported { shared: false, .. }), "the agent is not told");
+    rig.accept(agent(1), CommandBody::ReportCompliance(report));
 }
 
 fn stored(rig: &Rig) -> Device {

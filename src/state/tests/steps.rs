@@ -274,7 +274,7 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Generates a step that mostly concerns the volumes of one device, so that disclosures often cover
-/// several keys. Now and then, another installation or an operator writes to the device.
+/// several keys. Now and then, the certificate changes or an operator writes to the device.
 pub(super) fn boot_step() -> impl Strategy<Value = Step> {
     let escrow =
         (0_u8..3, 0_u8..2, 0_u8..3, prop::bool::weighted(0.1)).prop_map(|(v, id, fill, import)| {
@@ -451,13 +451,12 @@ fn enrolment_body(body_choice: &BodyChoice, model: &Model) -> CommandBody {
             agent_ca_by(model.root + u8::from(fill % 8 == 0), *number, *fill)
         }
         BodyChoice::Issue(n, of) => {
-            let device = TokenBinding::Device(device(n % 3));
-            let binding = of.map_or(device, |g| group(GROUPS[usize::from(g)], 2));
+            let binding = of.map_or(group(GROUPS[0], 1), |g| group(GROUPS[usize::from(g)], 2));
             issue_for(*n, binding)
         }
         BodyChoice::RevokeToken(n) => CommandBody::RevokeToken(token_id(*n)),
         BodyChoice::Enrol { t, secret, d, key, ca, fill } => CommandBody::Enrol(Enrol {
-            shared_id: None,
+            firmware_uuid: None,
             token: token_id(*t),
             token_digest: [*secret; 32],
             device: device(*d),

@@ -1,4 +1,4 @@
-//! Tests of the users of an installation: who has self-service, who is notified, and erasure.
+//! Tests of the users of a device: who has self-service, who is notified, and erasure.
 
 mod model;
 mod primary_user;
@@ -12,13 +12,8 @@ use super::oidc::{person, send_with_roles};
 use crate::testing::*;
 use crate::*;
 
-/// Returns the id of the installation of an agent that presents no certificate.
-fn installation() -> InstallationId {
-    Fingerprint::of(&[])
-}
-
 fn change(account: &str) -> UserChange {
-    UserChange { device: device(1), installation: installation(), user: account.parse().unwrap() }
+    UserChange { device: device(1), user: account.parse().unwrap() }
 }
 
 pub(super) fn assign(account: &str) -> CommandBody {
@@ -147,7 +142,7 @@ fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
     assert_eq!(keys, [vec![protector(2)], vec![]]);
     assert_eq!(shown(&rig), ["CORP\\ivan", "CORP\\maria", "CORP\\tech"]);
     let routine = rig.changes(|rig| drop(rig.accept(agent(1), report(1, &[], &[]))));
-    assert!(routine.iter().all(|(table, _)| *table != Table::Installations), "{routine:?}");
+    assert!(routine.iter().all(|(table, _)| *table != Table::DeviceClaims), "{routine:?}");
 
     // Only the main user has to be exempt, under any spelling.
     let (user, reason) = ("ivan@corp.example".parse().unwrap(), name("travels"));
@@ -211,18 +206,18 @@ fn pending_assignment_points_out_a_user_who_was_not_reported() {
 #[test]
 fn bad_changes_are_refused_and_limits_hold() {
     let mut rig = rig();
-    assert_eq!(rig.refuse(operator(ROOT), remove("ivan")), Rejection::UnknownInstallationUser);
+    assert_eq!(rig.refuse(operator(ROOT), remove("ivan")), Rejection::UnknownDeviceUser);
     assert!(matches!(rig.refuse(operator(HUGO), assign("ivan")), Rejection::NotGranted { .. }));
-    let other = UserChange { installation: Fingerprint::of(b"other"), ..change("ivan") };
+    let other = UserChange { device: device(9), ..change("ivan") };
     let refused = rig.refuse(operator(ROOT), CommandBody::AssignUser(other));
-    assert_eq!(refused, Rejection::UnknownInstallation);
+    assert_eq!(refused, Rejection::UnknownDevice);
     become_primary(&mut rig, "ivan");
     for n in 0..2 * limits::MAX_DEVICE_USERS {
         log_in(&mut rig, &format!("guest{n}"));
     }
     let found =
-        query::installations(rig.store(), device(1), &[], &[], at(rig.now)).unwrap().unwrap();
-    assert_eq!(found[0].users.len(), limits::MAX_DEVICE_USERS);
+        query::device_users(rig.store(), device(1), &[], &[], at(rig.now)).unwrap().unwrap();
+    assert_eq!(found.len(), limits::MAX_DEVICE_USERS);
     assert!(has_key(&rig, "ivan"));
     for n in 0..limits::MAX_DEVICE_USERS {
         approve(&mut rig, assign(&format!("staff{n}")));
@@ -293,7 +288,7 @@ fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
     let same = report(1, &["eve"], &[("CORP\\eve", old), ("CORP\\tech", old - 1)]);
     rig.accept(agent(1), same.clone());
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
-    // A replaced installation, and enough devices that the erasure takes several steps.
+    // A former user, and enough devices that the erasure takes several steps.
     rig.send_with(agent(2), issued_certificate(1), 1, report(2, &["eve@corp.example"], &[]));
     rig.send_with(agent(2), issued_certificate(2), 2, report(2, &[], &[]));
     for n in 0..600_u128 {

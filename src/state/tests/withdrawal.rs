@@ -87,7 +87,7 @@ fn early_renewal_is_allowed_only_to_move_to_the_newest_ca() {
 #[test]
 fn enrolment_signed_by_a_withdrawn_ca_is_rejected() {
     let mut rig = rig();
-    rig.accept(operator(ROOT), issue_for(1, TokenBinding::Device(device(1))));
+    rig.accept(operator(ROOT), issue_for(1, group("berlin", 1)));
     rig.accept(operator(ROOT), deny("agent-ca/1"));
     // The receiving node had not yet learnt of the withdrawal. The token stays valid.
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 1)), Rejection::UnknownAgentCa(1));

@@ -21,7 +21,7 @@ use crate::support::require;
 #[tokio::test(flavor = "multi_thread")]
 async fn without_quorum_disk_stays_unencrypted_and_key_is_later_escrowed_once() {
     let mut machine = machine("[report]\njitter_s = 0\n").await;
-    assert_eq!(machine.enrol().await["again"], false);
+    assert_eq!(machine.enrol().await["enrolment"], "enrolled");
     let agent = machine.start().await;
     for node in [1, 2] {
         machine.fleet.harness.cluster.kill_node(node).await.unwrap();
@@ -171,13 +171,13 @@ async fn device_enrolled_into_another_cluster_escrows_there() {
 
     let (dir, disk_path) = (before.dir.clone(), before.disk.clone());
     let fleet = Fleet::start().await;
-    let machine = Machine { fleet, device: before.device, dir, disk: disk_path };
+    let machine = Machine { fleet, dir, disk: disk_path };
     machine.fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     machine.configure("");
     machine.enrol_with(&["--again"]).await;
     machine.run(&["rotate", &disk], "").await.assert_code(0);
     let escrowed = machine.fleet.audit_records("escrow").await;
-    assert!(escrowed.contains(&machine.device.to_string()), "{escrowed}");
+    assert!(escrowed.contains(&machine.device().to_string()), "{escrowed}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -222,7 +222,7 @@ async fn service_moves_to_next_agent_ca_by_renewal_or_after_withdrawal_by_token(
     wait_for("the device has a certificate of the next CA", WAIT_TIMEOUT, || async {
         machine.run(&["report"], "").await.assert_code(0);
         let renewed = machine.fleet.audit_records("renew").await;
-        if renewed.contains(&machine.device.to_string()) { Ok(()) } else { Err(renewed) }
+        if renewed.contains(&machine.device().to_string()) { Ok(()) } else { Err(renewed) }
     })
     .await
     .unwrap();
@@ -233,8 +233,7 @@ async fn service_moves_to_next_agent_ca_by_renewal_or_after_withdrawal_by_token(
     stop(agent).await;
     next_ca().await.assert_code(0);
     withdraw("2").await.assert_code(0);
-    let device = machine.device.to_string();
-    let (token, _) = machine.fleet.token("back", &["--device", &device]).await;
+    let (token, _) = machine.fleet.single_token("back").await;
     machine.configure(&format!("token_file = {token:?}\n"));
     let agent = machine.start().await;
     wait_for("the device is back", WAIT_TIMEOUT, || async {

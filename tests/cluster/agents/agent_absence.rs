@@ -27,7 +27,7 @@ impl Machine {
 
     async fn is_listed_as_expired(&self) -> bool {
         let report = self.fleet.admin(&["report", "expired-certificates"]).await;
-        report.assert_code(0).stdout().contains(&self.device.to_string())
+        report.assert_code(0).stdout().contains(&self.device().to_string())
     }
 }
 
@@ -104,7 +104,7 @@ async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     assert!(machine.is_listed_as_expired().await);
     assert_eq!(machine.enrolment_count().await, 1);
     stop(agent).await;
-    let retire = ["device", "retire", &machine.device.to_string(), "--reason", "sold"];
+    let retire = ["device", "retire", &machine.device().to_string(), "--reason", "sold"];
     machine.fleet.admin(&retire).await.assert_code(0);
     wait_for("the retired device leaves the report", WAIT_TIMEOUT, || async {
         if machine.is_listed_as_expired().await { Err("it is listed".to_owned()) } else { Ok(()) }

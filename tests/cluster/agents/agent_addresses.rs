@@ -44,7 +44,7 @@ async fn agent_reports_and_escrows_after_all_three_servers_were_replaced() {
     machine.run(&["report"], "").await.assert_code(0);
     let disk = machine.disk.to_str().unwrap();
     machine.run(&["protect", "--wait", disk], PASSPHRASE).await.assert_code(0);
-    assert!(machine.fleet.audit_records("escrow").await.contains(&machine.device.to_string()));
+    assert!(machine.fleet.audit_records("escrow").await.contains(&machine.device().to_string()));
     let learned = machine.status().await["server_addresses"].to_string();
     assert!(learned.matches("localhost").count() == 3 && !learned.contains("127."), "{learned}");
     stop(agent).await;

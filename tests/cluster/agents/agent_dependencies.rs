@@ -48,7 +48,7 @@ async fn wait_for_fault(machine: &Machine, component: &str, words: &str) {
 
 /// Has the agent report, and asserts that the servers' record of the device has changed.
 async fn assert_reports(machine: &Machine) {
-    let (harness, device) = (&machine.fleet.harness, machine.device.to_string());
+    let (harness, device) = (&machine.fleet.harness, machine.device().to_string());
     let record = async || {
         let shown = harness.run(&harness.reader, &["device", "show", &device, "-o", "json"]).await;
         (shown.code() == 0).then(|| shown.json()["device"]["last_contact_ms"].as_u64().unwrap())
@@ -110,7 +110,7 @@ async fn agent_with_a_full_or_read_only_disk_reports_and_encrypts_nothing() {
     // A rotation that the servers request waits for free space, and does not stop the reports.
     let key = machine.disk().await["key_id"].as_str().unwrap().to_owned();
     fill_completely(&disk, &state);
-    machine.fleet.admin(&["device", "rotate", &machine.device.to_string()]).await.assert_code(0);
+    machine.fleet.admin(&["device", "rotate", &machine.device().to_string()]).await.assert_code(0);
     for _ in 0..2 {
         assert_reports(&machine).await;
         let volume = machine.disk().await;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use holdfast_devtools::local_cluster::wait_for;
 
-use crate::certificates::enrolment::{Fleet, new_device};
+use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{Harness, WAIT_TIMEOUT, set_clock};
 use crate::support::machine::{Machine, machine_of, require_encryption, stop};
 use crate::support::require;
@@ -50,8 +50,7 @@ impl Machine {
 #[tokio::test(flavor = "multi_thread")]
 async fn service_enrols_at_first_start_with_the_configured_token() {
     let (machine, file) = machine_with_token_file().await;
-    let device = machine.device.to_string();
-    let (token, _) = machine.fleet.token("token", &["--device", &device]).await;
+    let (token, _) = machine.fleet.single_token("token").await;
     std::fs::rename(token, file).unwrap();
     for _start in 0..2 {
         let agent = machine.start().await;
@@ -79,8 +78,7 @@ async fn invalid_or_used_token_is_reported_and_the_next_token_is_accepted() {
 
     let group = ["--group", "pilot", "--count", "1"];
     let (used, _) = machine.fleet.token("used", &group).await;
-    let other = machine.fleet.dir("other");
-    machine.fleet.enrol(&used, new_device(), &other).await.assert_code(0);
+    machine.fleet.enrolled(&used, "other").await;
     provide_token(&used, Some("TOKEN_USED")).await;
 
     let (good, _) = machine.fleet.token("good", &group).await;
@@ -103,12 +101,11 @@ async fn device_beyond_the_renewal_period_re_enrols_with_token_file_while_a_serv
     let agent = machine.start().await;
     machine.wait_for_certificate_status(Some("can't be renewed")).await;
 
-    let device = machine.device.to_string();
-    let (token, _) = machine.fleet.token("token", &["--device", &device]).await;
+    let device = machine.device();
+    let (token, _) = machine.fleet.single_token("token").await;
     std::fs::rename(token, file).unwrap();
     machine.run(&["report"], "").await;
     machine.wait_for_certificate_status(None).await;
-    let again = machine.fleet.audit_records("enrol-again").await;
-    assert!(again.contains(&device), "{again}");
+    assert_ne!(machine.device(), device);
     stop(agent).await;
 }

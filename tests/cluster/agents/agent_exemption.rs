@@ -8,7 +8,7 @@ async fn exempt_volume_is_not_encrypted_until_its_exemption_ends() {
     machine.enrol().await;
     let agent = machine.start().await;
     machine.run(&["report"], "").await.assert_code(0);
-    let (device, disk) = (machine.device.to_string(), machine.disk.to_str().unwrap());
+    let (device, disk) = (machine.device().to_string(), machine.disk.to_str().unwrap());
     let decide = async |verb: &str, volume: &[&str], code| {
         let args = ["approval", "exemption", verb, "--device", &device, "--reason", "INC-12"];
         machine.fleet.admin(&[&args, volume].concat()).await.assert_code(code);

@@ -6,14 +6,14 @@ use holdfast_client::setup_file::SetupFile;
 use holdfast_core::crypto::testing::TestCa;
 use tokio::process::Command;
 
-use crate::certificates::enrolment::{Fleet, new_device};
+use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{CommandOutput, write_file};
 use crate::support::machine::{agent_binary, machine_of, require_encryption, stop};
 
 /// Runs `enrol` with the set-up file on standard input, and all of the agent's files in `dir`.
-async fn enrol(fleet: &Fleet, dir: &Path, device: &str, setup: &str) -> CommandOutput {
+async fn enrol(fleet: &Fleet, dir: &Path, setup: &str) -> CommandOutput {
     let mut command = Command::new(agent_binary());
-    command.arg("--config").arg(dir.join("etc/agent.toml")).args(["--device-id", device]);
+    command.arg("--config").arg(dir.join("etc/agent.toml"));
     command.arg("--state-dir").arg(dir.join("state")).arg("--socket").arg(dir.join("socket"));
     let args = ["enrol", "-", "-o", "json"];
     fleet.harness.run_as(&mut command, &fleet.harness.agent, &args, setup).await
@@ -26,10 +26,10 @@ async fn setup_file_is_the_whole_configuration_and_can_be_applied_again() {
     fleet.admin(&["device", "group", "create", "pilot"]).await.assert_code(0);
     let create = ["token", "create", "--group", "pilot", "--count", "1"];
     let setup = fleet.admin(&create).await.assert_code(0).stdout();
-    let (dir, device) = (fleet.dir("laptop"), new_device().to_string());
+    let dir = fleet.dir("laptop");
     std::fs::create_dir(&dir).unwrap();
     let config = dir.join("etc/agent.toml");
-    let run = async |setup: &str| enrol(&fleet, &dir, &device, setup).await;
+    let run = async |setup: &str| enrol(&fleet, &dir, setup).await;
 
     let token = setup.parse::<SetupFile>().unwrap().token.expose_text();
     let unknown = setup.replace(token.as_str(), &format!("holdfast-enrol-v1:{}", "0".repeat(96)));

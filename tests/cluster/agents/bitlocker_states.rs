@@ -130,15 +130,15 @@ struct Computer {
 
 impl Computer {
     async fn enrol(fleet: &Fleet, setup: &SetupFile, windows: FakeWindows) -> Self {
-        let (device, cluster) = (new_device(), &fleet.harness.cluster);
+        let cluster = &fleet.harness.cluster;
         let layer = json!({
             "servers": cluster.endpoints().split(',').collect::<Vec<_>>(),
             "node_ca": cluster.client_ca(),
-            "state_dir": fleet.dir(&device.to_string()),
+            "state_dir": fleet.dir(&new_device().to_string()),
         });
         let config = Config::from_layer(serde_json::from_value::<Layer>(layer).unwrap()).unwrap();
         create_private_dir(&config.state_dir).unwrap();
-        enrol(&config, &Machine::from(device), &setup.token).await.unwrap();
+        let device = enrol(&config, &Machine::default(), &setup.token).await.unwrap().1.device;
         let profile = DeviceProfile::of(&config, device, &MachineInfo::default());
         let link = ServerLink::new(config.clone());
         Self { windows, config, profile, link, clock: Arc::default() }

@@ -8,7 +8,7 @@ use crate::support::machine::{Machine, PASSPHRASE, machine, stop};
 
 /// Returns the device's keys, newest first.
 async fn keys(machine: &Machine) -> Vec<Value> {
-    let (harness, id) = (&machine.fleet.harness, machine.device.to_string());
+    let (harness, id) = (&machine.fleet.harness, machine.device().to_string());
     let args = ["key", "history", "--device", &id, "-o", "json"];
     let history = harness.run(&harness.help_desk, &args).await.assert_code(0).json();
     history["keys"].as_array().unwrap().clone()

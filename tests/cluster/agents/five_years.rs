@@ -11,7 +11,7 @@ use crate::support::machine::require_encryption;
 use crate::support::require;
 use laptop::Laptop;
 
-/// Days of use after which the first user of an installation is its primary user: three active
+/// Days of use after which the first user of a device is its primary user: three active
 /// days, the delay, and one more because the test's days are not exactly 24 hours long.
 const DAYS_UNTIL_PRIMARY: u64 = 5;
 
@@ -164,6 +164,7 @@ async fn long_absence(laptop: &mut Laptop, key: &str) -> String {
 
 async fn second_user(laptop: &mut Laptop, ivans_key: &str) -> String {
     laptop.sleep_until(1400).await;
+    let old = laptop.id.clone();
     laptop.install_system("ber-lt-31", "maria@corp.example");
     laptop.enrol("berlin").await;
     laptop.boot().await;
@@ -177,20 +178,19 @@ async fn second_user(laptop: &mut Laptop, ivans_key: &str) -> String {
     assert_eq!(laptop.disclose_own("ivan", &key).await, None);
     let found = laptop.desk("key find ber-lt-31 -o json").await.assert_code(0).json();
     assert_eq!(id_of(&found["keys"][0]), key, "the current key comes first: {found}");
-    let old = laptop.desk(&format!("key find {ivans_key} -o json")).await.assert_code(0).json();
-    assert_eq!(old["keys"][0]["volume_gone"], true, "its volume was wiped: {old}");
+    assert_figures(laptop, ["2", "1", "0"]).await;
+    laptop.admin(&format!("device merge {old} {}", laptop.id)).await.assert_code(0);
     assert_figures(laptop, ["1", "1", "0"]).await;
-    assert_prints(laptop.auditor("audit list --action enrol-again -o json").await, &[&laptop.id]);
+    assert_prints(
+        laptop.auditor("audit list --action inheritance-begin -o json").await,
+        &[&laptop.id],
+    );
     key
 }
 
 async fn stolen(laptop: &mut Laptop, key: &str) {
     laptop.sleep_until(1450).await;
-    // The device's installations have different names, so its name alone could be another's claim.
-    let by_name = laptop.admin("device mark-lost ber-lt-31 --reason stolen-on-a-train").await;
-    assert!(by_name.assert_code(6).stderr().contains(&laptop.id));
-    let by_id = format!("device mark-lost {} --reason stolen-on-a-train", laptop.id);
-    laptop.admin(&by_id).await.assert_code(0);
+    laptop.admin("device mark-lost ber-lt-31 --reason stolen-on-a-train").await.assert_code(0);
     laptop.boot().await;
     assert_ne!(laptop.machine.run(&["report"], "").await.code(), 0);
 

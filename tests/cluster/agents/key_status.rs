@@ -27,7 +27,7 @@ async fn help_desk(harness: &Harness, args: &str) -> CommandOutput {
 
 /// Returns the newest key of the machine's disk.
 pub(crate) async fn newest_key(machine: &Machine) -> Value {
-    let history = format!("key history --device {} -o json", machine.device);
+    let history = format!("key history --device {} -o json", machine.device());
     help_desk(&machine.fleet.harness, &history).await.assert_code(0).json()["keys"][0].clone()
 }
 
@@ -56,13 +56,13 @@ async fn help_desk_is_told_when_a_key_does_not_unlock_the_disk() {
     let reencrypt = format!("reencrypt -q {quickly} --key-slot {slot}");
     cryptsetup(&reencrypt, &machine.disk, PASSPHRASE).await.unwrap();
     machine.run(&["report"], "").await;
-    let shown = ["device", "show", &machine.device.to_string()];
+    let shown = ["device", "show", &machine.device().to_string()];
     let shown = async || harness.run(&harness.reader, &shown).await.assert_code(0).stdout();
     let (device, reason) = (shown().await, "the escrowed recovery key is no longer on its volume");
     assert!(device.contains("has no recovery key") && device.contains(reason), "{device}");
     for report in ["key-health", "encrypted-without-key"] {
         let lines = harness.run(&harness.reader, &["report", report]).await.assert_code(0).stdout();
-        assert!(lines.contains(&machine.device.to_string()), "{report}: {lines}");
+        assert!(lines.contains(&machine.device().to_string()), "{report}: {lines}");
     }
     let found = help_desk(harness, &format!("key find {}", &id[..8])).await.assert_code(0).stdout();
     assert!(found.contains("not-on-volume"), "{found}");

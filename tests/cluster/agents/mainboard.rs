@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::process::{Child, Command};
 use uuid::Uuid;
 
-use crate::agents::shared_id::FAKE_IDS_SCRIPT;
+use crate::agents::firmware::FAKE_IDS_SCRIPT;
 use crate::support::harness::{CommandOutput, WAIT_TIMEOUT, operator, write_file};
 use crate::support::machine::{Machine, PASSPHRASE, agent_binary, configure, machine, stop};
 
@@ -41,7 +41,7 @@ async fn boot_new_mainboard(machine: &Machine, group: &str) -> (String, Child) {
     })
     .await
     .unwrap();
-    (id, child.unwrap())
+    (machine.device().to_string(), child.unwrap())
 }
 
 /// Waits until a device is compliant with a verified key, and returns its volume.

@@ -6,7 +6,7 @@ use serde_json::Value;
 use tokio::process::Command;
 use uuid::Uuid;
 
-use crate::agents::shared_id::{FAKE_IDS_SCRIPT, devices};
+use crate::agents::firmware::{FAKE_IDS_SCRIPT, devices};
 use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{CommandOutput, write_file};
 use crate::support::machine::{PASSPHRASE, agent_binary, configure, require_encryption};
@@ -65,7 +65,7 @@ impl<'a> System<'a> {
     async fn assert_leaves(&self, disk: &str) {
         let (path, before) = (format!("/dev/shm/{disk}"), key_ids(self.fleet, disk));
         let refusal = self.run(&["protect", &path]).await.assert_code(6).stderr();
-        assert!(refusal.contains("another installation") && refusal.contains("--take-over"));
+        assert!(refusal.contains("another system") && refusal.contains("--take-over"));
         self.run(&["rotate"]).await.assert_code(0);
         assert_eq!((key_ids(self.fleet, disk), before.len()), (before, 2));
         let status = self.run(&["status", "-o", "json"]).await.assert_code(0).json();
@@ -153,7 +153,7 @@ async fn two_systems_keep_their_keys_and_a_reinstallation_replaces_the_old_ones(
     assert_replaced(&fleet, "home", &old);
     one.assert_leaves("home").await;
 
-    // The shared record stays in use here, because the earlier installation never left it.
+    // The record of the replaced system stays until an administrator retires it.
     let mut verdicts: Vec<_> = listed.iter().map(|it| it["compliance"].as_str().unwrap()).collect();
     verdicts.sort_unstable();
     assert_eq!(verdicts, ["compliant", "compliant", "unknown"], "{listed:#?}");

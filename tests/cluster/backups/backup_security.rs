@@ -12,7 +12,7 @@ use holdfast_replication::raft::salvage;
 use holdfast_replication::storage::backup::{BackupHeader, BackupStream};
 use serde_json::Value;
 
-use crate::certificates::enrolment::{Fleet, new_device, paths};
+use crate::certificates::enrolment::Fleet;
 use crate::root_key::seal::{generate, repeated};
 use crate::support::backups::{
     escrow, names, restore, start_restored_node, text, try_disclose_key, with_root_key,
@@ -47,13 +47,13 @@ async fn create(harness: &Harness, node: u64, dir: &Path) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes() {
     let (mut fleet, dir) = (Fleet::start().await, temporary_dir());
-    let (known, device) = (escrow(&fleet.harness).await, new_device());
+    let known = escrow(&fleet.harness).await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
     let backup = create(&fleet.harness, 1, dir.path()).await;
-    fleet.enrol(&token, device, &fleet.dir("laptop")).await.assert_code(0);
+    let (device, laptop) = fleet.enrolled(&token, "laptop").await;
     fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
-    let (laptop, export) = (paths(&fleet.dir("laptop"), device), fleet.dir("export"));
+    let export = fleet.dir("export");
     let harness = &mut fleet.harness;
     let write_export = ["audit", "export", "--out", text(&export)];
     harness.run(&harness.auditor, &write_export).await.assert_code(0);
@@ -75,7 +75,7 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     for expected in [
         "was not confirmed",
         "Changes to repeat: 2",
-        &place,
+        &format!("device register {device} --group vip"),
         "holdfast key controls set --per-hour",
     ] {
         assert!(
@@ -220,26 +220,23 @@ async fn backup_opens_only_with_its_root_key_and_a_rehearsal_changes_only_the_me
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn placed_installation_renews_after_its_certificate_has_expired_and_an_impostor_does_not() {
+async fn placed_device_renews_after_its_certificate_has_expired_and_an_impostor_does_not() {
     faketime();
     let mut fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
-    let (dir, known, device) = (temporary_dir(), escrow(&fleet.harness).await, new_device());
+    let (dir, known) = (temporary_dir(), escrow(&fleet.harness).await);
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
     let backup = create(&fleet.harness, 1, dir.path()).await;
-    let mut installations = Vec::new();
-    for name in ["laptop", "impostor"] {
-        fleet.enrol(&token, device, &fleet.dir(name)).await.assert_code(0);
-        installations.push(paths(&fleet.dir(name), device));
-    }
+    let devices =
+        [fleet.enrolled(&token, "laptop").await, fleet.enrolled(&token, "impostor").await];
     let harness = &mut fleet.harness;
     harness.cluster.stop().await.unwrap();
     harness.cluster.add_node(4).unwrap();
     harness.set_clock(4, "+0");
     restore(harness, 4, &harness.administrator, &[&backup]).await.assert_code(0);
     start_restored_node(harness, 4, known.0).await;
-    for files in &installations {
-        let (new, key) = (new_escrow(device), new_key());
+    for (device, files) in &devices {
+        let (new, key) = (new_escrow(*device), new_key());
         wait_for("the device is served", WAIT_TIMEOUT, || async {
             let escrowed = harness.client_of_node(4, files).escrow(&new, &key, None).await;
             escrowed.map_err(|error| error.to_string())
@@ -248,17 +245,26 @@ async fn placed_installation_renews_after_its_certificate_has_expired_and_an_imp
         .unwrap();
     }
     let certificates: Vec<_> =
-        installations.iter().map(|files| read_pem_chain(&files.certificate).unwrap()).collect();
+        devices.iter().map(|(_, files)| read_pem_chain(&files.certificate).unwrap()).collect();
     let ids: Vec<_> = certificates.iter().map(|der| Fingerprint::of(&der[0]).to_string()).collect();
     let report =
         async || admin_at(harness, 4, &["report", "unknown-certificates"]).await.to_string();
     let listed = report().await;
     assert!(ids.iter().all(|id| listed.contains(id)), "{listed}");
-    let device_id = device.to_string();
-    let place = ["device", "group", "add", "vip", &device_id, "--installation", &ids[0]];
-    let refused = run_on(harness, 4, &place[..5]).await.assert_code(6).stderr();
-    assert!(refused.contains("--installation"), "{refused}");
-    admin_at(harness, 4, &place).await;
+    admin_at(
+        harness,
+        4,
+        &[
+            "device",
+            "register",
+            &devices[0].0.to_string(),
+            "--group",
+            "vip",
+            "--certificate",
+            &ids[0],
+        ],
+    )
+    .await;
     assert!(!report().await.contains(&ids[0]));
 
     harness.set_clock(4, "+100d");
@@ -266,9 +272,9 @@ async fn placed_installation_renews_after_its_certificate_has_expired_and_an_imp
     let options = ClientOptions::new(&address, harness.cluster.client_ca()).unwrap();
     let anonymous = Client::open(options).unwrap();
     let renew = async |n: usize| {
-        let pem = std::fs::read(&installations[n].private_key).unwrap();
+        let pem = std::fs::read(&devices[n].1.private_key).unwrap();
         let (old, new) = (DeviceKey::from_pem(&pem).unwrap(), DeviceKey::generate().unwrap());
-        anonymous.renew_expired_certificate(device, (&certificates[n][0], &old), &new).await
+        anonymous.renew_expired_certificate(devices[n].0, (&certificates[n][0], &old), &new).await
     };
     assert_eq!(renew(1).await.unwrap_err().reason(), "UNKNOWN_CERTIFICATE");
     wait_for("the certificate has expired and is renewed", WAIT_TIMEOUT, || async {

@@ -65,26 +65,50 @@ impl Fleet {
         (file, created)
     }
 
-    pub(crate) async fn enrol(&self, token: &Path, device: DeviceId, out: &Path) -> CommandOutput {
-        let (token, out) = (token.to_str().unwrap(), out.to_str().unwrap());
-        let device = device.to_string();
-        let addr = ["device", "enrol", "--token-file", token];
-        let rest = ["--device", &device, "--out", out, "-o", "json"];
-        // An enrolling device has no certificate yet, so the command does not present this caller's
-        // certificate.
-        self.harness.run(&self.harness.agent, &[addr.as_slice(), &rest].concat()).await
+    /// Creates a set-up file for one device.
+    pub(crate) async fn single_token(&self, name: &str) -> (PathBuf, Value) {
+        self.token(name, &["--group", "pilot", "--count", "1"]).await
     }
 
-    pub(crate) async fn assert_enrolment_refused(
+    /// Runs `device enrol`, which writes to the directory `name`.
+    pub(crate) async fn enrol(&self, token: &Path, name: &str, more: &[&str]) -> CommandOutput {
+        let (token, out) = (token.to_str().unwrap(), self.dir(name));
+        let args = [
+            "device",
+            "enrol",
+            "--token-file",
+            token,
+            "--out",
+            out.to_str().unwrap(),
+            "-o",
+            "json",
+        ];
+        // An enrolling device has no certificate yet, so the command does not present this caller's
+        // certificate.
+        self.harness.run(&self.harness.agent, &[&args, more].concat()).await
+    }
+
+    /// Enrols a device, and returns its id and its certificate.
+    pub(crate) async fn enrolled(&self, token: &Path, name: &str) -> (DeviceId, IssuedPaths) {
+        self.enrolled_on(Uuid::new_v4(), token, name).await
+    }
+
+    /// Like [`Self::enrolled`], for a machine with this firmware UUID.
+    pub(crate) async fn enrolled_on(
         &self,
+        firmware: Uuid,
         token: &Path,
-        device: DeviceId,
         name: &str,
-        reason: &str,
-    ) {
-        let refused = self.enrol(token, device, &self.dir(name)).await.assert_code(5);
+    ) -> (DeviceId, IssuedPaths) {
+        let done = self.enrol(token, name, &["--firmware-uuid", &firmware.to_string()]).await;
+        let device = done.assert_code(0).json()["device"].as_str().unwrap().parse().unwrap();
+        (device, paths(&self.dir(name), device))
+    }
+
+    pub(crate) async fn assert_enrolment_refused(&self, token: &Path, name: &str, reason: &str) {
+        let refused = self.enrol(token, name, &[]).await.assert_code(5);
         assert!(refused.stderr().contains(reason), "{}", refused.stderr());
-        assert!(!paths(&self.dir(name), device).certificate.exists());
+        assert!(!any_file_contains(&self.dir(name), b"CERTIFICATE"));
     }
 
     pub(crate) fn client(&self, addresses: &str, who: &IssuedPaths) -> Client {
@@ -132,25 +156,22 @@ async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
     assert_eq!(agent_ca["number"], 1);
     let twice = fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(6);
     assert!(twice.stderr().contains("AGENT_CA_NUMBER"), "{}", twice.stderr());
-    let device = new_device();
-    let (token, created) = fleet.token("token", &["--device", &device.to_string()]).await;
+    let (token, created) = fleet.single_token("token").await;
 
     let leader = fleet.harness.cluster.leader().await.unwrap();
     fleet.harness.cluster.kill_node(leader).await.unwrap();
-    let out = fleet.dir("device");
-    let enrolled = fleet.enrol(&token, device, &out).await.assert_code(0).json();
-    assert_eq!(enrolled["again"], false);
-    let who = paths(&out, device);
+    let (device, who) = fleet.enrolled(&token, "device").await;
     let client = fleet.client(&fleet.harness.cluster.endpoints(), &who);
     client.escrow(&new_escrow(device), &new_key(), None).await.unwrap();
 
     // If the certificate is lost before it reaches the disk, the device enrols with the same key
     // and gets the same certificate again.
+    let first = std::fs::read(&who.certificate).unwrap();
     std::fs::remove_file(&who.certificate).unwrap();
-    let again = fleet.enrol(&token, device, &out).await.assert_code(0).json();
-    assert_eq!(again["fingerprint"], enrolled["fingerprint"]);
+    fleet.enrolled(&token, "device").await;
+    assert_eq!(std::fs::read(&who.certificate).unwrap(), first);
     // An attacker who found the token presents a different key.
-    fleet.assert_enrolment_refused(&token, device, "thief", "TOKEN_USED").await;
+    fleet.assert_enrolment_refused(&token, "thief", "TOKEN_USED").await;
 
     fleet.harness.cluster.start_node(leader).await.unwrap();
     fleet.harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
@@ -162,7 +183,7 @@ async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
     let records = fleet.audit_records("enrol").await;
     assert!(records.contains(created["token_id"].as_str().unwrap()), "{records}");
     assert!(records.contains("TOKEN_USED"), "{records}");
-    assert!(fleet.audit_records("token-issue").await.contains(&device.to_string()));
+    assert!(fleet.audit_records("token-issue").await.contains("pilot"));
     // The token's secret is not stored on any server.
     let text = SetupFile::read_private(&token).unwrap().token.expose_text();
     let digits = text.trim().rsplit(':').next().unwrap().to_owned();
@@ -175,30 +196,23 @@ async fn device_enrols_after_leader_kill_and_is_served_by_every_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_tokens_are_refused_with_a_reason_and_re_enrolment_is_reported() {
+async fn invalid_tokens_are_refused_with_a_reason() {
     let fleet = Fleet::start().await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
-    let (one, two) = (new_device(), new_device());
-    let (token, _) = fleet.token("one", &["--device", &one.to_string()]).await;
-    fleet.assert_enrolment_refused(&token, two, "two", "TOKEN_FOREIGN_DEVICE").await;
-    let (revoked, created) = fleet.token("revoked", &["--device", &one.to_string()]).await;
+    let (token, _) = fleet.single_token("one").await;
+    let (revoked, created) = fleet.single_token("revoked").await;
     let id = created["token_id"].as_str().unwrap();
     fleet.admin(&["token", "revoke", id]).await.assert_code(0);
-    fleet.assert_enrolment_refused(&revoked, one, "revoked-out", "TOKEN_REVOKED").await;
-    fleet.enrol(&token, one, &fleet.dir("one-out")).await.assert_code(0);
+    fleet.assert_enrolment_refused(&revoked, "revoked-out", "TOKEN_REVOKED").await;
+    fleet.enrolled(&token, "one-out").await;
 
     let group = ["--group", "berlin", "--count", "2", "--ttl", "1h"];
     let (group, _) = fleet.token("group", &group).await;
-    let again = fleet.enrol(&group, one, &fleet.dir("one-again")).await.assert_code(0).json();
-    assert_eq!(again["again"], true);
-    for node in 1..=3 {
-        fleet.harness.wait_for_metric(node, "holdfast_enrolled_again", 1.0).await;
-    }
-    assert!(fleet.audit_records("enrol-again").await.contains(&one.to_string()));
-    fleet.enrol(&group, two, &fleet.dir("two-out")).await.assert_code(0);
-    fleet.assert_enrolment_refused(&group, new_device(), "third", "TOKEN_USED").await;
+    fleet.enrolled(&group, "first").await;
+    let (two, who) = fleet.enrolled(&group, "two-out").await;
+    fleet.assert_enrolment_refused(&group, "third", "TOKEN_USED").await;
     let records = fleet.audit_records("enrol").await;
-    for reason in ["TOKEN_FOREIGN_DEVICE", "TOKEN_REVOKED", "TOKEN_USED"] {
+    for reason in ["TOKEN_REVOKED", "TOKEN_USED"] {
         assert!(records.contains(reason), "{reason} in {records}");
     }
 
@@ -208,15 +222,14 @@ async fn invalid_tokens_are_refused_with_a_reason_and_re_enrolment_is_reported()
     let states: Vec<_> = states.iter().map(|token| token["state"].as_str().unwrap()).collect();
     assert_eq!(states, ["used", "revoked", "used"]);
 
-    // A denied device cannot use its certificate, and a new token does not readmit it.
+    // A denied device cannot use its certificate, and a retry does not return it.
     let subject = format!("agent/{two}");
     fleet.admin(&["cert", "deny", &subject, "--reason", "stolen"]).await.assert_code(0);
-    let (last, _) = fleet.token("last", &["--device", &two.to_string()]).await;
-    fleet.assert_enrolment_refused(&last, two, "denied", "CERTIFICATE_DENIED").await;
-    let who = paths(&fleet.dir("two-out"), two);
     let client = fleet.client(&fleet.harness.cluster.endpoints(), &who);
     let refused = client.escrow(&new_escrow(two), &new_key(), None).await.unwrap_err();
     assert!(refused.to_string().contains("CERTIFICATE_DENIED"), "{refused}");
+    std::fs::remove_file(&who.certificate).unwrap();
+    fleet.assert_enrolment_refused(&group, "two-out", "CERTIFICATE_DENIED").await;
     let rights = fleet.harness.run(&fleet.harness.help_desk, &["cert", "agent-ca", "create"]).await;
     assert!(rights.assert_code(5).stderr().contains("ROLE_MISSING"));
 }
@@ -225,15 +238,13 @@ async fn invalid_tokens_are_refused_with_a_reason_and_re_enrolment_is_reported()
 async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
     let fleet = Fleet::start().await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
-    let device = new_device();
-    let (token, _) = fleet.token("token", &["--device", &device.to_string()]).await;
-    let out = fleet.dir("device");
-    fleet.enrol(&token, device, &out).await.assert_code(0);
+    let (token, _) = fleet.single_token("token").await;
+    let (device, who) = fleet.enrolled(&token, "device").await;
     // Each server accepts agents of a new CA only shortly after the CA was created.
-    fleet.escrow_on_every_node(device, &paths(&out, device)).await;
+    fleet.escrow_on_every_node(device, &who).await;
     let next = fleet.dir("next");
     let renew = ["cert", "renew-device", "--out", next.to_str().unwrap(), "-o", "json"];
-    let early = fleet.harness.run(&paths(&out, device), &renew).await.assert_code(6);
+    let early = fleet.harness.run(&who, &renew).await.assert_code(6);
     assert!(early.stderr().contains("RENEWAL_TOO_EARLY"), "{}", early.stderr());
 
     // A certificate valid for one day, issued twenty hours ago by the configured CA.

@@ -71,8 +71,8 @@ async fn cluster_and_agent_work_for_ten_years_and_every_backup_can_be_restored()
     }
     assert!(decade.safe.directory().ends_with("next"), "the CAs were replaced");
     assert!(decade.user_renewals >= 20, "{}", decade.user_renewals);
-    let enrolments = decade.run("arthur", "audit list --action enrol-again -o json").await;
-    assert_eq!(enrolments.assert_code(0).json()["records"], Value::Array(Vec::new()));
+    let enrolments = decade.run("arthur", "audit list --action enrol -o json").await;
+    assert_eq!(enrolments.assert_code(0).json()["records"].as_array().unwrap().len(), 1);
     stop(agent).await;
     decade.machine.fleet.harness.cluster.stop().await.unwrap();
     for (node, backup) in (11..).zip(&backups) {

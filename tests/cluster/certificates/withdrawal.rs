@@ -14,11 +14,8 @@ use crate::certificates::enrolment::{Fleet, new_device, paths};
 use crate::support::harness::{WAIT_TIMEOUT, new_escrow, new_key};
 
 async fn enrolled(fleet: &Fleet, name: &str) -> (DeviceId, IssuedPaths) {
-    let device = new_device();
-    let (token, _) = fleet.token(name, &["--device", &device.to_string()]).await;
-    let out = fleet.dir(&format!("{name}-out"));
-    fleet.enrol(&token, device, &out).await.assert_code(0);
-    let who = paths(&out, device);
+    let (token, _) = fleet.single_token(name).await;
+    let (device, who) = fleet.enrolled(&token, &format!("{name}-out")).await;
     fleet.escrow_on_every_node(device, &who).await;
     (device, who)
 }
@@ -93,10 +90,7 @@ async fn withdrawn_ca_is_refused_within_a_second_and_devices_can_renew_first() {
     renew(&fleet, &stale, &fleet.dir("late")).await.assert_code(5);
 
     // A device that missed the renewal re-enrols with a token.
-    let (token, _) = fleet.token("back", &["--device", &stays.to_string()]).await;
-    let back = fleet.dir("back-out");
-    fleet.enrol(&token, stays, &back).await.assert_code(0);
-    fleet.escrow_on_every_node(stays, &paths(&back, stays)).await;
+    enrolled(&fleet, "back").await;
     let listed =
         fleet.admin(&["cert", "agent-ca", "list", "-o", "json"]).await.assert_code(0).json();
     let state = |n: usize| listed["agent_cas"][n]["withdrawn"].as_bool().unwrap();

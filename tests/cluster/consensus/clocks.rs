@@ -8,7 +8,7 @@ use holdfast_core::domain::{ProtectorId, Role};
 use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
 
-use crate::certificates::enrolment::{Fleet, new_device};
+use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{
     Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, temporary_dir,
 };
@@ -22,18 +22,17 @@ async fn expired_token_is_rejected_and_a_new_token_is_accepted() {
     require::faketime();
     let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
-    let device = new_device();
-    let binding = ["--device", &device.to_string(), "--ttl", "1m"];
+    let binding = ["--group", "pilot", "--count", "1", "--ttl", "1m"];
     let (token, created) = fleet.token("token", &binding).await;
     for node in 1..=3 {
         fleet.harness.set_clock(node, "+120");
     }
-    fleet.assert_enrolment_refused(&token, device, "late", "TOKEN_EXPIRED").await;
+    fleet.assert_enrolment_refused(&token, "late", "TOKEN_EXPIRED").await;
     let records = fleet.audit_records("enrol").await;
     assert!(records.contains("TOKEN_EXPIRED"), "{records}");
     assert!(records.contains(created["token_id"].as_str().unwrap()), "{records}");
     let (token, _) = fleet.token("next", &binding).await;
-    fleet.enrol(&token, device, &fleet.dir("device")).await.assert_code(0);
+    fleet.enrolled(&token, "device").await;
 }
 
 /// Returns the time of the newest audit record, in milliseconds since the Unix epoch.
@@ -246,12 +245,12 @@ async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
     harness.wait_for_metric(1, "holdfast_changes_pending", 1.0).await;
     harness.pass_time_until(45 * 60);
     site.wait_for_alarms([0.0; 2]).await;
-    fleet.enrol(&token, new_device(), &fleet.dir("early")).await.assert_code(0);
+    fleet.enrolled(&token, "early").await;
     harness.wait_for_metric(1, "holdfast_mass_recovery", 1.0).await;
 
     harness.pass_time_until(62 * 60);
     site.wait_for_alarms([0.0; 2]).await;
-    fleet.assert_enrolment_refused(&token, new_device(), "late", "TOKEN_EXPIRED").await;
+    fleet.assert_enrolment_refused(&token, "late", "TOKEN_EXPIRED").await;
     harness.wait_for_metric(1, "holdfast_mass_recovery", 0.0).await;
     site.disclose().await.unwrap();
     assert_eq!(site.disclose().await.unwrap_err(), "QUOTA_EXCEEDED");
@@ -297,7 +296,7 @@ async fn clocks_that_were_wrong_for_a_day_come_back_with_two_administrators() {
     site.wait_for_status(0).await;
     site.assert_escrow_is_dated(2 * DAY_S, false).await;
     assert!(site.fleet.audit_records("cluster-change").await.contains("clock-accepted"));
-    site.fleet.assert_enrolment_refused(&token, new_device(), "late", "TOKEN_EXPIRED").await;
+    site.fleet.assert_enrolment_refused(&token, "late", "TOKEN_EXPIRED").await;
     assert_eq!(site.disclose().await.unwrap_err(), "QUOTA_EXCEEDED");
 }
 

@@ -5,18 +5,20 @@ use holdfast_core::domain::{DeviceId, ProtectorId, Role};
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 
-use crate::certificates::enrolment::{Fleet, new_device, paths};
+use crate::certificates::enrolment::Fleet;
 use crate::support::backups::{confirm_and_unseal, restore, text};
 use crate::support::harness::{
-    WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, temporary_dir, write_file,
+    Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, temporary_dir, write_file,
 };
 
-/// Enrols a device with a new token for `group`, and returns its certificate.
-async fn enrol(fleet: &Fleet, group: &str, device: DeviceId) -> IssuedPaths {
+/// The firmware UUID of the victim, which every impostor states too.
+const FIRMWARE: uuid::Uuid = uuid::uuid!("4c4c4544-0042-3510-8058-b9c04f4e5232");
+
+/// Enrols a device with a new token for `group`, and returns its id and its certificate.
+async fn enrol(fleet: &Fleet, group: &str) -> (DeviceId, IssuedPaths) {
     let (token, _) =
         fleet.token(&format!("{group}-token"), &["--group", group, "--count", "1"]).await;
-    fleet.enrol(&token, device, &fleet.dir(group)).await.assert_code(0);
-    paths(&fleet.dir(group), device)
+    fleet.enrolled_on(FIRMWARE, &token, group).await
 }
 
 /// Starts a cluster in which Paul is the help desk of the group `paris`, and returns his certificate.
@@ -42,8 +44,7 @@ async fn enrolment_after_a_restore_does_not_capture_the_key_that_a_device_sends_
     fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
     let backup = dir.path().join("backup");
     fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);
-    let device = new_device();
-    let victim = enrol(&fleet, "vip", device).await;
+    let (device, victim) = enrol(&fleet, "vip").await;
     let harness = &mut fleet.harness;
     harness.cluster.stop().await.unwrap();
     harness.cluster.add_node(4).unwrap();
@@ -51,7 +52,7 @@ async fn enrolment_after_a_restore_does_not_capture_the_key_that_a_device_sends_
     harness.cluster.start_node(4).await.unwrap();
     confirm_and_unseal(harness, 4).await;
 
-    enrol(&fleet, "paris", device).await;
+    enrol(&fleet, "paris").await;
     let (escrow, key) = (new_escrow(device), new_key());
     wait_for("the device is served", WAIT_TIMEOUT, || async {
         let escrowed = fleet.harness.client_of_node(4, &victim).escrow(&escrow, &key, None).await;
@@ -77,8 +78,8 @@ async fn automatic_merge_gives_no_access_until_an_administrator_merges_the_two_i
     write_file(&file, format!("Computer,KeyId,Key\nPC-4,{id},{key}\n").as_bytes());
     harness.run(&mia, &["key", "import", text(&file), "--yes"]).await.assert_code(0);
 
-    let device = new_device();
-    let impostor = harness.client(&enrol(&fleet, "paris", device).await);
+    let (device, files) = enrol(&fleet, "paris").await;
+    let impostor = harness.client(&files);
     let volume = v1::VolumeCompliance {
         volume_id: new_escrow(device).volume.to_string(),
         volume_kind: v1::VolumeKind::OperatingSystem.into(),
@@ -99,9 +100,70 @@ async fn automatic_merge_gives_no_access_until_an_administrator_merges_the_two_i
     .unwrap();
     let merge = ["device", "merge", "--imported", "--yes", "-o", "json"];
     let merged = fleet.admin(&merge).await.assert_code(0).json();
+    fleet.admin(&["device", "group", "add", "paris", &device.to_string()]).await.assert_code(0);
     assert_eq!(refusal(&fleet, &paul, id.parse().unwrap()).await.unwrap(), "OUTSIDE_GROUPS");
 
     let old = merged["devices"][0]["imported_id"].as_str().unwrap();
     fleet.admin(&["device", "merge", old, &device.to_string()]).await.assert_code(0);
     assert_eq!(refusal(&fleet, &paul, id.parse().unwrap()).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_printed_command_works_before_any_agent_returns() {
+    let ((mut fleet, paul), dir) = (fleet_with_paul().await, temporary_dir());
+    let [backup, export] = ["backup", "export"].map(|name| dir.path().join(name));
+    fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);
+    // One device enrols, and one has a certificate of the configured CA.
+    let (lost, _) = enrol(&fleet, "vip").await;
+    let devices =
+        [enrol(&fleet, "paris").await, (fleet.harness.device, fleet.harness.agent.clone())];
+    fleet.escrow_on_every_node(devices[0].0, &devices[0].1).await;
+    let (mut escrows, harness) = (Vec::new(), &mut fleet.harness);
+    let run = async |harness: &Harness, who: &IssuedPaths, line: &str| {
+        harness.run(who, &line.split(' ').collect::<Vec<_>>()).await.assert_code(0)
+    };
+    let admin = harness.administrator.clone();
+    for (id, files) in &devices {
+        let (escrow, key) = (new_escrow(*id), new_key());
+        run(harness, files, &format!("device report --device {id} --user ivan")).await;
+        harness.client(files).escrow(&escrow, &key, None).await.unwrap();
+        harness.client(&harness.help_desk).disclose(&disclosure(escrow.protector)).await.unwrap();
+        for line in
+            ["user remove ID ivan", "hold ID --reason case", "rotate ID", "group add vip ID"]
+        {
+            run(harness, &admin, &format!("device {}", line.replace("ID", &id.to_string()))).await;
+        }
+        escrows.push((escrow, key));
+    }
+    run(harness, &admin, &format!("device mark-lost {lost} --reason train")).await;
+    run(harness, &harness.auditor, &format!("audit export --out {}", text(&export))).await;
+    harness.cluster.stop().await.unwrap();
+    harness.cluster.add_node(4).unwrap();
+    let args = [text(&backup), "--audit-file", text(&export), "-o", "json"];
+    let restored = restore(harness, 4, &admin, &args).await.assert_code(0).json();
+    harness.cluster.start_node(4).await.unwrap();
+    for change in restored["missing"]["changes"]["to_repeat"].as_array().unwrap() {
+        run(
+            harness,
+            &admin,
+            change["command"].as_str().unwrap().strip_prefix("holdfast ").unwrap(),
+        )
+        .await;
+    }
+    confirm_and_unseal(harness, 4).await;
+
+    for ((id, files), (escrow, key)) in devices.iter().zip(&escrows) {
+        run(harness, files, &format!("device report --device {id} --user ivan")).await;
+        harness.client(files).escrow(escrow, key, None).await.unwrap();
+        let users = run(harness, &admin, &format!("device user list {id}")).await.stdout();
+        assert!(users.contains("removed"), "{users}");
+        let shown = harness.client(&admin).device(*id, false).await.unwrap().device.unwrap();
+        assert!(
+            shown.hold.is_some() && shown.volumes.iter().any(|one| one.rotation_due),
+            "{shown:?}"
+        );
+    }
+    // The key is in its token's group, and has the lost mark through the firmware UUID.
+    assert_eq!(refusal(&fleet, &paul, escrows[0].0.protector).await.unwrap(), "APPROVAL_REQUIRED");
+    assert_eq!(fleet.harness.metric(4, "holdfast_unplaced_devices").await, 0.0);
 }

@@ -107,13 +107,10 @@ async fn device_enrolled_into_a_group_is_in_scope_of_its_help_desk() {
     admin(harness, &["device", "group", "create", "berlin"]).await;
     admin(harness, &["user", "grant", "bea", "help-desk", "--group", "berlin"]).await;
     let bea = harness.cluster.operator(&operator("bea")).unwrap();
-    let device = DeviceId::new(Uuid::new_v4());
     let (token, _) = fleet.token("token", &["--group", "berlin", "--count", "1"]).await;
-    let out = fleet.dir("device");
-    fleet.enrol(&token, device, &out).await.assert_code(0);
+    let (device, who) = fleet.enrolled(&token, "device").await;
     let groups = ["device", "group", "list", &device.to_string(), "-o", "json"];
     assert_eq!(admin(harness, &groups).await.json()["groups"], serde_json::json!(["berlin"]));
-    let who = crate::certificates::enrolment::paths(&out, device);
     fleet.escrow_on_every_node(device, &who).await;
     let find = ["key", "find", "--device", &device.to_string(), "-o", "json"];
     let found = harness.run(&bea, &find).await.assert_code(0).json();
@@ -146,7 +143,7 @@ async fn importer_gets_receipts_for_its_group_and_cannot_read_anything() {
     let (inside, outside) = (DeviceId::new(Uuid::new_v4()), DeviceId::new(Uuid::new_v4()));
     // These devices have no agents yet.
     admin(&harness, &["device", "group", "create", "berlin"]).await;
-    admin(&harness, &["device", "group", "add", "berlin", &inside.to_string()]).await;
+    admin(&harness, &["device", "register", &inside.to_string(), "--group", "berlin"]).await;
     admin(&harness, &["user", "grant", "mia", "data-migration", "--group", "berlin"]).await;
     let mia = harness.cluster.operator(&operator("mia")).unwrap();
     let kept = harness.cluster.dir().join("receipt.json");

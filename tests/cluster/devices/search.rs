@@ -62,7 +62,7 @@ async fn clone_with_the_same_certificate_is_reported() {
     let (original, clone) = (machine.dir.clone(), machine.fleet.dir(&Uuid::new_v4().to_string()));
     let copied = std::process::Command::new("cp").arg("-a").args([&original, &clone]).status();
     assert!(copied.unwrap().success());
-    let id = machine.device.to_string();
+    let id = machine.device().to_string();
     let is_listed = async |machine: &Machine| {
         let report = machine.fleet.admin(&["report", "id-conflicts", "-o", "json"]).await;
         report.assert_code(0).stdout().contains(&id)

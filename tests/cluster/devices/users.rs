@@ -42,27 +42,14 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
 
     let list = ["device", "user", "list", "pc-7", "-o", "json"];
     let listed = harness.run(admin, &list).await.assert_code(0).json();
-    let users = &listed["installations"][0]["users"];
+    let users = &listed["users"];
     assert_eq!(users[0]["status"], serde_json::json!(["configured", "removed"]));
     assert_eq!(users[1]["user"], "CORP\\maria");
     assert_eq!(users[0]["self_service"], false);
     assert_eq!(users[1]["self_service"], true);
-    let installation = listed["installations"][0]["installation_id"].as_str().unwrap();
-    let list = ["device", "user", "list", "pc-7", "--installation", &installation[7..19]];
-    let text = harness.run(admin, &list).await.assert_code(0).stdout();
-    assert!(text.contains("(current) of pc-7") && text.contains("assigned"), "{text}");
-
-    // A second certificate is a second installation, which copies the host name and the users.
-    std::fs::remove_file(&agent.certificate).unwrap();
-    std::fs::remove_file(&agent.private_key).unwrap();
-    let decoy = harness.cluster.agent(device).unwrap();
-    harness.run(&decoy, &[&report[..], &["--user", "CORP\\maria"]].concat()).await.assert_code(0);
-    let asked = harness.run(admin, &["device", "user", "add", "pc-7", "olga"]).await;
-    let asked = asked.assert_code(2).stderr();
-    assert!(asked.contains("--installation") && asked.contains(&installation[7..19]), "{asked}");
     harness.run(admin, &["device", "user", "remove", "pc-7", "maria"]).await.assert_code(0);
     let text = harness.run(admin, &["device", "user", "list", "pc-7"]).await.stdout();
-    assert!(text.matches("removed").count() == 4 && !text.contains("yes"), "{text}");
+    assert!(text.matches("removed").count() == 2 && !text.contains("yes"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

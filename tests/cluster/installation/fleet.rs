@@ -8,7 +8,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use rustix::process::Signal;
 
-use crate::certificates::enrolment::{Fleet, new_device};
+use crate::certificates::enrolment::Fleet;
 use crate::support::harness::WAIT_TIMEOUT;
 
 const DEVICES: usize = 40;
@@ -81,8 +81,8 @@ async fn check_ins_resume_tls_survive_a_crash_and_do_not_bypass_the_deny_list() 
         node_ca: Some(fleet.harness.cluster.client_ca()),
         ..Layer::default()
     };
-    let (id, config) = (new_device(), Config::from_layer(layer).unwrap());
-    let mut device = FleetDevice::new(&config, fleet.dir("device"), id).unwrap();
+    let config = Config::from_layer(layer).unwrap();
+    let mut device = FleetDevice::new(&config, fleet.dir("device")).unwrap();
     device.enrol(&SetupFile::read_private(&token).unwrap().token).await.unwrap();
     // A server that learns of the new agent CA replaces its TLS configuration and its ticket key.
     fleet.harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();

@@ -151,8 +151,9 @@ async fn device_enrols_into_dev_cluster_using_its_environment_file() {
         cd {dir}
         as admin
         holdfast cert agent-ca create
-        export HOLDFAST_AGENT_DEVICE_ID=$(cat /proc/sys/kernel/random/uuid) HOLDFAST_AGENT_STATE_DIR={dir}/agent
-        holdfast token create --device $HOLDFAST_AGENT_DEVICE_ID --out token
+        export HOLDFAST_AGENT_STATE_DIR={dir}/agent
+        holdfast device group create laptops
+        holdfast token create --group laptops --count 1 --out token
         holdfast-agent enrol token
         kill -0 $server1 $server2 $server3"
     );

@@ -42,7 +42,7 @@ esac
 def command(host, script):
     enter = [] if host == SWITCH else ["nsenter", f"--target={holders[host].pid}", "--mount", "--net"]
     variables = ["PATH=/usr/local/bin:/usr/bin:/usr/sbin", f"HOME={WORK}/{host}", f"LOG={WORK}/{host}.log"]
-    variables += ["HOLDFAST_AGENT_DEVICE_ID=11111111-2222-4333-8444-555555555555", "HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES=false"]
+    variables += ["HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES=false"]
     return [*enter, "env", "-i", *variables, "bash", "-ec", script]
 
 

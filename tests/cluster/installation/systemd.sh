@@ -149,7 +149,7 @@ logins() {
     mkdir -p /etc/holdfast
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null -out /etc/holdfast/ca.pem -subj /CN=ca 2>/dev/null
     printf '%s\n' 'servers = ["127.0.0.1:1"]' 'node_ca = "/etc/holdfast/ca.pem"' \
-        'device_id = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
+        'firmware_uuid = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
     sed 's,/usr/bin/,/usr/local/bin/,' /test/holdfast-agent.service >/etc/systemd/system/holdfast-agent.service
     printf '%s\n' 'account required pam_permit.so' 'auth required pam_permit.so' 'session required pam_systemd.so' >/etc/pam.d/test
     printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 olga 4005 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd

@@ -10,7 +10,6 @@ use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::process::{Child, Command};
-use uuid::Uuid;
 
 use crate::certificates::enrolment::Fleet;
 use crate::certificates::ports;
@@ -35,7 +34,6 @@ pub(crate) fn agent_binary() -> PathBuf {
 /// A device with an unencrypted disk.
 pub(crate) struct Machine {
     pub(crate) fleet: Fleet,
-    pub(crate) device: DeviceId,
     pub(crate) dir: PathBuf,
     pub(crate) disk: PathBuf,
 }
@@ -60,8 +58,7 @@ pub(crate) async fn machine_of(fleet: Fleet, more: &str) -> Machine {
     }
     let dir = fleet.dir("machine");
     std::fs::create_dir(&dir).unwrap();
-    let machine =
-        Machine { device: DeviceId::new(Uuid::new_v4()), disk: dir.join("disk"), dir, fleet };
+    let machine = Machine { disk: dir.join("disk"), dir, fleet };
     machine.configure(more);
     machine.plain_disk();
     machine
@@ -85,7 +82,14 @@ pub(crate) fn configure(fleet: &Fleet, dir: &Path, more: &str) {
 impl Machine {
     /// Writes the agent's configuration for this machine's cluster.
     pub(crate) fn configure(&self, more: &str) {
-        configure(&self.fleet, &self.dir, &format!("device_id = \"{}\"\n{more}", self.device));
+        configure(&self.fleet, &self.dir, more);
+    }
+
+    /// Returns the id under which the machine has enrolled.
+    pub(crate) fn device(&self) -> DeviceId {
+        let path = self.dir.join("state/identity.pem");
+        let identity = holdfast_core::tls::Identity::load(&path, &path).unwrap();
+        identity.leaf().uri.rsplit('/').next().unwrap().parse().unwrap()
     }
 
     /// Creates a disk image whose file system leaves free space behind it for the LUKS header.
@@ -107,8 +111,7 @@ impl Machine {
     }
 
     pub(crate) async fn enrol_with(&self, more: &[&str]) -> Value {
-        let device = self.device.to_string();
-        let (token, _) = self.fleet.token("machine-token", &["--device", &device]).await;
+        let (token, _) = self.fleet.single_token("machine-token").await;
         let args = ["enrol", token.to_str().unwrap(), "-o", "json"];
         self.run(&[&args, more].concat(), "").await.assert_code(0).json()
     }

@@ -67,7 +67,7 @@ pub(super) struct Inner {
     /// The current version that the next server to be called claims to have.
     pub(super) claimed: Option<KeyVersion>,
     pub(super) rotation_due: bool,
-    /// The servers' classification of other installations' keys.
+    /// The servers' classification of other systems' keys.
     pub(super) other_keys: crate::other_keys::OtherKeys,
     pub(super) secret_known: bool,
     /// True if the TPM should unlock the volume, but cannot be enrolled.

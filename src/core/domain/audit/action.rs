@@ -62,8 +62,10 @@ pub enum AuditAction {
     TokenRevoke,
     /// A device enrolled.
     Enrol,
-    /// A previously enrolled device enrolled again.
+    /// A device enrolled into an existing record. Only 0.1.0 wrote this action.
     EnrolAgain,
+    /// A device was registered without a token, or its certificate was adopted after a restore.
+    DeviceRegister,
     /// A device renewed its certificate.
     Renew,
     /// A device renewed a certificate that had already expired.
@@ -80,11 +82,11 @@ pub enum AuditAction {
     GroupCreate,
     /// The record of a group was deleted.
     GroupDelete,
-    /// A user was assigned to an installation.
+    /// A user was assigned to a device.
     UserAssign,
     /// A user was removed from a device.
     UserRemove,
-    /// A change of an installation's primary user was announced, was withdrawn or took effect.
+    /// A change of a device's primary user was announced, was withdrawn or took effect.
     PrimaryUser,
     /// A user requested approval to disclose a key.
     ApprovalRequest,
@@ -179,7 +181,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 82] = [
+    pub const ALL: [Self; 83] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -207,6 +209,7 @@ impl AuditAction {
         Self::TokenRevoke,
         Self::Enrol,
         Self::EnrolAgain,
+        Self::DeviceRegister,
         Self::Renew,
         Self::RenewExpired,
         Self::IdConflict,
@@ -295,6 +298,7 @@ impl AuditAction {
             Self::TokenRevoke => "token-revoke",
             Self::Enrol => "enrol",
             Self::EnrolAgain => "enrol-again",
+            Self::DeviceRegister => "device-register",
             Self::Renew => "renew",
             Self::RenewExpired => "renew-expired",
             Self::IdConflict => "id-conflict",

@@ -158,7 +158,9 @@ details! {
     Devices = "devices", Number, "{} devices";
     /// A device group.
     Group = "group", Name, "group {}";
-    /// The id of an installation.
+    /// The firmware UUID that a machine stated at its enrolment.
+    FirmwareUuid = "firmware_uuid", Name, "firmware UUID {}";
+    /// The first certificate of one of the enrolments of a device. Only 0.1.0 wrote this detail.
     Installation = "installation", Name, "installation {}";
     /// The id of the second device of a merge, an inheritance or a shared id.
     OtherDevice = "other_device", Name, "other device {}";
@@ -174,7 +176,7 @@ details! {
     Automatic = "automatic", Flag, "by the agent itself";
     /// The time at which the agent detected the change, by the device's clock.
     DetectedMs = "detected_ms", Number, "detected at Unix time {} ms";
-    /// The number of this notification of the users among the installation's on that day.
+    /// The number of this notification of the users among the device's on that day.
     Notification = "notification", Number, "notification {} of the day";
     /// Set if a merge rests only on what the device reports about itself.
     NameMatch = "name_match", Flag, "automatic match";

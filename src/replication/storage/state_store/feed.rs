@@ -6,8 +6,8 @@ use holdfast_state::{Table, WriteSet};
 use parking_lot::Mutex;
 
 /// The tables whose changes the change feed records, because reports are built from them.
-const TRACKED_TABLES: [Table; 5] =
-    [Table::Devices, Table::Enrolments, Table::DeviceGroups, Table::Policies, Table::Exemptions];
+const TRACKED_TABLES: [Table; 4] =
+    [Table::Devices, Table::DeviceGroups, Table::Policies, Table::Exemptions];
 
 /// The changes to the report tables since the change feed was last read, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

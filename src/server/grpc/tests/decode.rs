@@ -253,7 +253,6 @@ fn a_change_of_a_group_names_a_device_and_a_group() {
         request_id: ID.into(),
         device_id: ID.into(),
         group: "g".repeat(limits::MAX_GROUP_NAME_BYTES),
-        installation_id: String::new(),
     };
     read(add.clone()).unwrap();
     let with = |change: fn(&mut v1::AddDeviceToGroupRequest)| {
@@ -392,14 +391,13 @@ fn oversized_search_result_is_marked_as_truncated() {
 }
 
 #[test]
-fn enrolment_token_requires_a_binding_and_valid_limits() {
-    use v1::issue_token_request::Binding;
+fn enrolment_token_requires_a_group_and_valid_limits() {
     let issue = v1::IssueTokenRequest {
         request_id: ID.into(),
         token_id: ID.into(),
         digest: vec![7; 32].into(),
         ttl_ms: 60_000,
-        binding: Some(Binding::Group(v1::TokenGroup { name: "berlin".into(), count: 100_000 })),
+        group: Some(v1::TokenGroup { name: "berlin".into(), count: 100_000 }),
     };
     read(issue.clone()).unwrap();
     let with = |change: fn(&mut v1::IssueTokenRequest)| {
@@ -407,22 +405,16 @@ fn enrolment_token_requires_a_binding_and_valid_limits() {
         change(&mut changed);
         field(read(changed))
     };
-    let group =
-        |name: &str, count| Some(Binding::Group(v1::TokenGroup { name: name.into(), count }));
+    let group = |name: &str, count| Some(v1::TokenGroup { name: name.into(), count });
     assert_eq!(with(|issue| issue.request_id.clear()), "request_id");
     assert_eq!(with(|issue| issue.token_id.clear()), "token_id");
     assert_eq!(with(|issue| issue.digest.clear()), "digest");
     assert_eq!(with(|issue| issue.ttl_ms = 59_999), "ttl_ms");
     assert_eq!(with(|issue| issue.ttl_ms = 90 * 86_400_000 + 1), "ttl_ms");
-    assert_eq!(with(|issue| issue.binding = None), "binding");
-    let none = Some(Binding::DeviceId(String::new()));
-    let bad = [
-        (group("two words", 1), "group.name"),
-        (group("berlin", 0), "group.count"),
-        (none, "device_id"),
-    ];
-    for (binding, expected) in bad {
-        let changed = v1::IssueTokenRequest { binding, ..issue.clone() };
+    assert_eq!(with(|issue| issue.group = None), "group");
+    let bad = [(group("two words", 1), "group.name"), (group("berlin", 0), "group.count")];
+    for (group, expected) in bad {
+        let changed = v1::IssueTokenRequest { group, ..issue.clone() };
         assert_eq!(field(read(changed)), expected);
     }
 }
@@ -470,18 +462,15 @@ fn an_erasure_request_is_refused_beyond_its_limits() {
 }
 
 #[test]
-fn user_change_names_an_installation_and_splits_a_qualified_name() {
+fn user_change_splits_a_qualified_name() {
     let id = || uuid::Uuid::from_u128(7).to_string();
     let valid = v1::AssignUserRequest {
         request_id: id(),
         device_id: id(),
-        installation_id: format!("sha256:{}", "0f".repeat(32)),
         user: Some(v1::User { domain: String::new(), name: "ivan@corp.example".into() }),
     };
     let Ok((_, CommandBody::AssignUser(change))) = read(valid.clone()) else { panic!() };
     assert_eq!((change.user.domain(), change.user.name()), ("corp.example", "ivan"));
-    let short = v1::AssignUserRequest { installation_id: "sha256:0f".into(), ..valid.clone() };
-    assert_eq!(field(read(short)), "installation_id");
     let assign = |name: &str| {
         let user = Some(v1::User { domain: String::new(), name: name.into() });
         read(v1::AssignUserRequest { user, ..valid.clone() })

@@ -7,7 +7,6 @@ use holdfast_core::domain::{
 use holdfast_core::testing::survives;
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query;
-use holdfast_proto::v1::issue_token_request::Binding;
 use holdfast_service::ServiceError;
 use holdfast_state::KeyRef;
 use prost::Message;
@@ -97,13 +96,11 @@ fn administration_decoders_survive_arbitrary_bytes() {
         request_id: valid::ID.into(),
         device_id: valid::ID.into(),
         group: "berlin".into(),
-        installation_id: String::new(),
     };
     survives(vec![add.encode_to_vec()], is_valid::<v1::AddDeviceToGroupRequest>);
     let assign = v1::AssignUserRequest {
         request_id: add.request_id,
         device_id: add.device_id,
-        installation_id: format!("sha256:{}", "0f".repeat(32)),
         user: Some(v1::User { domain: "CORP".into(), name: "ivan".into() }),
     };
     survives(vec![assign.encode_to_vec()], is_valid::<v1::AssignUserRequest>);
@@ -143,9 +140,8 @@ fn device_state_decoders_survive_arbitrary_bytes_and_require_a_reason() {
 #[test]
 fn enrolment_decoders_survive_arbitrary_bytes() {
     let enrol = v1::EnrolRequest {
-        shared_device_id: String::new(),
         request_id: valid::ID.into(),
-        device_id: valid::ID.into(),
+        firmware_uuid: valid::ID.into(),
         token: format!("holdfast-enrol-v1:{}", "0f".repeat(48)),
         csr: vec![7; 40].into(),
     };
@@ -158,14 +154,13 @@ fn enrolment_decoders_survive_arbitrary_bytes() {
         signature: vec![7; 70].into(),
     };
     survives(vec![expired.encode_to_vec()], is_valid::<v1::RenewExpiredCertificateRequest>);
-    let device = Binding::DeviceId(valid::ID.into());
-    let group = Binding::Group(v1::TokenGroup { name: "berlin".into(), count: 7 });
-    let issues = [device, group].map(|binding| v1::IssueTokenRequest {
+    let group = v1::TokenGroup { name: "berlin".into(), count: 7 };
+    let issues = [group].map(|group| v1::IssueTokenRequest {
         request_id: valid::ID.into(),
         token_id: valid::ID.into(),
         digest: vec![7; 32].into(),
         ttl_ms: 3_600_000,
-        binding: Some(binding),
+        group: Some(group),
     });
     let issues = issues.iter().map(Message::encode_to_vec).collect();
     survives(issues, is_valid::<v1::IssueTokenRequest>);
@@ -262,12 +257,8 @@ pub(super) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         subject: format!("sha256:{}", "0f".repeat(32)),
         reason: "stolen".into(),
     };
-    let group = v1::AddDeviceToGroupRequest {
-        request_id: id(),
-        device_id: id(),
-        group: "berlin".into(),
-        installation_id: String::new(),
-    };
+    let group =
+        v1::AddDeviceToGroupRequest { request_id: id(), device_id: id(), group: "berlin".into() };
     let allow = v1::AllowCertificateRequest { request_id: id(), subject: "operator/bob".into() };
     let device = v1::GetDeviceRequest { device_id: id(), stale: true };
     let list = |page_token| {
@@ -314,27 +305,20 @@ fn init_seed() -> Vec<u8> {
 
 type RawSeed = (&'static str, &'static str, Vec<u8>);
 
-fn enrolment_seeds() -> [RawSeed; 7] {
+fn enrolment_seeds() -> [RawSeed; 6] {
     let id = || valid::ID.to_owned();
     let token = "holdfast-enrol-v1:".to_owned() + &"07".repeat(48);
     let csr: bytes::Bytes = vec![0x30; 150].into();
-    let enrol = v1::EnrolRequest {
-        shared_device_id: String::new(),
-        request_id: id(),
-        device_id: id(),
-        token,
-        csr: csr.clone(),
-    };
-    let issue = |binding| v1::IssueTokenRequest {
+    let enrol = v1::EnrolRequest { request_id: id(), firmware_uuid: id(), token, csr: csr.clone() };
+    let issue = |group| v1::IssueTokenRequest {
         request_id: id(),
         token_id: id(),
         digest: vec![7; 32].into(),
         ttl_ms: 60_000,
-        binding: Some(binding),
+        group: Some(group),
     };
     let group = v1::TokenGroup { name: "berlin".into(), count: 200 };
-    let (device_token, group_token) =
-        (issue(Binding::DeviceId(id())), issue(Binding::Group(group)));
+    let group_token = issue(group);
     let revoke = v1::RevokeTokenRequest { request_id: id(), token_id: id() };
     let create = v1::CreateAgentCaRequest { request_id: id(), number: 1 };
     let renew = v1::RenewCertificateRequest { request_id: id(), csr, device_id: id() };
@@ -342,7 +326,6 @@ fn enrolment_seeds() -> [RawSeed; 7] {
     let tokens = v1::ListTokensRequest { page_size: 7, page_token };
     [
         ("rpc_enrolment", "enrol", enrol.encode_to_vec()),
-        ("rpc_enrolment", "issue-device", device_token.encode_to_vec()),
         ("rpc_enrolment", "issue-group", group_token.encode_to_vec()),
         ("rpc_enrolment", "revoke", revoke.encode_to_vec()),
         ("rpc_enrolment", "create", create.encode_to_vec()),

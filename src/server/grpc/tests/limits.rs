@@ -86,7 +86,7 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ),
         ("Reported but missing keys in a search result", MAX_MISSING_KEYS.to_string()),
         (
-            "Installations that report the id or host name of an imported key before it needs an approval, if any group does",
+            "Devices that report the id or host name of an imported key before it needs an approval, if any group does",
             MAX_IMPORT_CLAIMANTS.to_string(),
         ),
         (
@@ -114,7 +114,7 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Key versions that a search shows", MAX_REPLY_KEYS.to_string()),
         ("Devices that a search shows", MAX_REPLY_DEVICES.to_string()),
         ("Former host names of a device", MAX_FORMER_HOST_NAMES.to_string()),
-        ("Withdrawn host names and key ids of an installation", MAX_FORMER_CLAIMS.to_string()),
+        ("Withdrawn host names and key ids of a device", MAX_FORMER_CLAIMS.to_string()),
         ("Serial number", size(MAX_SERIAL_NUMBER_BYTES)),
         ("Items on a page", MAX_PAGE_ITEMS.to_string()),
         ("Open streams on a connection", MAX_CONNECTION_STREAMS.to_string()),
@@ -159,7 +159,6 @@ fn of_identities() -> Vec<(&'static str, String)> {
             "Certificates with which a device can renew",
             format!("the newest, and {MAX_EARLIER_CERTIFICATES} before it"),
         ),
-        ("Enrolments of one device id that are remembered", MAX_REPLACED_ENROLMENTS.to_string()),
         (
             "Agent CAs created by the cluster",
             format!(
@@ -238,7 +237,7 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
 fn of_users() -> Vec<(&'static str, String)> {
     vec![
         ("Users of a device", MAX_DEVICE_USERS.to_string()),
-        ("Assigned users of an installation", MAX_DEVICE_USERS.to_string()),
+        ("Assigned users of a device", MAX_DEVICE_USERS.to_string()),
         ("Removed users of a device", MAX_REMOVED_USERS.to_string()),
         ("Days for which an active day is recent", RECENT_LOGIN_DAYS.to_string()),
         (
@@ -266,7 +265,7 @@ fn of_retention() -> Vec<(&'static str, String)> {
             count(MIN_ADMINISTRATOR_DAYS),
         ),
         ("Scheduled deletions", count(MAX_SCHEDULED_DELETIONS)),
-        ("Keys and installations deleted in one step", MAX_DELETED_RECORDS.to_string()),
+        ("Keys deleted in one step", MAX_DELETED_RECORDS.to_string()),
         ("Audit records in one archive", MAX_ARCHIVED_RECORDS.to_string()),
         ("Scheduled backups whose files are checked", MAX_RECORDED_BACKUPS.to_string()),
     ]
@@ -290,7 +289,7 @@ fn of_compliance() -> Vec<(&'static str, String)> {
         ("Grace period of the compliance policy, in days", MAX_GRACE_DAYS.to_string()),
         ("Added or removed key slots in one change", MAX_CHANGED_KEY_SLOTS.to_string()),
         (
-            "Changes of unlock methods that are mailed, per installation and day",
+            "Changes of unlock methods that are mailed, per device and day",
             MAX_UNLOCK_NOTIFICATIONS_PER_DAY.to_string(),
         ),
         ("Exemptions", count(MAX_EXEMPTIONS)),

@@ -22,7 +22,7 @@ async fn lost_device_offers_its_evidence_and_promises_neither_self_service_nor_a
     assert!(!root.act("lost", &mark).await.shows("already marked").body.contains("holdfast "));
     let page = root.get(&path).await;
     assert_eq!(page.shows(">Lost</span>").shows(&evidence).body.matches("as LOST").count(), 1);
-    for absent in ["self-service</span>", "Rotate keys", "Enrol again", "oidc/"] {
+    for absent in ["self-service</span>", "Rotate keys", "oidc/"] {
         assert!(!page.body.contains(absent), "{absent}: {}", page.body);
     }
     root.get(&evidence)

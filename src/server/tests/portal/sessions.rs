@@ -122,7 +122,6 @@ async fn role_of_a_login_can_be_limited_to_device_groups() {
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: holdfast_core::crypto::testing::DEVICE.to_string(),
         group: "berlin".to_owned(),
-        installation_id: String::new(),
     };
     AdminServiceClient::new(portal.running.alice().await).add_device_to_group(add).await.unwrap();
     let page = bea.get(SEARCH).await;

@@ -46,7 +46,7 @@ fn status(rig: &Rig) -> ClockStatus {
 
 fn is_valid(rig: &Rig, token: u8) -> bool {
     let token = query::token(rig.store(), token_id(token)).unwrap().unwrap();
-    token.admits(device(9), rig.machine.meta().time).is_ok()
+    token.admits(rig.machine.meta().time).is_ok()
 }
 
 fn issue(rig: &mut Rig, token: u8) {

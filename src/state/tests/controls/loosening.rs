@@ -93,10 +93,7 @@ fn a_merge_is_held_if_it_adds_a_device_under_dual_control_to_a_group() {
     let key = crate::testing::imported(imported, 7, 7);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
     let (device, group) = (device(2), group_name("berlin"));
-    rig.accept(
-        operator(ROOT),
-        CommandBody::AddToGroup { device: imported, group: group.clone(), installation: None },
-    );
+    rig.accept(operator(ROOT), CommandBody::AddToGroup { device: imported, group: group.clone() });
     let merge = CommandBody::MergeDevice { old: imported, new: device, automatic: false };
     let expected = format!("add dual-control device {device} to the groups of {imported}");
     assert_eq!(summary(&mut rig, merge.clone()), expected);

@@ -22,14 +22,14 @@ type Group = &'static str;
 /// An operation. Agents are counted from the one that was created last.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Step {
-    /// A new machine enrols with a token for a group, or for the device if `token` is `None`.
+    /// A new machine enrols with a token for a group, and states a firmware UUID. Its device has
+    /// the next number, counted from 1.
     Enrol {
-        token: Option<Group>,
-        device: u8,
-        shared: Option<u8>,
+        token: Group,
+        firmware: u8,
     },
     /// A new machine uses a certificate of the CA in `tls.agent_ca`.
-    UseConfiguredCa(u8),
+    UseConfiguredCa,
     /// An agent reports the host name `pc-HOST` and a volume, with the imported keys if `claims`.
     Report {
         agent: usize,
@@ -44,13 +44,6 @@ pub(super) enum Step {
     /// Every machine sends its keys again.
     Resend,
     Renew(usize),
-    /// Two new machines enrol under a device id and report, which makes the id shared.
-    Share(u8),
-    /// An agent leaves its shared id for another one.
-    Leave {
-        agent: usize,
-        device: u8,
-    },
     /// An agent reports as many new volumes as a device can have.
     Flood(usize),
     /// In a copy of the state, an agent claims that its boot needs the volumes of all machines.
@@ -105,7 +98,7 @@ struct People {
 
 /// A machine. It reports one user, who has the machine's number.
 struct Computer {
-    /// The groups that its token, its shared id or a placement gave it.
+    /// The groups that its token or a placement gave it.
     groups: BTreeSet<Group>,
     /// Whether it enrolled under dual control, and no administrator has decided otherwise since.
     needs_approval: bool,
@@ -196,14 +189,9 @@ impl Model {
         self.people[&key].help_desks.clone().into_iter().collect()
     }
 
-    /// Returns the number of certificates that were issued.
-    pub(super) fn agents(&self) -> usize {
-        self.agents.len()
-    }
-
     fn check(&self, key: usize, now: &People, step: Step) {
         let origin = self.keys[key].origin.as_ref().map(|(agent, _)| agent);
-        // The exception: the key's own installation decides who its primary user is.
+        // The exception: the key's own device decides who its primary user is.
         for machine in &now.users {
             assert_eq!(Some(*machine), origin.map(|agent| agent.machine), "{step:?}, key {key}");
             assert_eq!(now.help_desks.get("all"), Some(&Access::Direct), "{step:?}, key {key}");
@@ -269,11 +257,7 @@ impl Model {
 
     /// Applies a decision of an administrator. Returns false if the step is none.
     fn decide(&mut self, step: Step) -> bool {
-        let add = |device, group, installation| CommandBody::AddToGroup {
-            device,
-            group: group_name(group),
-            installation,
-        };
+        let add = |device, group| CommandBody::AddToGroup { device, group: group_name(group) };
         let body = match step {
             Step::Import(host) => {
                 let (p, host_name) = (self.next_serial(), name(&format!("pc-{host}")));
@@ -294,15 +278,14 @@ impl Model {
             }
             Step::Assign { device: d, group } => {
                 self.assigned.entry(device(d)).or_default().insert(group);
-                // The command places an unplaced device that has only one installation.
-                if query::unknown_certificates(self.rig.store(), device(d)).unwrap().len() == 1 {
+                if query::is_device_unplaced(self.rig.store(), device(d)).unwrap() {
                     self.waive_approvals(d);
                 }
-                add(device(d), group, None)
+                add(device(d), group)
             }
             Step::AssignImported { host, group } => {
                 self.assigned.entry(imported_id(host)).or_default().insert(group);
-                add(imported_id(host), group, None)
+                add(imported_id(host), group)
             }
             Step::Remove { device, group } => {
                 if group == BOARD {
@@ -315,7 +298,12 @@ impl Model {
                 let machine = &mut self.machines[agent.machine];
                 machine.groups.insert(group);
                 machine.needs_approval &= group == BOARD;
-                add(device(agent.device), group, Some(agent.certificate.fingerprint))
+                CommandBody::RegisterDevice(Registration {
+                    device: device(agent.device),
+                    group: Some(group_name(group)),
+                    certificate: Some(agent.certificate.fingerprint),
+                    firmware_uuid: None,
+                })
             }
             _ => return false,
         };
@@ -334,10 +322,10 @@ impl Model {
     /// Applies a step that must not widen the access to any key.
     fn act(&mut self, step: Step) {
         match step {
-            Step::Enrol { token, device, shared } => self.enrol(token, device, shared),
-            Step::UseConfiguredCa(device) => {
+            Step::Enrol { token, firmware } => self.enrol(token, firmware),
+            Step::UseConfiguredCa => {
                 let certificate = certificate_by(0, self.next_serial()).unwrap();
-                self.add_machine(device, certificate, BTreeSet::new(), false);
+                self.add_machine(certificate, BTreeSet::new(), false);
             }
             Step::Report { agent, host, volume, claims } => {
                 let imported = self.keys.iter().filter(|key| claims && key.origin.is_none());
@@ -352,12 +340,7 @@ impl Model {
                     drop(self.send(agent, CommandBody::Escrow(escrow)));
                 }
             }
-            Step::Renew(agent) => self.renew(agent, None),
-            Step::Share(device) => {
-                (0..2).for_each(|_| self.enrol(None, device, None));
-                [1, 0].into_iter().for_each(|agent| self.report(agent, 3, Vec::new()));
-            }
-            Step::Leave { agent, device } => self.renew(agent, Some(device)),
+            Step::Renew(agent) => self.renew(agent),
             Step::Flood(agent) => {
                 let serial = u128::from(self.next_serial());
                 let volumes = (0..limits::MAX_DEVICE_VOLUMES as u128).map(|n| VolumeCompliance {
@@ -416,39 +399,28 @@ impl Model {
         self.rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
     }
 
-    fn enrol(&mut self, token: Option<Group>, d: u8, shared: Option<u8>) {
-        let n = self.next_serial();
-        let binding = token.map_or(TokenBinding::Device(device(d)), |name| group(name, 1));
-        self.rig.accept(operator(ROOT), issue_for(n, binding));
-        let CommandBody::Enrol(enrol) = enrol_of(n, d, n, n) else { unreachable!() };
-        let shared_id = shared.map(device);
-        if self.rig.run(node(1), CommandBody::Enrol(Enrol { shared_id, ..enrol })).outcome.is_ok() {
-            let mut groups = shared_id.map(|id| self.assigned_to(id)).unwrap_or_default();
-            groups.extend(token);
-            self.add_machine(d, issued_certificate(n).unwrap(), groups, token == Some(BOARD));
-        }
+    fn enrol(&mut self, token: Group, uuid: u8) {
+        let (n, d) = (self.next_serial(), self.machines.len() as u8 + 1);
+        self.rig.accept(operator(ROOT), issue_for(n, group(token, 1)));
+        self.rig.accept(node(1), enrol_on(firmware(uuid), n, d, n));
+        self.add_machine(issued_certificate(n).unwrap(), [token].into(), token == BOARD);
     }
 
     fn add_machine(
         &mut self,
-        device: u8,
         certificate: PresentedCertificate,
         groups: BTreeSet<Group>,
         needs_approval: bool,
     ) {
+        let device = self.machines.len() as u8 + 1;
         self.agents.push(Agent { machine: self.machines.len(), device, certificate });
         self.machines.push(Computer { groups, needs_approval });
     }
 
-    /// Renews an agent's certificate, for its own device id or for the one in `to`.
-    fn renew(&mut self, agent: usize, to: Option<u8>) {
+    fn renew(&mut self, agent: usize) {
         let Some(old) = self.agent(agent) else { return };
-        let (n, d) = (self.next_serial(), to.unwrap_or(old.device));
+        let (n, d) = (self.next_serial(), old.device);
         if self.send(old, renew_of(d, n, n, 0)).is_ok() {
-            if d != old.device {
-                let inherited = self.assigned_to(device(old.device));
-                self.machines[old.machine].groups.extend(inherited);
-            }
             let certificate = issued_certificate(n).unwrap();
             self.agents.push(Agent { machine: old.machine, device: d, certificate });
         }

@@ -9,27 +9,23 @@ impl ModelKey {
 }
 
 impl Model {
-    /// Returns the volumes that the installation which escrowed the key has last reported.
+    /// Returns the volumes that the device which escrowed the key has last reported.
     fn layout(&self, key: &ModelKey) -> Vec<&VolumeCompliance> {
-        let layouts = &self.devices[&key.escrow.device].layouts;
-        let own = key.installation.filter(|_| key.importer.is_none());
-        own.and_then(|id| layouts.get(&id)).into_iter().flat_map(BTreeMap::values).collect()
+        let device = &self.devices[&key.escrow.device];
+        let reports = device.volumes.values().filter_map(|(_, last)| Some(&last.as_ref()?.0));
+        reports.filter(|one| !device.gone.contains(&one.volume)).collect()
     }
 
     /// Returns the mount point and the boot order of the key's volume.
     pub(super) fn name_and_order(&self, key: &ModelKey) -> (Text, u32) {
-        let last = self.devices[&key.escrow.device].volumes[&key.escrow.volume].1.as_ref();
-        let report = match key.importer {
-            Some(_) => last.map(|(report, _)| report),
-            None => self.layout(key).into_iter().find(|one| one.volume == key.escrow.volume),
-        };
+        let report = self.layout(key).into_iter().find(|one| one.volume == key.escrow.volume);
         report.map(|report| (report.mount_point.clone(), report.boot_order)).unwrap_or_default()
     }
 
     /// Returns the volumes that the boot needs, in boot order, if the key's volume is one of them.
     pub(super) fn boot_volumes(&self, key: &ModelKey) -> Vec<&VolumeCompliance> {
         let mut volumes = self.layout(key);
-        volumes.retain(|one| one.boot_order > 0);
+        volumes.retain(|one| one.boot_order > 0 && key.importer.is_none());
         volumes.sort_by_key(|one| one.boot_order);
         if volumes.iter().any(|one| one.volume == key.escrow.volume) { volumes } else { Vec::new() }
     }
@@ -39,10 +35,7 @@ impl Model {
             let place = (key.escrow.device, report.volume);
             let all =
                 self.keys.iter().rev().filter(|k| (k.escrow.device, k.escrow.volume) == place);
-            let own: Vec<_> = all
-                .take(8)
-                .filter(|k| k.installation == key.installation && k.importer.is_none())
-                .collect();
+            let own: Vec<_> = all.take(8).filter(|k| k.importer.is_none()).collect();
             let last = self.devices[&place.0].volumes[&place.1].1.as_ref();
             let verified = last.and_then(|(last, _)| last.verified_key);
             let still_unlocks = |k: &&&ModelKey| {

@@ -40,6 +40,11 @@ impl Model {
         if let Some(number) = signed_by.filter(|number| !again && self.withdrawn(*number)) {
             return Err(Rejection::AgentCaWithdrawn(number));
         }
+        if let (Actor::Agent(id), Some(0)) = (&command.actor, signed_by)
+            && self.enrolments.get(id).is_some_and(|known| known.token.is_some())
+        {
+            return Err(Rejection::DeviceIdTaken);
+        }
         Ok(())
     }
 

@@ -16,46 +16,9 @@ pub(in crate::tests) struct ModelToken {
 pub(in crate::tests) struct ModelEnrolment {
     pub(in crate::tests) certificate: DeviceCertificate,
     pub(in crate::tests) token: Option<TokenId>,
-    pub(in crate::tests) times: u32,
     request: RequestId,
-    /// The newest installation.
-    current: ModelInstallation,
-    /// The earlier installations, newest first.
-    replaced: Vec<ModelInstallation>,
-}
-
-#[derive(Debug, Clone)]
-struct ModelInstallation {
-    id: Fingerprint,
+    /// The device's certificates, newest first.
     certificates: Vec<Fingerprint>,
-    group: Option<GroupName>,
-    /// Whether the installation has reported since it was replaced.
-    reported: bool,
-}
-
-impl ModelInstallation {
-    fn new(id: Fingerprint, group: Option<GroupName>) -> Self {
-        Self { id, certificates: vec![id], group, reported: false }
-    }
-}
-
-impl ModelEnrolment {
-    fn all(&self) -> impl Iterator<Item = &ModelInstallation> {
-        std::iter::once(&self.current).chain(&self.replaced)
-    }
-
-    fn holder(&self, shown: Fingerprint) -> Option<&ModelInstallation> {
-        self.all().find(|one| one.id == shown || one.certificates.contains(&shown))
-    }
-
-    /// Returns all installations, as a new one replaces them.
-    fn replace(&self) -> Vec<ModelInstallation> {
-        self.all().map(|one| ModelInstallation { reported: false, ..one.clone() }).collect()
-    }
-
-    pub(super) fn groups_mut(&mut self) -> impl Iterator<Item = &mut Option<GroupName>> {
-        std::iter::once(&mut self.current).chain(&mut self.replaced).map(|one| &mut one.group)
-    }
 }
 
 impl Model {
@@ -67,56 +30,15 @@ impl Model {
     /// Returns the `n`th certificate issued to a device, counting from the newest.
     pub(in crate::tests) fn certificate_of(&self, d: DeviceId, n: u8) -> Option<Fingerprint> {
         let known = self.enrolments.get(&d)?;
-        known.all().flat_map(|one| &one.certificates).nth(n.into()).copied()
+        known.certificates.get(usize::from(n)).copied()
     }
 
-    /// Returns the installation that sends a command, its group, and whether it was replaced.
-    pub(super) fn sender(
-        &self,
-        command: &Command,
-        d: DeviceId,
-    ) -> (Fingerprint, Option<GroupName>, bool) {
-        let shown = command.certificate.map_or(Fingerprint::of(&[]), |shown| shown.fingerprint);
-        let Some(known) = self.enrolments.get(&d) else { return (shown, None, false) };
-        match known.holder(shown) {
-            Some(one) => (one.id, one.group.clone(), one.id != known.current.id),
-            None => (shown, None, false),
-        }
-    }
-
-    /// Returns true if the device, or a certificate of one of its installations, is denied.
-    pub(super) fn is_installation_denied(&self, d: DeviceId, id: Option<Fingerprint>) -> bool {
-        let all = self.enrolments.get(&d).into_iter().flat_map(ModelEnrolment::all);
-        let own = all.filter(|one| Some(one.id) == id).flat_map(|one| one.certificates.clone());
-        let mut subjects = own.chain(id).map(DenialSubject::Certificate);
-        self.denied.contains_key(&DenialSubject::Identity(Actor::Agent(d)))
-            || subjects.any(|subject| self.denied.contains_key(&subject))
-    }
-
-    pub(super) fn is_shared(&self, d: DeviceId) -> bool {
-        self.devices.get(&d).is_some_and(|device| device.shared)
-    }
-
-    pub(super) fn has_enrolled_again(&self, d: DeviceId) -> bool {
-        self.enrolments.get(&d).is_some_and(|known| !known.replaced.is_empty())
-    }
-
-    /// Returns true if a report reveals that two machines share the id: another installation has
-    /// reported although its enrolment was replaced.
-    pub(super) fn reveals_shared_id(&mut self, command: &Command, d: DeviceId) -> bool {
-        let known = self.enrolments.get_mut(&d);
-        let (Some(shown), Some(known)) = (command.certificate, known) else { return false };
-        let is_own = |one: &ModelInstallation| one.certificates.contains(&shown.fingerprint);
-        if !known.all().any(is_own) {
-            return false;
-        }
-        if known.replaced.iter().any(|one| one.reported && !is_own(one)) {
-            return true;
-        }
-        for one in &mut known.replaced {
-            one.reported |= is_own(one);
-        }
-        false
+    /// Returns true if the device, or a certificate that its enrolment lists, is denied.
+    pub(super) fn is_device_denied(&self, d: DeviceId) -> bool {
+        let own = self.enrolments.get(&d).into_iter().flat_map(|known| known.certificates.clone());
+        let mut subjects =
+            own.map(DenialSubject::Certificate).chain([DenialSubject::Identity(Actor::Agent(d))]);
+        subjects.any(|subject| self.denied.contains_key(&subject))
     }
 
     fn administrator(&self, command: &Command, action: AuditAction) -> Result<(), Rejection> {
@@ -238,7 +160,6 @@ impl Model {
             certificate: known.certificate.der.clone(),
             not_after: known.certificate.not_after,
             agent_ca: known.certificate.agent_ca,
-            again: !known.replaced.is_empty(),
             repeated: true,
         }))
     }
@@ -257,69 +178,47 @@ impl Model {
         let known = self.enrolments.get(&e.device).cloned();
         if let Some(known) = &known
             && known.token == Some(e.token)
-            && known.request == command.request_id
             && known.certificate.public_key == e.certificate.public_key
         {
-            if let Some(stored) = self.enrolments.get_mut(&e.device) {
-                stored.replaced.iter_mut().for_each(|one| one.reported = false);
+            if self.denied.contains_key(&DenialSubject::Certificate(known.certificates[0])) {
+                return Err(Rejection::CertificateDenied(itself));
             }
             return self.repeated(position, command, known, "enrol");
         }
         let token = &self.tokens[token_index];
-        if matches!(token.binding, TokenBinding::Device(own) if own != e.device) {
-            return Err(Rejection::TokenForeignDevice);
-        }
         if token.revoked {
             return Err(Rejection::TokenRevoked);
         }
-        if token.used == token.binding.count() {
+        if token.used == token.binding.count {
             return Err(Rejection::TokenUsed);
         }
         if self.time > token.end {
             return Err(Rejection::TokenExpired(Timestamp::from_millis(token.end)));
         }
-        if self.is_shared(e.device) {
-            return Err(Rejection::DeviceIdShared);
+        if self.devices.contains_key(&e.device) {
+            return Err(Rejection::DeviceIdTaken);
         }
         self.check_agent_ca(e.certificate.agent_ca)?;
-        let mut group = None;
-        if let TokenBinding::Group { name, .. } = token.binding.clone() {
-            self.check_group_limit(e.device, &name)?;
-            let groups = self.token_groups.entry(e.device).or_default();
-            if !groups.contains(&name) {
-                groups.push(name.clone());
-            }
-            group = Some(name);
-        }
+        self.groups.insert(e.device, [token.binding.group.clone()].into());
         self.tokens[token_index].used += 1;
-        let writer = self.devices.get(&e.device).and_then(|device| device.writer);
-        let replaced = match &known {
-            Some(known) => known.replace(),
-            None => writer.into_iter().map(|id| ModelInstallation::new(id, None)).collect(),
-        };
-        let again = !replaced.is_empty();
-        self.count_again(e.device, again);
+        self.devices.insert(
+            e.device,
+            ModelDevice { first_seen: self.time, last_contact: self.time, ..Default::default() },
+        );
         let enrolment = ModelEnrolment {
             certificate: e.certificate.clone(),
             token: Some(e.token),
-            times: known.map_or(0, |known| known.times) + 1,
             request: command.request_id,
-            current: ModelInstallation::new(Fingerprint::of(&e.certificate.der), group),
-            replaced,
+            certificates: vec![Fingerprint::of(&e.certificate.der)],
         };
         self.enrolments.insert(e.device, enrolment);
-        let action = if again { "enrol-again" } else { "enrol" };
-        self.log(position, command, action, "ok", None, None);
-        Ok(enrolled_response(&e.certificate, again))
+        self.log(position, command, "enrol", "ok", None, None);
+        Ok(enrolled_response(&e.certificate))
     }
 
     pub(super) fn renew(&mut self, position: Position, command: &Command, r: &Renew) -> Outcome {
         match &command.actor {
             Actor::Agent(own) if *own == r.device => {}
-            // Moving to a new id is tested in tests/identity.
-            Actor::Agent(shared) if self.is_shared(*shared) && !r.expired => {
-                return Err(Rejection::UnknownCertificate);
-            }
             Actor::Agent(_) => return Err(Rejection::ForeignDevice),
             other => {
                 let actor = other.clone();
@@ -337,31 +236,18 @@ impl Model {
         {
             return self.repeated(position, command, known, "renew");
         }
-        if self.is_shared(r.device) {
-            return Err(Rejection::DeviceIdShared);
-        }
-        let (id, _, is_replaced) = self.sender(command, r.device);
-        if let Some(shown) = command.certificate {
-            let lists =
-                |known: &ModelEnrolment| known.current.certificates.contains(&shown.fingerprint);
-            if is_replaced || shown.agent_ca > Some(0) && !known.as_ref().is_some_and(lists) {
+        let token = known.as_ref().and_then(|known| known.token);
+        let mut certificates = known.map(|known| known.certificates).unwrap_or_default();
+        if let Some(shown) =
+            command.certificate.filter(|shown| !certificates.contains(&shown.fingerprint))
+        {
+            if shown.agent_ca > Some(0) {
                 return Err(Rejection::UnknownCertificate);
             }
+            certificates.insert(0, shown.fingerprint);
         }
-        let same =
-            known.as_ref().filter(|known| command.certificate.is_none() || known.current.id == id);
-        let (mut current, replaced, token) = match same {
-            Some(known) => (known.current.clone(), known.replaced.clone(), known.token),
-            None => {
-                let certificates =
-                    command.certificate.iter().map(|shown| shown.fingerprint).collect();
-                let new = ModelInstallation { certificates, ..ModelInstallation::new(id, None) };
-                (new, known.as_ref().map(ModelEnrolment::replace).unwrap_or_default(), None)
-            }
-        };
-        let again = known.is_some() && same.is_none();
-        current.certificates.insert(0, Fingerprint::of(&r.certificate.der));
-        current.certificates.truncate(5);
+        certificates.insert(0, Fingerprint::of(&r.certificate.der));
+        certificates.truncate(5);
         let begin = r.old_not_before.as_millis();
         let due = begin + (r.old_not_after.as_millis() - begin) / 3 * 2;
         let signed_by = command.certificate.and_then(|shown| shown.agent_ca);
@@ -374,15 +260,12 @@ impl Model {
         let enrolment = ModelEnrolment {
             certificate: r.certificate.clone(),
             token,
-            times: known.as_ref().map_or(0, |known| known.times),
             request: command.request_id,
-            current,
-            replaced,
+            certificates,
         };
         self.enrolments.insert(r.device, enrolment);
-        self.count_again(r.device, again);
-        self.log(position, command, if again { "enrol-again" } else { "renew" }, "ok", None, None);
-        Ok(enrolled_response(&r.certificate, false))
+        self.log(position, command, "renew", "ok", None, None);
+        Ok(enrolled_response(&r.certificate))
     }
 
     fn renew_expired(&mut self, position: Position, command: &Command, r: &Renew) -> Outcome {
@@ -395,9 +278,6 @@ impl Model {
         if known.request == command.request_id && old.public_key == r.certificate.public_key {
             return self.repeated(position, command, &known, "renew-expired");
         }
-        if self.is_shared(r.device) {
-            return Err(Rejection::DeviceIdShared);
-        }
         if shown.fingerprint != Fingerprint::of(&old.der) {
             return Err(Rejection::CertificateSuperseded);
         }
@@ -409,18 +289,11 @@ impl Model {
             _ => self.check_agent_ca(r.certificate.agent_ca)?,
         }
         (known.certificate, known.request) = (r.certificate.clone(), command.request_id);
-        known.current.certificates.insert(0, Fingerprint::of(&r.certificate.der));
-        known.current.certificates.truncate(5);
+        known.certificates.insert(0, Fingerprint::of(&r.certificate.der));
+        known.certificates.truncate(5);
         self.enrolments.insert(r.device, known);
         self.log(position, command, "renew-expired", "ok", None, None);
-        Ok(enrolled_response(&r.certificate, false))
-    }
-
-    fn count_again(&mut self, d: DeviceId, again: bool) {
-        self.enrolled_again += u64::from(again);
-        if let Some(device) = self.devices.get_mut(&d) {
-            device.again |= again;
-        }
+        Ok(enrolled_response(&r.certificate))
     }
 
     fn check_agent_ca(&self, number: u32) -> Result<(), Rejection> {
@@ -433,12 +306,11 @@ impl Model {
     }
 }
 
-fn enrolled_response(certificate: &DeviceCertificate, again: bool) -> Accepted {
+fn enrolled_response(certificate: &DeviceCertificate) -> Accepted {
     Accepted::Enrolled(Enrolled {
         certificate: certificate.der.clone(),
         not_after: certificate.not_after,
         agent_ca: certificate.agent_ca,
-        again,
         repeated: false,
     })
 }

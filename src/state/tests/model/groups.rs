@@ -5,9 +5,7 @@ use super::*;
 impl Model {
     /// Returns a device's groups; empty for an unknown device.
     pub(in crate::tests) fn groups_of(&self, device: DeviceId) -> BTreeSet<GroupName> {
-        let mut groups = self.groups.get(&device).cloned().unwrap_or_default();
-        groups.extend(self.token_groups.get(&device).cloned().unwrap_or_default());
-        groups
+        self.groups.get(&device).cloned().unwrap_or_default()
     }
 
     pub(super) fn check_group_limit(
@@ -39,22 +37,12 @@ impl Model {
         if let Some(answer) = self.replay_or_authorize(command, &[Role::Administrator], action)? {
             return Ok(answer);
         }
+        self.devices.get(&device).ok_or(Rejection::UnknownDevice)?;
         if into {
             self.check_group_limit(device, group)?;
         }
         let groups = self.groups.entry(device).or_default();
-        let mut changed = if into { groups.insert(group.clone()) } else { groups.remove(group) };
-        if !into {
-            let by_token = self.token_groups.entry(device).or_default();
-            changed |= by_token.contains(group);
-            by_token.retain(|one| one != group);
-            let keys = self.keys.iter_mut().filter(|key| key.escrow.device == device);
-            let installations = self.enrolments.get_mut(&device).into_iter();
-            let installations = installations.flat_map(ModelEnrolment::groups_mut);
-            for own in keys.map(|key| &mut key.group).chain(installations) {
-                own.take_if(|own| own == group);
-            }
-        }
+        let changed = if into { groups.insert(group.clone()) } else { groups.remove(group) };
         self.log(position, command, what, "ok", None, None);
         self.remember(command, None, changed);
         Ok(Accepted::Done { changed })
@@ -72,9 +60,7 @@ impl Model {
 
     /// Returns true if one of these roles of an actor covers a key.
     pub(super) fn covers_key(&self, command: &Command, roles: &[Role], key: &ModelKey) -> bool {
-        let mut groups = self.groups.get(&key.escrow.device).cloned().unwrap_or_default();
-        groups.extend(key.group.clone());
-        self.covers(command, roles, &groups)
+        self.covers_device(command, roles, key.escrow.device)
     }
 
     pub(super) fn covers(

@@ -11,21 +11,12 @@ use crate::*;
 const DESK: [Role; 2] = [Role::HelpDesk, Role::AdvancedHelpDesk];
 
 impl ModelDevice {
-    pub(in crate::tests) fn identity(&self) -> Identity {
-        match (self.again, self.shared) {
-            (_, true) => Identity::Shared,
-            (true, false) => Identity::EnrolledAgain,
-            (false, false) => Identity::Own,
-        }
-    }
-
     /// Updates the device's description from its own escrow.
     fn update_from_escrow(&mut self, e: &Escrow, now: u64) {
         if !e.host_name.as_str().is_empty() {
             self.rename(e.host_name.to_string());
         }
-        let has_reported = self.writer.is_some_and(|id| self.reported.contains_key(&id));
-        if !e.users.is_empty() && !has_reported {
+        if !e.users.is_empty() && self.reported.is_none() {
             self.users = e.users.clone();
         }
         self.last_contact = now;
@@ -88,8 +79,7 @@ impl Model {
     }
 
     /// Validates a new escrow and returns the volume's current version.
-    fn check_escrow(&self, e: &Escrow, sender: Option<Fingerprint>) -> Result<u32, Rejection> {
-        let imported = sender.is_none();
+    fn check_escrow(&self, e: &Escrow, imported: bool) -> Result<u32, Rejection> {
         for sealed in [Some(&e.key), e.package.as_ref()].into_iter().flatten() {
             if !self.has_epoch(sealed.epoch) {
                 return Err(Rejection::UnknownEpoch(sealed.epoch));
@@ -99,10 +89,7 @@ impl Model {
             k.escrow.protector == e.protector
                 && (k.escrow.device != e.device || k.escrow.volume != e.volume)
         };
-        let newest_of_id = self.keys.iter().rfind(|k| k.escrow.protector == e.protector);
-        let of_another =
-            |k: &ModelKey| !imported && k.importer.is_none() && k.installation != sender;
-        if self.keys.iter().any(|k| foreign(&k)) || newest_of_id.is_some_and(of_another) {
+        if self.keys.iter().any(|k| foreign(&k)) {
             return Err(Rejection::ForeignVolume);
         }
         if e.users.len() > 32 {
@@ -141,35 +128,22 @@ impl Model {
         if !matches!(self.seen(command), RequestMatch::New) {
             return Err(Rejection::RequestIdReused);
         }
-        let (sender, mut group, _) = self.sender(command, e.device);
-        let current = self.check_escrow(e, importer.is_none().then_some(sender))?;
+        let current = self.check_escrow(e, importer.is_some())?;
         self.claim(position, command, e.device, (e.volume, e.volume_kind));
         let now = self.time;
-        let again = self.has_enrolled_again(e.device);
-        let fresh = ModelDevice { first_seen: now, again, ..ModelDevice::default() };
+        let fresh = ModelDevice { first_seen: now, ..ModelDevice::default() };
         let mut device = self.devices.get(&e.device).cloned().unwrap_or(fresh);
         self.supersede(e);
         device.gone.remove(&e.volume);
         device.volumes.entry(e.volume).or_insert((e.volume_kind, None)).0 = e.volume_kind;
         if importer.is_none() {
-            if device.writer.replace(sender).is_some_and(|writer| writer != sender) {
-                let unreported = (device.host_name.clone(), Vec::new());
-                let (host_name, users) =
-                    device.reported.get(&sender).cloned().unwrap_or(unreported);
-                device.rename(host_name);
-                device.users = users;
-            }
             device.update_from_escrow(e, now);
         } else {
             device.update_from_import(e);
-            let role = [Role::Administrator, Role::DataMigration];
-            let mut groups = self.token_groups.get(&e.device).into_iter().flatten().cloned();
-            group = groups.find(|one| {
-                self.limited(command, &role) && self.covers(command, &role, &[one.clone()].into())
-            });
         }
-        let (installation, described) =
-            (device.writer, (device.host_name.clone(), device.users.clone()));
+        let described = (device.host_name.clone(), device.users.clone());
+        let certificate =
+            command.certificate.filter(|_| importer.is_none()).map(|shown| shown.fingerprint);
         self.devices.insert(e.device, device);
         self.log(position, command, "escrow", "ok", Some((e.protector, current + 1)), None);
         let key = ModelKey {
@@ -185,8 +159,7 @@ impl Model {
             position,
             audit_sequence: self.audit.len() as u64,
             importer,
-            installation,
-            group,
+            certificate,
             described,
         };
         self.remember(command, Some((e.protector, key.version)), false);
@@ -194,9 +167,8 @@ impl Model {
         Ok(Accepted::Escrowed(Self::receipt(&key)))
     }
 
-    fn reported(&self, command: &Command, report: &ReportCompliance) -> Accepted {
+    fn reported(&self, report: &ReportCompliance) -> Accepted {
         let device = report.device;
-        let (sender, ..) = self.sender(command, device);
         let known = self.devices.get(&device);
         let has_clones = known.is_some_and(|device| device.id_conflict_at.is_some());
         let volumes = known.into_iter().flat_map(|device| device.volumes.keys().copied());
@@ -208,8 +180,7 @@ impl Model {
                 version: KeyVersion::new(k.version),
             });
             let listed = report.volumes.iter().any(|one| one.volume == volume);
-            let own =
-                newest.is_some_and(|k| k.importer.is_none() && k.installation == Some(sender));
+            let own = newest.is_some_and(|k| k.importer.is_none());
             let entry = report.volumes.iter().rfind(|one| one.volume == volume);
             let is_on_disk = |k: &&ModelKey| {
                 has_clones && entry.is_some_and(|it| it.recovery_keys.contains(&k.escrow.protector))
@@ -227,7 +198,6 @@ impl Model {
             rotation_due,
             newest,
             tpm_orders: Vec::new(),
-            shared: self.is_shared(device),
             exposed: Vec::new(),
             digest: None,
             in_use: Vec::new(),
@@ -252,7 +222,7 @@ impl Model {
         match self.seen(command) {
             RequestMatch::Other => return Err(Rejection::RequestIdReused),
             RequestMatch::Same(_) => {
-                return Ok(self.reported(command, report));
+                return Ok(self.reported(report));
             }
             RequestMatch::New => {}
         }
@@ -261,31 +231,12 @@ impl Model {
         }
         self.claim_reported(position, command, report);
         let now = self.time;
-        let again = self.has_enrolled_again(report.device);
-        let fresh = ModelDevice { first_seen: now, again, ..ModelDevice::default() };
+        let fresh = ModelDevice { first_seen: now, ..ModelDevice::default() };
         let mut device = self.devices.get(&report.device).cloned().unwrap_or(fresh);
-        self.store_volumes(&mut device, self.sender(command, report.device).0, report);
-        if device.again && !device.shared && self.reveals_shared_id(command, report.device) {
-            device.shared = true;
-            self.log(position, command, "id-conflict", "ok", None, None);
-        }
-        let (sender, _, is_replaced) = self.sender(command, report.device);
-        device.writer = Some(sender);
-        self.check_keys(&mut device, sender, report);
+        self.store_volumes(&mut device, report);
+        self.check_keys(&mut device, report);
         let key_ids = report.volumes.iter().flat_map(|volume| volume.recovery_keys.clone());
-        let layout = report.volumes.iter().map(|volume| (volume.volume, volume.clone()));
-        device.layouts.insert(sender, layout.collect());
-        device.key_ids.insert(sender, key_ids.collect());
-        let described = (report.host_name.to_string(), report.users.clone());
-        if device.reported.insert(sender, described).is_none() && !is_replaced {
-            for key in &mut self.keys {
-                let listed = report.volumes.iter().any(|one| one.volume == key.escrow.volume);
-                let inherited = key.importer.is_none() && key.installation != Some(sender);
-                if key.escrow.device == report.device && listed && inherited && key.newest {
-                    (key.rotation_due, key.deferred_at) = (true, None);
-                }
-            }
-        }
+        device.reported = Some((report.host_name.to_string(), key_ids.collect()));
         if let Some(action) = device.track_run(report.run, now) {
             self.log(position, command, action, "ok", None, None);
         }
@@ -298,17 +249,12 @@ impl Model {
         device.last_contact = now;
         self.devices.insert(report.device, device);
         self.remember(command, None, false);
-        Ok(self.reported(command, report))
+        Ok(self.reported(report))
     }
 
     pub(in super::super) fn summary(&self, key: &ModelKey) -> KeySummary {
         let device = &self.devices[&key.escrow.device];
-        let (host_name, users) = match key.installation {
-            Some(id) if device.writer != Some(id) => {
-                device.reported.get(&id).unwrap_or(&key.described).clone()
-            }
-            _ => (device.host_name.clone(), device.users.clone()),
-        };
+        let (host_name, users) = (device.host_name.clone(), device.users.clone());
         let (mount_point, boot_order) = self.name_and_order(key);
         KeySummary {
             mount_point,
@@ -332,27 +278,25 @@ impl Model {
             users,
             device_denied: self.is_key_denied(key),
             device_lost: None,
-            device_shared: device.shared || device.id_conflict_at.is_some(),
+            device_shared: device.id_conflict_at.is_some(),
             imported_by: key.importer.clone(),
         }
     }
 
-    /// An imported key also counts as denied if an installation that may have its drive is.
+    /// An imported key also counts as denied if a device that may have its drive is.
     fn is_key_denied(&self, key: &ModelKey) -> bool {
-        let mut holders = vec![(key.escrow.device, key.installation)];
-        if key.importer.is_some() {
-            let newest = self.keys.iter().rfind(|k| k.escrow.protector == key.escrow.protector);
-            holders.extend(newest.map(|newest| (newest.escrow.device, newest.installation)));
-            for (d, device) in &self.devices {
-                for (id, (host_name, _)) in &device.reported {
-                    let has_name = !host_name.is_empty() && *host_name == key.described.0;
-                    if has_name || device.key_ids[id].contains(&key.escrow.protector) {
-                        holders.push((*d, Some(*id)));
-                    }
-                }
+        let mut holders = vec![key.escrow.device];
+        for (d, device) in self.devices.iter().filter(|_| key.importer.is_some()) {
+            let Some((host_name, key_ids)) = &device.reported else { continue };
+            let has_name = !host_name.is_empty() && *host_name == key.described.0;
+            if has_name || key_ids.contains(&key.escrow.protector) {
+                holders.push(*d);
             }
         }
-        holders.into_iter().any(|(d, id)| self.is_installation_denied(d, id))
+        holders.into_iter().any(|d| self.is_device_denied(d))
+            || key
+                .certificate
+                .is_some_and(|own| self.denied.contains_key(&DenialSubject::Certificate(own)))
     }
 
     pub(super) fn find(

@@ -4,13 +4,8 @@ use super::*;
 use crate::records::record_run_key;
 
 impl Model {
-    /// Stores the volumes of a report. A listed key of another installation stays verified.
-    pub(super) fn store_volumes(
-        &self,
-        device: &mut ModelDevice,
-        sender: Fingerprint,
-        report: &ReportCompliance,
-    ) {
+    /// Stores the volumes of a report.
+    pub(super) fn store_volumes(&self, device: &mut ModelDevice, report: &ReportCompliance) {
         let (before, now) = (device.clone(), Timestamp::from_millis(self.time));
         let last = |device: &ModelDevice, id: VolumeId, run| {
             let (report, at) = device.volumes.get(&id)?.1.as_ref()?;
@@ -22,24 +17,12 @@ impl Model {
             let keys = device.run_keys.entry(id).or_default();
             let has_clones = before.id_conflict_at.is_some();
             record_run_key(keys, previous, (report.run, listed), has_clones, now);
-            let kept = last(device, id, 0).map(|one| one.key).filter(|earlier| {
-                let key = self.keys.iter().rfind(|k| k.escrow.protector == earlier.protector);
-                listed.recovery_keys.contains(&earlier.protector)
-                    && key.is_some_and(|key| key.installation != Some(sender))
-            });
-            let verified_key = listed.verified_key.or(kept);
-            let stored = VolumeCompliance { verified_key, ..listed.clone() };
-            device.volumes.insert(id, (listed.kind, Some((stored, self.time))));
+            device.volumes.insert(id, (listed.kind, Some((listed.clone(), self.time))));
         }
     }
 
     /// Notes which volumes a report omits, and which newest keys it shows to be missing.
-    pub(super) fn check_keys(
-        &mut self,
-        device: &mut ModelDevice,
-        sender: Fingerprint,
-        report: &ReportCompliance,
-    ) {
+    pub(super) fn check_keys(&mut self, device: &mut ModelDevice, report: &ReportCompliance) {
         device.gone = device.volumes.keys().copied().collect();
         for volume in &report.volumes {
             device.gone.remove(&volume.volume);
@@ -52,8 +35,7 @@ impl Model {
                 ProtectorKind::Luks2RecoveryKey => key.importer.is_none(),
                 ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => false,
             };
-            let is_own = key.installation.is_none_or(|owner| owner == sender);
-            key.missing |= has_id && is_own && volume.recovery_keys_complete;
+            key.missing |= has_id && volume.recovery_keys_complete;
             key.missing &= !volume.recovery_keys.contains(&key.escrow.protector);
         }
     }

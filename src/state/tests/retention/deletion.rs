@@ -280,3 +280,37 @@ fn a_hold_on_any_record_of_the_machine_that_has_the_disk_prevents_a_deletion() {
     rig.accept(operator(ROOT), mark(1, Transition::Retire));
     assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionHeld);
 }
+
+#[test]
+fn retention_keeps_a_key_that_an_active_device_reports_and_ends_no_removal() {
+    let mut rig = rig_with_keys();
+    let report = |rig: &mut Rig, p: u8| {
+        let disk = VolumeCompliance {
+            recovery_keys: [protector(p)].into(),
+            ..compliance(1, EncryptionState::Encrypted)
+        };
+        rig.accept(agent(3), CommandBody::ReportCompliance(report_of(3, vec![disk])));
+    };
+    by_both(&mut rig, set("retention.retired_device_days", "100"));
+    report(&mut rig, 2);
+    rig.accept(
+        operator(ROOT),
+        CommandBody::RemoveUser(UserRemoval { device: device(1), user: user("eve") }),
+    );
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    rig.now += 100 * DAY_MS;
+    assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), UNCHANGED);
+    // The key returns during the first waiting period, and not during the second.
+    for listed in [2, 9] {
+        report(&mut rig, 9);
+        rig.now += 100 * DAY_MS;
+        assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), CHANGED);
+        report(&mut rig, listed);
+        wait(&mut rig, 30);
+        step(&mut rig, AdvanceDeletion(device(1)));
+        assert_eq!(has_key(&rig, 2), listed == 2);
+    }
+    let users =
+        query::device_users(rig.store(), device(3), &[], &[], at(rig.now)).unwrap().unwrap();
+    assert!(users[0].entry.is_removed);
+}

@@ -75,13 +75,13 @@ impl Laptop {
     }
 
     fn days(&self, account: &str) -> u32 {
-        let all = query::installations(self.rig.store(), device(1), &[], &[], at(self.rig.now));
-        let mut users = all.unwrap().unwrap().remove(0).users.into_iter();
+        let all = query::device_users(self.rig.store(), device(1), &[], &[], at(self.rig.now));
+        let mut users = all.unwrap().unwrap().into_iter();
         users.find(|one| one.entry.user.to_string() == account).unwrap().active_days
     }
 
     fn pending(&self) -> Vec<query::PrimaryUserChange> {
-        query::primary_user_changes(self.rig.store(), device(1)).unwrap()
+        Vec::from_iter(query::primary_user_change(self.rig.store(), device(1)).unwrap())
     }
 
     fn is_rotation_due(&self) -> bool {
@@ -167,11 +167,8 @@ fn replacement_is_announced_and_delayed_and_gives_only_the_rotated_key() {
     laptop.work(1, &[EVE]);
     laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserEnding, IVAN)]);
     let (user, replaced) = (user("eve"), Some(user("ivan")));
-    let (installation, due_at) = (installation(), at(laptop.rig.now + 7 * DAY_MS));
-    assert_eq!(
-        laptop.pending(),
-        [query::PrimaryUserChange { installation, user, replaced, due_at }]
-    );
+    let due_at = at(laptop.rig.now + 7 * DAY_MS);
+    assert_eq!(laptop.pending(), [query::PrimaryUserChange { user, replaced, due_at }]);
     laptop.work(6, &[EVE]);
     assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![protector(1)], vec![]]);
     assert!(!laptop.is_rotation_due());
@@ -230,24 +227,6 @@ fn wrong_clock_of_the_servers_adds_no_day_and_shortens_no_delay() {
     }
     laptop.expect(&[(PrimaryUserAnnounced, IVAN)]);
     assert_eq!((laptop.days(IVAN), laptop.keys(IVAN)), (3, vec![]));
-}
-
-#[test]
-fn another_installation_changes_neither_the_primary_user_nor_the_key() {
-    let mut laptop = Laptop::of_ivan();
-    for day in 1..=30 {
-        laptop.pass(DAY_MS);
-        let configured = if day == 30 { vec!["CORP\\olga"] } else { vec![] };
-        let body = report_with(1, &configured, vec![login(EVE, 1, day)]);
-        laptop.rig.send_with(agent(1), issued_certificate(9), day.into(), body).outcome.unwrap();
-        // The first report of an installation on the same disk rotates the key.
-        if day == 1 {
-            laptop.rig.escrow(escrow_of(1, 1, 2, 1, 2));
-        }
-    }
-    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserBegan, EVE)]);
-    assert!(!laptop.is_rotation_due());
-    assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![protector(2), protector(1)], vec![]]);
 }
 
 #[test]

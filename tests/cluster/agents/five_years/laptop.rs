@@ -18,7 +18,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-use crate::agents::shared_id::FAKE_IDS_SCRIPT;
+use crate::agents::firmware::FAKE_IDS_SCRIPT;
 use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{
     CommandOutput, FAKETIME, Harness, WAIT_TIMEOUT, operator, set_clock, write_file,
@@ -44,7 +44,7 @@ const SELF_SERVICE_NODE: u64 = 1;
 
 pub(super) struct Laptop {
     pub(super) machine: Machine,
-    /// The device id, which is the UUID of the current mainboard.
+    /// The device id of the last enrolment.
     pub(super) id: String,
     second_administrator: IssuedPaths,
     provider: TestProvider,
@@ -132,9 +132,8 @@ impl Laptop {
         self.set_day(self.day);
     }
 
-    pub(super) fn install_mainboard(&mut self, serial_number: &str) {
-        self.id = Uuid::new_v4().to_string();
-        write_file(&self.machine.dir.join("product_uuid"), self.id.as_bytes());
+    pub(super) fn install_mainboard(&self, serial_number: &str) {
+        write_file(&self.machine.dir.join("product_uuid"), Uuid::new_v4().to_string().as_bytes());
         write_file(&self.machine.dir.join("product_serial"), serial_number.as_bytes());
     }
 
@@ -171,13 +170,14 @@ impl Laptop {
         command
     }
 
-    pub(super) async fn enrol(&self, group: &str) {
+    pub(super) async fn enrol(&mut self, group: &str) {
         let token = self.file(&format!("token-{}", self.day));
         self.admin(&format!("device group create {group}")).await.assert_code(0);
         let create = format!("token create --group {group} --count 1 --out {token}");
         self.admin(&create).await.assert_code(0);
         let (harness, enrol) = (self.harness(), ["enrol", &token]);
         harness.run_as(&mut self.agent_command(), &harness.agent, &enrol, "").await.assert_code(0);
+        self.id = self.machine.device().to_string();
     }
 
     pub(super) async fn boot(&mut self) {

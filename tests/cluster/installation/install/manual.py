@@ -306,7 +306,7 @@ def restore(browser, disk):
     rig.wait_for("a scheduled backup of the restored cluster", lambda: set(BACKUPS.glob("*.backup")) - before)
     hosts["the laptop"].run("holdfast-agent report")
     administer("token create --group laptops --count 1 --out setup.toml")
-    sh("holdfast device enrol --addr keys3.example.org:7401 --ca pki/node-ca.pem --token-file setup.toml --out device --device $(cat /proc/sys/kernel/random/uuid)")
+    sh("holdfast device enrol --addr keys3.example.org:7401 --ca pki/node-ca.pem --token-file setup.toml --out device")
     print("the restored cluster has three unsealed voters, portals, enrolment, a feed and backups\n")
 
 

@@ -1,4 +1,4 @@
-//! Tests that a key belongs to the installation that escrowed it, whatever other installations
+//! Tests that a key belongs to the device that escrowed it, whatever other devices
 //! claim.
 
 use holdfast_core::domain::*;
@@ -42,6 +42,12 @@ impl Site {
     fn enrol(&mut self, token: u8, d: u8, certificate: u8) -> Agent {
         expect_enrolled(self.rig.run(node(1), enrol_of(token, d, certificate, certificate)));
         (d, issued_certificate(certificate))
+    }
+
+    /// Enrols device `d` with the firmware UUID of Alice's laptop.
+    fn enrol_on_laptop(&mut self, token: u8, d: u8) -> Agent {
+        expect_enrolled(self.rig.run(node(1), enrol_on(firmware(1), token, d, d)));
+        (d, issued_certificate(d))
     }
 
     fn send(&mut self, (d, certificate): Agent, body: CommandBody) -> Outcome {
@@ -108,10 +114,10 @@ impl Site {
     }
 }
 
-/// Returns a site at which Alice's installation of device 1 has escrowed key 1.
+/// Returns a site at which Alice's device of device 1 has escrowed key 1.
 fn with_alice() -> (Site, Agent) {
     let mut site = Site::new();
-    let alice = site.enrol(BERLIN, 1, 0x11);
+    let alice = site.enrol_on_laptop(BERLIN, 1);
     site.set_up(alice, "alice", 1);
     (site, alice)
 }
@@ -126,79 +132,51 @@ fn of_configured_ca(certificate: u8) -> Agent {
 }
 
 #[test]
-fn a_second_enrolment_gets_no_earlier_key_and_does_not_change_its_users() {
+fn an_impostor_with_the_firmware_uuid_changes_nothing_and_gets_nothing() {
     let (mut site, _) = with_alice();
-    let mallory = site.enrol(PARIS, 1, 0x22);
-    site.report(mallory, "mallory", 1);
-    assert!(!site.self_service("mallory", 1));
-    assert!(site.self_service("alice", 1));
-    assert_eq!(site.key(1).summary.users, [user("alice")]);
-    let hiding = CommandBody::Escrow(escrow_of(1, 1, 1, 1, 9));
-    assert_eq!(site.send(mallory, hiding), Err(Rejection::ForeignVolume));
-}
-
-#[test]
-fn a_second_enrolment_moves_no_key_into_a_group_or_out_of_one() {
-    let (mut site, alice) = with_alice();
-    let mallory = site.enrol(PARIS, 1, 0x22);
+    let record = |site: &Site| (query::device(site.rig.store(), device(1)).unwrap(), site.key(1));
+    let before = record(&site);
+    let mallory = site.enrol_on_laptop(PARIS, 2);
     site.set_up(mallory, "mallory", 2);
-    site.enrol(BOARD, 1, 0x33);
-    assert!(site.self_service("alice", 1), "the key is not under dual control");
-    assert_eq!(site.help_desk(BERLIN_DESK, 1), Ok(()));
-    assert_eq!(site.help_desk(PARIS_DESK, 2), Ok(()));
-    site.set_up(alice, "alice", 4);
-    for (who, p) in [(PARIS_DESK, 1), (PARIS_DESK, 4), (BERLIN_DESK, 2)] {
-        assert_eq!(site.help_desk(who, p), Err(Rejection::OutsideGroups), "{who} {p}");
-        assert_eq!(site.rig.refuse(operator(who), request_approval(p)), Rejection::OutsideGroups);
+    site.enrol_on_laptop(BOARD, 3);
+    assert_eq!(record(&site), before);
+    let hiding = CommandBody::Escrow(escrow_of(2, 1, 1, 0, 9));
+    assert_eq!(site.send(mallory, hiding), Err(Rejection::ForeignVolume));
+    assert!(!site.self_service("mallory", 1) && !site.self_service("alice", 2));
+    assert!(site.self_service("alice", 1) && site.self_service("mallory", 2));
+    for (who, own, other) in [(BERLIN_DESK, 1, 2), (PARIS_DESK, 2, 1)] {
+        assert_eq!(site.help_desk(who, own), Ok(()));
+        assert_eq!(site.help_desk(who, other), Err(Rejection::OutsideGroups));
     }
-    let search = CommandBody::FindKeys(FindQuery::Device(device(1)));
-    let Accepted::Found { keys, .. } = site.rig.accept(operator(PARIS_DESK), search) else {
-        panic!("a search finds keys");
-    };
-    let scope = reach(&["paris"]);
-    assert_eq!(
-        keys,
-        query::key_history(site.rig.store(), device(1), None, None, 9, &scope).unwrap()
-    );
-    assert_eq!(keys.iter().map(|key| key.protector).collect::<Vec<_>>(), [protector(2)]);
-    // Only an administrator extends a group to all keys of a device.
-    site.rig.accept(operator(ROOT), add_to_group(1, "paris"));
-    // The device is now under dual control, so the change is held as pending.
-    site.rig.now += limits::CHANGE_DELAY_MS;
-    site.rig.accept(node(1), CommandBody::ApplyDueChanges);
-    assert_eq!(site.help_desk(PARIS_DESK, 1), Ok(()));
+    let (found, _) = site.rig.find(FindQuery::Term(term(&firmware(1).to_string())));
+    assert_eq!(found.len(), 2, "the UUID finds the keys of both devices");
 }
 
 #[test]
-fn an_enrolment_does_not_undo_the_removal_from_a_group_or_end_dual_control() {
-    let (mut site, _) = with_alice();
-    site.rig.accept(operator(ROOT), remove_from_group(1, "berlin"));
-    site.enrol(BERLIN, 1, 0x22);
-    assert_eq!(site.help_desk(BERLIN_DESK, 1), Err(Rejection::OutsideGroups));
-    let first = site.enrol(BOARD, 2, 0x33);
-    site.set_up(first, "bob", 2);
-    let second = site.enrol(PARIS, 2, 0x44);
-    site.set_up(second, "bob", 3);
-    for p in [2, 3] {
-        assert_eq!(site.help_desk(HUGO, p), Err(Rejection::ApprovalRequired));
-        assert!(!site.self_service("bob", p));
+fn a_firmware_uuid_passes_on_restrictions_unless_it_is_a_placeholder() {
+    // A record without a firmware UUID has its id as one.
+    let of_id = FirmwareUuid::new(device(9).uuid());
+    let placeholder = "03000200-0400-0500-0006-000700080009".parse().unwrap();
+    for (earlier, uuid, inherits) in [
+        (enrol_on(firmware(1), BOARD, 1, 1), firmware(1), true),
+        (register(9, "board"), of_id, true),
+        (enrol_on(placeholder, BOARD, 1, 1), placeholder, false),
+    ] {
+        let mut site = Site::new();
+        let by = if matches!(earlier, CommandBody::Enrol(_)) { node(1) } else { operator(ROOT) };
+        site.rig.accept(by, earlier);
+        site.rig.accept(node(1), enrol_on(uuid, PARIS, 2, 2));
+        site.set_up((2, issued_certificate(2)), "bob", 2);
+        assert_eq!(
+            site.help_desk(PARIS_DESK, 2).err(),
+            inherits.then_some(Rejection::ApprovalRequired)
+        );
+        assert_eq!(site.self_service("bob", 2), !inherits);
     }
 }
 
 #[test]
-fn the_users_of_a_reinstalled_machine_do_not_get_each_others_keys() {
-    let (mut site, alice) = with_alice();
-    let bob = site.enrol(BERLIN, 1, 0x22);
-    site.set_up(bob, "bob", 2);
-    assert!(!site.self_service("bob", 1));
-    // The replaced certificate is still valid.
-    site.report(alice, "alice", 2);
-    assert!(!site.self_service("alice", 2));
-    assert!(site.self_service("bob", 2));
-}
-
-#[test]
-fn a_renewal_continues_the_installation_and_its_new_users_get_its_next_key() {
+fn a_renewal_continues_the_device_and_its_new_users_get_its_next_key() {
     let (mut site, alice) = with_alice();
     site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
     let renewed = (1, issued_certificate(0x12));
@@ -214,63 +192,26 @@ fn a_renewal_continues_the_installation_and_its_new_users_get_its_next_key() {
 }
 
 #[test]
-fn a_report_response_omits_unlisted_volumes_of_other_installations() {
-    let (mut site, alice) = with_alice();
-    site.help_desk(BERLIN_DESK, 1).unwrap();
-    let eve = site.enrol(PARIS, 1, 0x22);
-    let volumes_in = |response: Accepted| {
-        let Accepted::Reported { rotation_due, newest, .. } = response else {
-            panic!("{response:?}");
-        };
-        (rotation_due, newest.into_iter().map(|(volume, _)| volume).collect::<Vec<_>>())
-    };
-    assert_eq!(volumes_in(site.report(eve, "eve", 2)), (vec![], vec![volume(2)]));
-    // A repeated request reveals no more than the first.
-    site.requests -= 1;
-    assert_eq!(volumes_in(site.report(eve, "eve", 2)), (vec![], vec![volume(2)]));
-    // The installation that escrowed the key gets its status even while the volume is absent.
-    let own = volumes_in(site.report(alice, "alice", 3));
-    assert_eq!(own, (vec![volume(1)], vec![volume(1), volume(3)]));
+fn all_certificates_of_the_configured_ca_for_one_id_are_one_device() {
+    let mut site = Site::new();
+    site.set_up(of_configured_ca(0x11), "alice", 1);
+    assert_eq!(site.rig.refuse(node(1), enrol_of(PARIS, 1, 2, 2)), Rejection::DeviceIdTaken);
+    site.send(of_configured_ca(0x12), renew_of(1, 0x13, 0x13, 0)).unwrap();
+    site.set_up(of_configured_ca(0x14), "alice", 2);
+    assert!(!site.key(1).summary.rotation_due);
+    assert!(site.self_service("alice", 1) && site.self_service("alice", 2));
 }
 
 #[test]
-fn a_machine_that_enrols_again_with_the_same_disk_rotates_its_key() {
+fn the_configured_ca_is_refused_for_enrolled_devices_and_the_reserved_range() {
     let (mut site, _) = with_alice();
-    let again = site.enrol(BERLIN, 1, 0x22);
-    let Accepted::Reported { rotation_due, .. } = site.report(again, "alice", 1) else {
-        panic!("a report is answered");
-    };
-    assert_eq!(rotation_due, [volume(1)]);
-    site.send(again, CommandBody::Escrow(escrow_of(1, 1, 2, 1, 2))).unwrap();
-    assert!(site.self_service("alice", 2));
-}
-
-#[test]
-fn an_enrolment_over_a_certificate_of_the_configured_ca_is_audited_and_counted() {
-    let mut site = Site::new();
-    site.set_up(of_configured_ca(0x11), "alice", 1);
-    let mallory = site.enrol(PARIS, 1, 0x22);
-    assert_eq!(site.rig.last_audit().action, AuditAction::EnrolAgain);
-    assert_eq!(site.rig.machine.meta().enrolled_again, 1);
-    site.report(mallory, "mallory", 1);
-    assert!(!site.self_service("mallory", 1) && site.self_service("alice", 1));
-    // A renewal would merge the two installations.
-    let renewal = site.send(of_configured_ca(0x11), renew_of(1, 0x12, 0x12, 0));
-    assert_eq!(renewal, Err(Rejection::UnknownCertificate));
-}
-
-#[test]
-fn a_certificate_of_the_configured_ca_does_not_renew_into_an_earlier_enrolment() {
-    let mut site = Site::new();
-    let mallory = site.enrol(PARIS, 1, 0x22);
-    site.set_up(of_configured_ca(0x11), "alice", 1);
-    site.send(of_configured_ca(0x11), renew_of(1, 0x12, 0x12, 0)).unwrap();
-    assert_eq!(site.rig.last_audit().action, AuditAction::EnrolAgain);
-    site.set_up((1, issued_certificate(0x12)), "alice", 2);
-    site.report(mallory, "mallory", 1);
-    for p in [1, 2] {
-        assert!(!site.self_service("mallory", p) && site.self_service("alice", p));
-        assert_eq!(site.help_desk(PARIS_DESK, p), Err(Rejection::OutsideGroups));
+    for id in [device(1), DeviceId::assigned(token_id(1), &[7; 65]), DeviceId::of_name("pc-1")] {
+        let report = CommandBody::ReportCompliance(ReportCompliance {
+            device: id,
+            ..report_of(1, Vec::new())
+        });
+        let sent = site.rig.send_with(Actor::Agent(id), of_configured_ca(9).1, 99, report);
+        assert_eq!(sent.outcome, Err(Rejection::DeviceIdTaken));
     }
 }
 
@@ -289,21 +230,9 @@ fn a_denied_device_has_no_self_service_and_the_help_desk_is_warned() {
 }
 
 #[test]
-fn many_enrolments_do_not_hide_the_denial_of_a_renewed_certificate() {
-    let (mut site, alice) = with_alice();
-    site.send(alice, renew_of(1, 0x12, 0x12, 0)).unwrap();
-    let renewed = DenialSubject::Certificate(issued_certificate(0x12).unwrap().fingerprint);
-    site.rig.accept(operator(ROOT), deny(&renewed.to_string()));
-    for _ in 0..=limits::MAX_REPLACED_ENROLMENTS {
-        site.enrol(PARIS, 1, 0x22);
-    }
-    assert!(!site.self_service("alice", 1));
-}
-
-#[test]
 fn denying_an_attackers_certificate_leaves_the_victims_self_service_alone() {
     let (mut site, _) = with_alice();
-    let (_, mallory) = site.enrol(PARIS, 1, 0x22);
+    let (_, mallory) = site.enrol_on_laptop(PARIS, 2);
     let subject = DenialSubject::Certificate(mallory.unwrap().fingerprint);
     site.rig.accept(operator(ROOT), deny(&subject.to_string()));
     assert!(site.self_service("alice", 1));
@@ -339,60 +268,22 @@ fn a_merge_gives_no_self_service_and_can_be_reverted() {
 }
 
 #[test]
-fn a_merge_gives_no_group_access_if_several_installations_have_used_the_id() {
-    let (mut site, _) = with_alice();
-    site.import(6);
-    let mallory = site.enrol(PARIS, 1, 0x22);
-    site.report(mallory, "mallory", 6);
-    site.merge(1);
-    site.import(8);
-    for p in [6, 8] {
-        assert_eq!(site.help_desk(PARIS_DESK, p), Err(Rejection::OutsideGroups));
-    }
-}
-
-#[test]
 fn a_merge_that_gives_dual_control_keys_to_another_group_is_pending() {
     let (mut site, _) = with_alice();
     site.import(6);
     let imported = DeviceId::of_name("pc-1");
-    let mark = CommandBody::AddToGroup {
-        device: imported,
-        group: group_name("board"),
-        installation: None,
-    };
+    let mark = CommandBody::AddToGroup { device: imported, group: group_name("board") };
     site.rig.accept(operator(ROOT), mark);
     let merge = CommandBody::MergeDevice { old: imported, new: device(1), automatic: false };
     assert!(matches!(site.rig.accept(operator(ROOT), merge), Accepted::Held(_)));
 }
 
 #[test]
-fn making_an_id_shared_does_not_end_dual_control_for_the_real_machine() {
-    let mut site = Site::new();
-    site.rig.accept(operator(ROOT), add_to_group(1, "board"));
-    for mallory in [site.enrol(PARIS, 1, 0x22), site.enrol(PARIS, 1, 0x33)] {
-        site.report(mallory, "mallory", 9);
-    }
-    assert_eq!(site.rig.refuse(node(1), enrol_of(BERLIN, 1, 1, 1)), Rejection::DeviceIdShared);
-    let CommandBody::Enrol(enrol) = enrol_of(BERLIN, 2, 0x11, 0x11) else { unreachable!() };
-    site.rig.accept(node(1), CommandBody::Enrol(Enrol { shared_id: Some(device(1)), ..enrol }));
-    site.set_up((2, issued_certificate(0x11)), "alice", 1);
-    assert_eq!(site.help_desk(BERLIN_DESK, 1), Err(Rejection::ApprovalRequired));
-    assert_eq!(site.help_desk(PARIS_DESK, 1), Err(Rejection::OutsideGroups));
-    // Naming the shared id adds no known device to its groups.
-    let bob = site.enrol(BERLIN, 3, 0x44);
-    site.set_up(bob, "bob", 3);
-    let CommandBody::Enrol(enrol) = enrol_of(PARIS, 3, 0x55, 0x55) else { unreachable!() };
-    site.rig.accept(node(1), CommandBody::Enrol(Enrol { shared_id: Some(device(1)), ..enrol }));
-    assert!(site.self_service("bob", 3));
-}
-
-#[test]
-fn self_service_lists_20_keys_of_each_installation() {
+fn self_service_lists_20_keys_of_each_device() {
     let mut site = Site::new();
     let alice = site.enrol(BERLIN, 1, 0x11);
     site.set_up(alice, "alice", 99);
-    let mallory = site.enrol(PARIS, 1, 0x22);
+    let mallory = site.enrol(PARIS, 2, 0x22);
     for p in 1..=21 {
         site.set_up(mallory, "alice", p);
     }
@@ -406,11 +297,9 @@ fn self_service_lists_20_keys_of_each_installation() {
 #[test]
 fn enrolling_before_an_import_captures_none_of_its_keys() {
     let mut site = Site::new();
-    let CommandBody::Enrol(enrol) = enrol_of(PARIS, 1, 1, 1) else { unreachable!() };
-    let by_name = CommandBody::Enrol(Enrol { device: DeviceId::of_name("pc-1"), ..enrol });
-    assert_eq!(site.rig.refuse(node(1), by_name), Rejection::DeviceIdTaken);
     // Some sources know the firmware's UUID.
-    let mallory = site.enrol(PARIS, 1, 0x22);
+    site.rig.accept(node(1), enrol_on(FirmwareUuid::new(device(1).uuid()), PARIS, 2, 2));
+    let mallory = (2, issued_certificate(2));
     site.report(mallory, "mallory", 6);
     site.rig.accept(operator(MIA), CommandBody::ImportKeys(vec![imported(device(1), 6, 6)]));
     site.rig.accept(operator(MIA), CommandBody::Escrow(escrow_of(1, 8, 8, 0, 8)));
@@ -430,16 +319,15 @@ fn an_imported_key_is_under_dual_control_if_a_device_with_its_name_or_its_id_is(
         let laptop = site.enrol(BOARD, d, 0x11);
         site.report(laptop, "alice", reported);
         assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
-        // Another installation cannot withdraw the claim.
-        let mallory = site.enrol(PARIS, d, 0x22);
+        // A later report does not withdraw the claim.
         let other = ReportCompliance { host_name: name("other"), ..report_of(d, Vec::new()) };
-        site.send(mallory, CommandBody::ReportCompliance(other)).unwrap();
+        site.send(laptop, CommandBody::ReportCompliance(other)).unwrap();
         assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
     }
 }
 
 #[test]
-fn the_first_64_former_claims_of_an_installation_are_kept() {
+fn the_first_64_former_claims_of_a_device_are_kept() {
     for (earlier_names, expected) in [(63, Err(Rejection::ApprovalRequired)), (64, Ok(()))] {
         let mut site = Site::new();
         site.import(6);

@@ -1,18 +1,18 @@
-//! Tests of volumes that have the keys of another installation.
+//! Tests of volumes that have the keys of another system.
 
 use super::*;
 use crate::bitlocker::fake::{FakeProtector, FakeWindows, NUMERICAL_PASSWORD};
 use crate::other_keys::OtherOwner;
 
 #[tokio::test]
-async fn volume_of_another_installation_is_changed_only_on_an_order() {
+async fn volume_of_another_system_is_changed_only_on_an_order() {
     let (fs, world) = (disk(), World::new());
     let mut owner = start(&disk(), &world);
     let key = round(&mut owner).await.key_id.unwrap();
     let slots = world.0.lock().slots.clone();
     let mut second = start(&fs, &world);
     let assert_left = async |second: &mut TestReconciler, owner| {
-        assert_eq!(round(second).await.waiting, WaitReason::OtherInstallation(owner));
+        assert_eq!(round(second).await.waiting, WaitReason::OtherSystem(owner));
         let inner = world.0.lock();
         assert!(inner.slots == slots && inner.current.get() == 1);
     };
@@ -29,7 +29,7 @@ async fn volume_of_another_installation_is_changed_only_on_an_order() {
     drop(second);
     assert_protected(&world, &round(&mut start(&fs, &world)).await);
     let slots = world.0.lock().slots.clone();
-    assert!(matches!(round(&mut owner).await.waiting, WaitReason::OtherInstallation(_)));
+    assert!(matches!(round(&mut owner).await.waiting, WaitReason::OtherSystem(_)));
     assert_eq!(world.0.lock().slots, slots, "the first owner does not take the volume back");
 }
 
@@ -44,7 +44,7 @@ async fn bitlocker_volume_of_a_second_windows_is_left_unchanged() {
     }
     let mut reconciler = bitlocker::start(&disk(), &windows, &servers);
     let reports = reconciler.round(&[Path::new("C:"), Path::new("D:")]).await.unwrap();
-    assert_eq!(reports[1].waiting, WaitReason::OtherInstallation(OtherOwner::Unconfirmed));
+    assert_eq!(reports[1].waiting, WaitReason::OtherSystem(OtherOwner::Unconfirmed));
     windows.with("D:", |volume| assert_eq!(volume.passwords(), [password]));
     // The system volume came from an image, or Windows was installed into it again.
     windows.with("C:", |volume| assert_eq!(volume.passwords(), [servers.0.lock().disclosed()]));

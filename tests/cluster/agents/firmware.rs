@@ -70,24 +70,15 @@ async fn machines_with_the_same_firmware_uuid_become_separate_devices() {
     let (one, two) = (SharedUuidMachine::new(&fleet, "one"), SharedUuidMachine::new(&fleet, "two"));
     for twin in [&one, &two] {
         twin.run(&enrol).await.assert_code(0);
-        assert_eq!(twin.report().await, UUID);
     }
-    // So far, this could be one machine whose older system was restored. The next report from the
-    // second machine rules that out.
-    assert_eq!(one.report().await, UUID);
-    let own = [two.report().await, one.report().await];
+    let own = [one.report().await, two.report().await];
     assert!(own[0] != own[1] && !own.contains(&UUID.to_owned()), "{own:?}");
-    assert_eq!([two.report().await, one.report().await], own, "and so it stays");
-    assert_eq!(devices(&fleet, &[]).await.len(), 2, "the shared record is retired");
-    let devices = devices(&fleet, &["--state", "retired"]).await;
-    let shared = devices.iter().filter(|device| device["shared"] == true);
-    let shared: Vec<_> = shared.map(|device| device["device_id"].as_str().unwrap()).collect();
-    assert_eq!((devices.len(), &shared[..]), (1, &[UUID][..]));
-    assert!(fleet.audit_records("id-conflict").await.contains(UUID));
+    assert_eq!([one.report().await, two.report().await], own, "and so it stays");
 
-    // A further machine is informed of the conflict before it adopts the shared id.
-    let three = SharedUuidMachine::new(&fleet, "three");
-    three.run(&enrol).await.assert_code(0);
-    let third = three.report().await;
-    assert!(third != UUID && !own.contains(&third), "{third}");
+    // A copy of the disk with another machine id does not act as the original.
+    write_file(&two.1.join("machine-id"), uuid::Uuid::new_v4().simple().to_string().as_bytes());
+    assert_ne!(two.run(&["report"]).await.code(), 0);
+    two.run(&enrol).await.assert_code(0);
+    assert!(!own.contains(&two.report().await));
+    assert_eq!(devices(&fleet, &["--search", UUID, "--state", "active"]).await.len(), 3);
 }

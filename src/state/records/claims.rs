@@ -1,0 +1,92 @@
+//! What a device claims about itself, and the index by which such claims are found.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{ProtectorId, RequestId, Text, User};
+use sha2::{Digest as _, Sha256};
+
+use super::users::DeviceUsers;
+
+/// The users of a device and its other indexed claims. They are stored apart from the device's
+/// record, which every check-in rewrites.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct DeviceClaims {
+    pub(crate) host_name: Text,
+    /// The users that the device reported, and that administrators assigned.
+    pub(crate) users: DeviceUsers,
+    /// The ids of the recovery keys that the device reported on its volumes, including keys
+    /// that it did not escrow.
+    pub(crate) recovery_keys: BTreeSet<ProtectorId>,
+    /// The host names and the ids of imported keys that the device no longer reports. They
+    /// stay in the claims index, so that a report cannot end the restrictions of an imported key.
+    pub(crate) former_claims: BTreeSet<Claim>,
+    /// The last change of unlock methods that the device reported.
+    pub(crate) last_unlock_change: Option<LastUnlockChange>,
+}
+
+/// The last change of unlock methods that a device reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct LastUnlockChange {
+    /// The id of the request. A device may repeat it after weeks offline, when the table of
+    /// remembered requests has long forgotten it.
+    pub(crate) request: RequestId,
+    /// The day of the report, counted from the Unix epoch. It is only compared for equality, so a
+    /// clock that was wrong needs no correction.
+    pub(crate) day: u64,
+    /// The number of changes of which the users were notified on that day.
+    pub(crate) notifications: u32,
+}
+
+impl DeviceClaims {
+    /// Returns this device's entries in the claims index: one for each user, recovery key id
+    /// and host name that it reported.
+    pub(crate) fn claims(&self) -> BTreeSet<Claim> {
+        let users = self.users.entries.iter().map(|entry| Claim::user(&entry.user));
+        let keys = self.recovery_keys.iter().copied().map(Claim::key);
+        let former = self.former_claims.iter().copied();
+        users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(former).collect()
+    }
+}
+
+/// A hash of a user, host name or recovery key id that a device reports, used as an index
+/// key. Any device can claim anything, so claims are used to find records and to restrict access,
+/// and never to grant it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Claim(pub(crate) [u8; 16]);
+
+impl Claim {
+    /// Returns the index hash under which devices that have this user are found. It ignores
+    /// case as [`User::is_same`] does. It also ignores the domain, so that the index does not depend
+    /// on the setting `user.domains`.
+    pub(crate) fn user(user: &User) -> Self {
+        Self::new(b"user", user.name().to_ascii_lowercase().as_bytes())
+    }
+
+    /// Returns the index hash under which devices that report this host name are found,
+    /// ignoring its domain and case; `None` for an empty name.
+    pub(crate) fn host_name(name: &Text) -> Option<Self> {
+        let short = name.as_str().split('.').next().filter(|short| !short.is_empty())?;
+        Some(Self::new(b"host", short.to_ascii_lowercase().as_bytes()))
+    }
+
+    /// Returns the index hash under which devices that report a recovery key with this id are
+    /// found. It starts with the id's first eight digits, so that a search by prefix finds it too.
+    pub(crate) fn key(id: ProtectorId) -> Self {
+        let mut claim = Self::new(b"key ", id.as_bytes());
+        claim.0.iter_mut().zip(id.prefix().as_bytes()).for_each(|(byte, digits)| *byte = *digits);
+        claim
+    }
+
+    /// Returns the index hash under which a search finds the devices that have this host name or
+    /// serial number. It ignores case, and everything from the first dot on.
+    pub(crate) fn search(text: &str) -> Self {
+        Self::new(b"find", text.split('.').next().unwrap_or_default().to_lowercase().as_bytes())
+    }
+
+    fn new(kind: &[u8; 4], value: &[u8]) -> Self {
+        let hash = Sha256::new().chain_update(kind).chain_update(value).finalize();
+        let mut bytes = [0; 16];
+        bytes.iter_mut().zip(hash).for_each(|(byte, hashed)| *byte = hashed);
+        Self(bytes)
+    }
+}
