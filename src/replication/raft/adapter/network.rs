@@ -21,7 +21,7 @@ use tokio::time::error::Elapsed;
 use tonic::{Request, Status};
 
 use super::chunks::{send_chunks, wait_for_send_error};
-use super::outgoing::{InFlightTracker, piggyback_commits};
+use super::outgoing::{InFlightTracker, piggyback_commits, retry_probe};
 use super::types::{TypeConfig, Vote, position};
 use super::wire::{
     append_result_from_wire, append_to_wire, log_id_to_wire, sanitise_response_vote,
@@ -50,7 +50,8 @@ impl Network {
     }
 
     fn connection(&self, node: &Member, class: ConnectionClass) -> Connection {
-        Connection { peers: self.peers.clone(), member: node.clone(), class, heartbeats: None }
+        let (peers, member) = (self.peers.clone(), node.clone());
+        Connection { peers, member, class, heartbeats: None, has_probed: false }
     }
 }
 
@@ -77,6 +78,8 @@ pub(crate) struct Connection {
     class: ConnectionClass,
     /// The heartbeat stream. Opened by the first heartbeat and dropped when a heartbeat fails.
     heartbeats: Option<HeartbeatStream>,
+    /// Whether the first replication request has been sent.
+    has_probed: bool,
 }
 
 /// A long-lived stream for heartbeats. Every linearizable read waits for a heartbeat response from
@@ -258,8 +261,23 @@ impl Connection {
         }
     }
 
+    /// Sends only the first request of `input`, with retries. Openraft sends any others in its next
+    /// stream.
+    async fn probe(
+        &self,
+        mut input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    ) -> Result<Option<AppendResult<TypeConfig>>, RPCError<TypeConfig>> {
+        self.wait_until_joined().await?;
+        let Some(request) = input.next().await else { return Ok(None) };
+        retry_probe(|| async {
+            let mut answers = self.open_append(futures::stream::iter([request.clone()])).await?;
+            answers.next().await.transpose()
+        })
+        .await
+    }
+
     async fn open_append<'s, S>(
-        &'s mut self,
+        &'s self,
         input: S,
     ) -> Result<
         BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
@@ -405,7 +423,10 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         if self.class == ConnectionClass::Control {
             return std::future::ready(Ok(self.send_heartbeats(input))).boxed();
         }
-        self.open_append(input).boxed()
+        if std::mem::replace(&mut self.has_probed, true) {
+            return self.open_append(input).boxed();
+        }
+        self.probe(input).map(|answer| Ok(futures::stream::iter(answer?.map(Ok)).boxed())).boxed()
     }
 
     async fn vote(

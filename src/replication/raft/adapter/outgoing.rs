@@ -23,6 +23,10 @@ const MIN_BYTES_PER_SECOND: usize = 16 * 1024;
 /// an idle cluster takes this much longer.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(1);
 
+/// How long a leader's first request to a member is retried.
+const PROBE_RETRY_WINDOW: Duration = Duration::from_secs(5);
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(200);
+
 /// Shared tracker of the unanswered requests on one replication stream to a follower.
 #[derive(Debug, Clone)]
 pub(super) struct InFlightTracker(Arc<Mutex<InFlightState>>);
@@ -121,11 +125,42 @@ pub(super) fn piggyback_commits<S: Stream + Unpin>(
     })
 }
 
+/// Repeats a leader's first request to a member until it is answered, for at most five seconds.
+///
+/// Only that request starts at the end of the log. If it fails, openraft bisects the whole log, in
+/// one exchange after another (findings/openraft-failed-first-probe.sh). Across sites, one
+/// lost packet of a new connection would then delay the first commit by ten seconds.
+pub(super) async fn retry_probe<T, E, F>(send: impl Fn() -> F) -> Result<T, E>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let deadline = Instant::now() + PROBE_RETRY_WINDOW;
+    loop {
+        match send().await {
+            Err(_) if Instant::now() < deadline => {}
+            ended => return ended,
+        }
+        tokio::time::sleep(PROBE_RETRY_DELAY).await;
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt as _, stream};
 
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn first_request_is_retried_for_five_seconds() {
+        for (outage_s, expected) in [(0, Ok(0)), (3, Ok(3)), (60, Err(5))] {
+            let started = Instant::now();
+            let send = || async {
+                let now = started.elapsed().as_secs();
+                if now >= outage_s { Ok(now) } else { Err(now) }
+            };
+            assert_eq!(retry_probe(send).await, expected);
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn commit_index_is_piggybacked_on_next_entries_or_sent_after_a_delay() {
