@@ -122,6 +122,7 @@ fn devices_of(body: &CommandBody) -> Vec<DeviceId> {
     match body {
         CommandBody::ChangeDeviceState(change) => vec![change.device],
         CommandBody::AssignUser(change) => vec![change.device],
+        CommandBody::RegisterDevice(new) => vec![new.device],
         CommandBody::MergeDevice { old, new, .. } => vec![*old, *new],
         CommandBody::AddToGroup { device, .. }
         | CommandBody::RemoveFromGroup { device, .. }

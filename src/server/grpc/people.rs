@@ -16,7 +16,7 @@ use super::{decode, encode};
 
 handlers! {
     GrantRole(GrantRoleRequest);
-    RevokeRole(RevokeRoleRequest) => revoke;
+    RevokeRole(RevokeRoleRequest) => replacing;
     ListGrants(ListGrantsRequest) => grants;
     ListCredentials(ListCredentialsRequest) => credentials;
     GetSetupProgress(GetSetupProgressRequest) => setup_progress;
@@ -31,17 +31,6 @@ pub(crate) enum CredentialSearch {
 }
 
 impl Api {
-    async fn revoke(
-        &self,
-        permit: Permit,
-        (request_id, revoke): ChangeRequest,
-    ) -> Result<v1::RevokeRoleResponse, ServiceError> {
-        let (done, replaced_changes) =
-            self.context.replacing_change(&permit, request_id, revoke).await?;
-        let position = Some(encode::position(done.position));
-        Ok(v1::RevokeRoleResponse { changed: done.changed, position, replaced_changes })
-    }
-
     async fn grants(
         &self,
         permit: Permit,

@@ -172,9 +172,15 @@ table! {
 
     AssignUser(change) => V1, Two, Action::UserAssign, of::user_change(change);
     RemoveUser(change) => V1, Alone, Action::UserRemove, of::user_removal(change);
-    AddToGroup { device, group, installation } => V1, TwoIfRestricted(vec![*device]),
-        Action::GroupAdd,
-        (*device, of::group_addition(group, *installation));
+    // A repeated enrolment chooses the group of keys whose restrictions a restore has lost.
+    RegisterDevice(new) => V1,
+        match new.certificate.is_some() && new.group.is_some() {
+            true => Two,
+            false => TwoIfRestricted(vec![new.device]),
+        },
+        Action::DeviceRegister, of::registration(new);
+    AddToGroup { device, group } => V1, TwoIfRestricted(vec![*device]), Action::GroupAdd,
+        (*device, AuditDetails::of(Detail::Group, group));
     RemoveFromGroup { device, group } => V1, TwoIfRestricted(vec![*device]), Action::GroupRemove,
         (*device, AuditDetails::of(Detail::Group, group));
     CreateGroup(group) => V1, Alone, Action::GroupCreate, AuditDetails::of(Detail::Group, group);

@@ -155,13 +155,16 @@ impl<S: Store> Writer<'_, S> {
                 self.notes.push(gain.to_owned());
                 format!("{what} of {}", self.device(change.device)?)
             }
-            CommandBody::AddToGroup { device, group, installation } => {
-                self.notes.extend(installation.map(|id| format!("Installation: {id}")));
-                self.note_key_readers(&[group.clone()].into())?;
-                let policy = policy_from(self.store)?;
-                if !policy.is_some_and(|one| one.policy.requires_dual_control(group)) {
-                    self.notes.push(format!("The group {group} is not under dual control."));
-                }
+            CommandBody::RegisterDevice(new) => {
+                self.notes.extend(new.certificate.map(|hash| {
+                    format!("The holder of the certificate {hash} counts as this device.")
+                }));
+                self.notes.extend(new.firmware_uuid.map(|uuid| format!("Firmware UUID: {uuid}")));
+                new.group.iter().try_for_each(|group| self.note_new_group(group))?;
+                format!("Register {}", self.device(new.device)?)
+            }
+            CommandBody::AddToGroup { device, group } => {
+                self.note_new_group(group)?;
                 format!("Add {} to the group {group}", self.device(*device)?)
             }
             CommandBody::RemoveFromGroup { device, group } => {
@@ -187,8 +190,17 @@ impl<S: Store> Writer<'_, S> {
                 let name = name.as_deref().unwrap_or("any device");
                 format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
             }
+            _ => return self.assignment_or_deletion_title(body),
+        }))
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
+    fn assignment_or_deletion_title(
+        &mut self,
+        body: &CommandBody,
+    ) -> Result<Option<String>, StoreError> {
+        Ok(Some(match body {
             CommandBody::AssignUser(change) => {
-                self.notes.push(format!("Installation: {}", change.installation));
                 if !is_reported(self.store, change)? {
                     self.notes.push("The device has not reported this user.".to_owned());
                 }
@@ -256,6 +268,13 @@ impl<S: Store> Writer<'_, S> {
             }
         }
         Ok(())
+    }
+
+    fn note_new_group(&mut self, group: &GroupName) -> Result<(), StoreError> {
+        if !policy_from(self.store)?.is_some_and(|one| one.policy.requires_dual_control(group)) {
+            self.notes.push(format!("The group {group} is not under dual control."));
+        }
+        self.note_key_readers(&[group.clone()].into())
     }
 
     /// Notes who gains access to the keys of a device that joins these groups.

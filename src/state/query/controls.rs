@@ -3,7 +3,7 @@
 use holdfast_core::domain::ApprovalId;
 
 use super::{
-    SCAN_RECORDS, Source, decode_records, installation_from, key_successor, keys, read_record,
+    SCAN_RECORDS, Source, claims_from, decode_records, key_successor, keys, read_record,
     user_domains_from,
 };
 use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
@@ -80,11 +80,10 @@ pub fn pending_changes(
     pending_changes_from(store, after_id, limit)
 }
 
-/// Returns true if the installation has reported the user, in any spelling.
+/// Returns true if the device has reported the user, in any spelling.
 pub(super) fn is_reported(source: &impl Source, change: &UserChange) -> Result<bool, StoreError> {
     let domains = user_domains_from(source)?;
-    let installation = installation_from(source, change.device, change.installation)?;
-    let mut entries = installation.into_iter().flat_map(|one| one.users.entries);
+    let mut entries = claims_from(source, change.device)?.users.entries.into_iter();
     Ok(entries.any(|entry| {
         (entry.is_configured || entry.last_login.is_some())
             && (entry.user.is_same(&change.user)

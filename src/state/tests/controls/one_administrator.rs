@@ -90,6 +90,12 @@ fn command(rig: &Rig, (kind, _, a, b): Step) -> CommandBody {
         19 => CommandBody::DeleteDevice { device: device(d), reason: name("x") },
         20 => crate::tests::erasure::erase("eve", &[own(a)]),
         21 => CommandBody::ImportKeys(vec![imported(device(d), RESTRICTED[pick % 4], 9)]),
+        22 => CommandBody::RegisterDevice(Registration {
+            device: device(d),
+            group: Some(group_name(group)),
+            certificate: (a > b).then(|| fingerprint(b)),
+            firmware_uuid: None,
+        }),
         _ => CommandBody::ApproveChange(meta.changes_proposed.saturating_sub(u64::from(a % 2))),
     }
 }
@@ -185,6 +191,6 @@ fn the_same_attacker_succeeds_in_standard_mode() {
 
 #[test]
 fn removing_the_colleague_and_waiting_does_not_end_dual_control() {
-    let steps = [2, 3, 8, 7, 28, 22].map(|kind| (kind, 0, 2, 0));
+    let steps = [2, 3, 8, 7, 28, 23].map(|kind| (kind, 0, 2, 0));
     assert!(!succeeds(cluster(Mode::TwoPerson, true), &steps));
 }
