@@ -282,7 +282,7 @@ fn retention_keeps_a_key_that_an_active_device_reports_and_ends_no_removal() {
         };
         rig.accept(agent(3), CommandBody::ReportCompliance(report_of(3, vec![disk])));
     };
-    by_both(&mut rig, set("retention.retired_device_days", "100"));
+    rig.enact(set("retention.retired_device_days", "100"));
     report(&mut rig, 2);
     rig.accept(
         operator(ROOT),
