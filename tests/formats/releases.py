@@ -137,8 +137,6 @@ def new_installation(devices):
         eventually(Path("cluster/dev.json").exists)
         description = json.loads(Path("cluster/dev.json").read_text())
         Path("cluster.json").write_text(json.dumps({**description, "program": "holdfast"}))
-        holdfast("device", "group", "create", "laptops")
-        holdfast("token", "create", "--group", "laptops", "--count", "1", "--out", "setup.toml")
         Path("agent.toml").write_text(AGENT_CONFIG.format(
             servers=json.dumps(addresses()), node_ca=cluster()["node_ca"], home=HOME, host_name=HOST_NAME))
         yield
@@ -170,6 +168,8 @@ def restored():
 
 def write(archive):
     with new_installation(devices=20):
+        holdfast("device", "group", "create", "laptops")
+        holdfast("token", "create", "--group", "laptops", "--count", "1", "--out", "setup.toml")
         with agent():
             eventually(Path("agent/identity.pem").exists)
             run("holdfast-agent", "protect", "--wait", f"{HOME}/volume.img", stdin="test passphrase\n")

@@ -287,7 +287,7 @@ def write(archive):
     Path("receipts").mkdir()
     # Only the files of the development cluster are used, because its state already has a key.
     with new_installation(devices=0):
-        Path("setup.toml").unlink()
+        pass
     for node in cluster()["nodes"]:
         shutil.rmtree(node["data_dir"])
     with servers(1, 2, 3):
