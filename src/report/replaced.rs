@@ -3,7 +3,7 @@
 //! The match rests on what devices report, so it only fills a list. An administrator decides.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::num::NonZeroU64;
 
 use holdfast_core::domain::{DeviceId, DeviceScope};
 use holdfast_core::report::LineSink;
@@ -12,24 +12,21 @@ use holdfast_state::DeviceState;
 use super::fleet::{Fleet, is_in};
 use super::idle::{at_idle_priority, yield_periodically};
 use super::kinds::line;
-use super::row::Entry;
+use super::row::{Entry, hash_of};
 use super::selection::Filter;
 
 /// The id of each probably replaced device, with that of the newest device of the same machine.
 pub type Replacements = BTreeMap<DeviceId, DeviceId>;
 
-/// Returns the hash of an identifier, which is never zero.
-pub(crate) fn hash_of(text: &str) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    text.to_lowercase().hash(&mut hasher);
-    hasher.finish() | 1
-}
-
 /// Returns the hashes of the identifiers of a device's machine. The name counts only if there is
 /// no other, because different machines often have the same default name.
-fn identifiers(row: Entry<'_>) -> impl Iterator<Item = u64> {
-    let of_text = |text: &str| (!text.is_empty()).then(|| hash_of(text));
-    of_text(row.serial_number()).or_else(|| of_text(row.host_name())).into_iter()
+fn identifiers(row: Entry<'_>) -> impl Iterator<Item = NonZeroU64> {
+    let of_text = |text: &str| (!text.is_empty()).then(|| hash_of(&text.to_lowercase()));
+    let hashes = match [row.firmware, of_text(row.serial_number())] {
+        [None, None] => [of_text(row.host_name()), None],
+        hardware => hardware,
+    };
+    hashes.into_iter().flatten()
 }
 
 impl Fleet {

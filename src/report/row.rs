@@ -1,7 +1,8 @@
 //! The in-memory representation of a device.
 
 use std::borrow::Cow;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::num::NonZeroU64;
 use std::ops::Deref;
 
 use holdfast_core::domain::{
@@ -21,6 +22,8 @@ pub(crate) struct Row {
     pub(crate) first_seen: Timestamp,
     pub(crate) last_contact: Timestamp,
     pub(crate) last_report: Timestamp,
+    /// The hash of the firmware UUID, which takes half the memory of the UUID.
+    pub(crate) firmware: Option<NonZeroU64>,
     /// The index of the device's set of groups in the fleet's list of distinct sets.
     pub(crate) groups: u32,
     /// The index of the device's text in the pool: see [`text_of`].
@@ -53,6 +56,7 @@ impl Row {
             first_seen: Timestamp::default(),
             last_contact: Timestamp::default(),
             last_report: Timestamp::default(),
+            firmware: None,
             groups: 0,
             text: 0,
             attributes: 0,
@@ -76,6 +80,7 @@ impl Row {
             first_seen: device.first_seen,
             last_contact: device.last_contact,
             last_report: device.last_report(),
+            firmware: device.firmware().map(|uuid| hash_of(uuid.as_bytes())),
             id_conflict: device.has_id_conflict(),
             groups,
             text: 0,
@@ -219,6 +224,13 @@ impl<'a> Entry<'a> {
             ..DevicePosture::default()
         }
     }
+}
+
+/// Returns the hash of an identifier of a machine.
+pub(crate) fn hash_of(identifier: &impl Hash) -> NonZeroU64 {
+    let mut hasher = DefaultHasher::new();
+    identifier.hash(&mut hasher);
+    NonZeroU64::MIN | hasher.finish()
 }
 
 /// Returns a user's name without the domain.

@@ -96,6 +96,7 @@ fn text_of(
         field("Device id", device.id),
         field("Host name", &device.host_name),
         field("Serial number", &device.serial_number),
+        field("Firmware UUID", device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default()),
         field("Manufacturer", &device.manufacturer),
         field("Model", &device.model),
         field("Operating system", &device.operating_system),

@@ -5,6 +5,7 @@
 //! restores backups that 0.1.0 has written.
 
 mod devices;
+mod groups;
 
 use std::collections::BTreeSet;
 
@@ -36,7 +37,9 @@ pub struct SharedDevice {
 /// # Errors
 /// Fails if the store fails or a record is corrupt. The store is then unusable.
 pub fn convert(store: &impl Store) -> Result<Conversion, StoreError> {
-    Ok(Conversion { shared_devices: devices::convert(store)? })
+    let shared_devices = devices::convert(store)?;
+    groups::convert(store)?;
+    Ok(Conversion { shared_devices })
 }
 
 /// Calls `change` for each record of a table. The changes are committed page by page, so that the

@@ -117,7 +117,6 @@ pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holde
 pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
 pub use named_groups::groups_of_rules;
-pub(super) use named_groups::{groups_of_rules_from, groups_with_members};
 pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;
 pub(super) use ownership::{

@@ -398,6 +398,7 @@ def check(archive):
             assert answers == key["answers"], f"{name}: {answers} instead of {key['answers']}"
         holdfast("audit", "verify", user="auditor")
         print("no help desk gets a key that it did not get from 0.1.0")
+        assert holdfast("device", "group", "list")["groups"] == ["Finance", "finance", "laptops", "shop"]
         check_devices()
         check_refusals()
     if archive.name == "standard.tar.xz":

@@ -36,3 +36,15 @@ fn device_is_listed_while_it_is_silent_and_its_successor_is_in_scope() {
         assert_replaced(&rig, &[], &[]);
     }
 }
+
+#[test]
+fn firmware_uuid_identifies_a_machine_without_a_serial_number() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), agent_ca(1, 1));
+    rig.accept(operator(ROOT), issue_for(1, group("lab", 9)));
+    for (d, machine) in [(1, 1), (2, 2), (3, 1)] {
+        rig.now += 1;
+        rig.accept(node(1), enrol_on(firmware(machine), 1, d, d));
+    }
+    assert_replaced(&rig, &[], &[(1, 3)]);
+}

@@ -108,7 +108,6 @@ impl<S: Store> Batch<'_, S> {
         devices: u64,
     ) -> RuleResult<Accepted> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
-        self.create_used_groups()?;
         self.apply_restore_safeguards(context, state_time, devices)?;
         Ok(accepted)
     }

@@ -27,16 +27,6 @@ impl<S: Store> Batch<'_, S> {
         Ok(())
     }
 
-    /// Creates the groups that a restored state uses. In 0.1.0, a group needed no record.
-    pub(super) fn create_used_groups(&mut self) -> Result<(), StoreError> {
-        let mut used = crate::query::groups_of_rules_from(&self.txn, &self.meta)?;
-        used.extend(crate::query::groups_with_members(&self.txn)?);
-        for group in &used {
-            self.txn.put(Table::Controls, &keys::group(group), Default::default())?;
-        }
-        Ok(())
-    }
-
     /// Creates a group, unless its name could be mistaken for that of another.
     pub(super) fn create_group(
         &mut self,

@@ -5,11 +5,9 @@ use std::collections::BTreeSet;
 use holdfast_core::domain::{CompliancePolicy, GroupName, PolicyText, SettingGroup, Settings};
 
 use super::{
-    SCAN_RECORDS, Source, decode_records, grants_from, key_successor, pending_changes_from,
-    policy_from, policy_version_from, settings_from, tokens_from,
+    grants_from, pending_changes_from, policy_from, policy_version_from, settings_from, tokens_from,
 };
-use crate::records::DeviceGroups;
-use crate::{CommandBody, StateMeta, Store, StoreError, Table};
+use crate::{CommandBody, StateMeta, Store, StoreError};
 
 impl CommandBody {
     /// Returns the groups that must exist for the command to be accepted.
@@ -44,38 +42,19 @@ fn of_settings(settings: &Settings) -> BTreeSet<GroupName> {
 /// Returns the groups that a usable token, a grant, the policy, dual control, a setting or a
 /// proposed change names.
 pub fn groups_of_rules(store: &impl Store) -> Result<BTreeSet<GroupName>, StoreError> {
-    groups_of_rules_from(store, &StateMeta::load(store)?)
-}
-
-pub(crate) fn groups_of_rules_from(
-    source: &impl Source,
-    meta: &StateMeta,
-) -> Result<BTreeSet<GroupName>, StoreError> {
-    let mut used = of_settings(&settings_from(source, &[SettingGroup::Login])?);
-    let policy = policy_version_from(source, meta.compliance_policy)?;
+    let meta = StateMeta::load(store)?;
+    let mut used = of_settings(&settings_from(store, &[SettingGroup::Login])?);
+    let policy = policy_version_from(store, meta.compliance_policy)?;
     used.extend(policy.iter().flat_map(|policy| of_policy(&policy.text)));
-    used.extend(policy_from(source)?.iter().flat_map(|one| one.policy.parts().dual_control));
-    used.extend(grants_from(source, &[])?.iter().flat_map(|one| one.reach.groups()).cloned());
-    for token in tokens_from(source, None, usize::MAX)? {
+    used.extend(policy_from(store)?.iter().flat_map(|one| one.policy.parts().dual_control));
+    used.extend(grants_from(store, &[])?.iter().flat_map(|one| one.reach.groups()).cloned());
+    for token in tokens_from(store, None, usize::MAX)? {
         if !token.revoked && meta.time < token.expires_at {
             used.insert(token.binding.group);
         }
     }
-    for change in pending_changes_from(source, 0, usize::MAX)? {
+    for change in pending_changes_from(store, 0, usize::MAX)? {
         used.extend(change.command.body.named_groups());
     }
     Ok(used)
-}
-
-/// Returns the groups that have or restrict a device. This reads the groups of all devices.
-pub(crate) fn groups_with_members(source: &impl Source) -> Result<BTreeSet<GroupName>, StoreError> {
-    let (mut used, mut from) = (BTreeSet::new(), Vec::new());
-    loop {
-        let records = source.range(Table::DeviceGroups, &[], &from, SCAN_RECORDS)?;
-        let Some((last, _)) = records.last() else { return Ok(used) };
-        from = key_successor(last);
-        for one in decode_records::<DeviceGroups>(Table::DeviceGroups, &records)? {
-            used.extend(one.groups.into_iter().chain(one.restricting));
-        }
-    }
 }

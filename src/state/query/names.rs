@@ -2,16 +2,17 @@
 //!
 //! Any device can report any name or serial number, so a match never changes or hides a record.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
     DeviceId, DeviceScope, MatchKind, SearchTerm, Text, host_name_matches,
 };
 
+use super::ownership::claimants;
 use super::search::{Candidates, matching_devices};
-use super::{SCAN_RECORDS, device_from, groups_from};
+use super::{SCAN_RECORDS, device_from, groups_from, volume_holders};
 use crate::records::{Claim, Device};
-use crate::{Store, StoreError, Table};
+use crate::{Store, StoreError};
 
 /// The use for which a caller names a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,7 +112,9 @@ impl Device {
         let serial = self.serial_number.as_str();
         let has_same_serial =
             !serial.is_empty() && serial.eq_ignore_ascii_case(other.serial_number.as_str());
+        let has_same_firmware = self.firmware().is_some() && self.firmware() == other.firmware();
         let kinds = [
+            (MatchKind::FirmwareUuid, has_same_firmware),
             (MatchKind::SerialNumber, has_same_serial),
             (MatchKind::HostName, has_same_name),
             (MatchKind::FormerHostName, had_same_name && !has_same_name),
@@ -131,20 +134,25 @@ pub(super) fn similar_records(
     store: &impl Store,
     device: &Device,
 ) -> Result<(Vec<SimilarRecord>, bool), StoreError> {
-    let (mut found, mut truncated) = (BTreeMap::new(), false);
+    let mut lists = Vec::new();
     for text in device.search_texts() {
-        let claim = Claim::search(text.as_str()).0;
-        let entries = store.scan(Table::Claims, &claim, &[], SCAN_RECORDS)?;
-        truncated |= entries.len() == SCAN_RECORDS;
-        let ids = entries.iter().filter_map(|(key, _)| key.get(claim.len()..));
-        for id in ids.filter_map(|id| DeviceId::from_slice(id).ok()).filter(|id| *id != device.id) {
-            if let Some(other) = device_from(store, id)? {
-                let shared = device.shared_identifiers(&other);
-                found.insert(id, SimilarRecord { device: other, shared });
-            }
+        lists.push(claimants(store, Claim::search(text.as_str()), SCAN_RECORDS)?);
+    }
+    if let Some(firmware) = device.firmware() {
+        // A firmware UUID is among the volume holders, unless it is the id of its device.
+        let holders = volume_holders(store, firmware.as_bytes(), SCAN_RECORDS)?;
+        lists.push(holders.into_iter().map(|(_, id)| id).collect());
+        lists.push(vec![DeviceId::new(firmware.uuid())]);
+    }
+    let truncated = lists.iter().any(|ids| ids.len() >= SCAN_RECORDS);
+    let ids: BTreeSet<_> = lists.into_iter().flatten().filter(|id| *id != device.id).collect();
+    let mut found = Vec::new();
+    for id in ids {
+        if let Some(other) = device_from(store, id)? {
+            found.push(SimilarRecord { shared: device.shared_identifiers(&other), device: other });
         }
     }
-    let mut found: Vec<_> = found.into_values().filter(|one| !one.shared.is_empty()).collect();
+    found.retain(|one| !one.shared.is_empty());
     found.sort_by_key(|one| {
         let best = one.shared.first().copied();
         let is = |kind| best == Some(kind);

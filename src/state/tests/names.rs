@@ -75,3 +75,17 @@ fn evidence_names_the_other_records_even_after_a_rename_or_among_many() {
     let (listed, has_more) = others(&rig, 59);
     assert_eq!((listed[0].0, listed.len(), has_more), (device(1), limits::MAX_REPLY_DEVICES, true));
 }
+
+#[test]
+fn evidence_names_a_record_that_shares_only_the_firmware_uuid() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), agent_ca(1, 1));
+    rig.accept(operator(ROOT), issue_for(1, group("lab", 9)));
+    for (d, machine) in [(1, 1), (2, 2), (3, 1)] {
+        rig.now += 1;
+        rig.accept(node(1), enrol_on(firmware(machine), 1, d, d));
+    }
+    let similar = query::device_evidence(rig.store(), device(3)).unwrap().unwrap().similar;
+    let similar: Vec<_> = similar.into_iter().map(|one| (one.device.id, one.shared)).collect();
+    assert_eq!(similar, [(device(1), vec![MatchKind::FirmwareUuid])]);
+}
