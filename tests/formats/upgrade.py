@@ -287,7 +287,7 @@ def write(archive):
     Path("receipts").mkdir()
     # Only the files of the development cluster are used, because its state already has a key.
     with new_installation(devices=0):
-        Path("setup.toml").unlink()
+        pass
     for node in cluster()["nodes"]:
         shutil.rmtree(node["data_dir"])
     with servers(1, 2, 3):
@@ -409,6 +409,7 @@ def check(archive):
             assert answers == key["answers"], f"{name}: {answers} instead of {key['answers']}"
         holdfast("audit", "verify", user="auditor")
         print("no help desk gets a key that it did not get from 0.1.0")
+        assert holdfast("device", "group", "list")["groups"] == ["Finance", "finance", "laptops", "shop"]
         check_devices()
         check_mode(verified["conversion"], has_dual_control=archive.name == "dual-control.tar.xz")
         check_refusals()
