@@ -56,7 +56,12 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     let endpoints = Endpoints::new(options.endpoints.clone());
     let mut connection =
         ClientConnection::new(options.ca.clone(), options.administrator.files.clone(), None, 0);
-    grant(&connection.setup_client(&endpoints)?, &options).await?;
+    let admin = connection.setup_client(&endpoints)?;
+    grant(&admin, &options).await?;
+    let files = options.second_administrator.files.clone();
+    let second =
+        ClientConnection::new(options.ca.clone(), files, None, 0).setup_client(&endpoints)?;
+    enter_two_person_mode(&admin, &second).await.context("switching to two-person mode")?;
     let agent = options.agents.first().context("a workload needs an agent")?;
     let mut connection = ClientConnection::new(options.ca.clone(), agent.files.clone(), None, 0);
     let escrow_key =
@@ -80,6 +85,18 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     Ok(Workload { shared, tasks })
 }
 
+/// Switches the mode, so that proposals and their approvals are exposed to the faults.
+async fn enter_two_person_mode(admin: &Client, second: &Client) -> anyhow::Result<()> {
+    match admin.set_mode(holdfast_core::domain::Mode::TwoPerson).await {
+        Err(error) if error.is_pending() => {
+            let proposal = second.pending_changes().await?.pop().context("no proposal")?;
+            second.approve_change(proposal.change_id).await?;
+        }
+        unchanged => unchanged?,
+    }
+    Ok(())
+}
+
 async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> {
     for operator in &options.help_desk {
         let name = &operator.name;
@@ -92,7 +109,6 @@ async fn grant(admin: &Client, options: &WorkloadOptions) -> anyhow::Result<()> 
     let policy = DisclosurePolicy::new(parts)?;
     let set = admin.set_disclosure_policy(status.revision, &policy).await;
     set.context("setting the disclosure policy")?;
-    // An administrator who is appointed after the first key may not approve a deletion for a week.
     let name = &options.second_administrator.name;
     admin.grant(name, Role::Administrator).await.with_context(|| format!("granting {name}"))?;
     let name = &options.auditor.name;

@@ -128,10 +128,11 @@ async fn mass_recovery_needs_two_administrators_and_lifts_quotas_until_ended() {
     let (mut harness, protector, _, ruth) = start_with_quota().await;
     disclose(&harness, 3, protector, None).await.unwrap();
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
-    let propose = ["key", "mass-recovery", "propose", "--for", "2h", "--reason", "bad update"];
-    let proposed = harness.run(&harness.administrator, &propose).await.assert_code(0);
-    assert!(proposed.stdout().contains("mass-recovery confirm 1"), "{}", proposed.stdout());
-    let confirm = ["key", "mass-recovery", "confirm", "1"];
+    harness.enter_two_person_mode().await;
+    let propose = ["key", "mass-recovery", "start", "--for", "2h", "--reason", "bad update"];
+    let proposed = harness.run(&harness.administrator, &propose).await.assert_code(8);
+    assert!(proposed.stderr().contains("change approve 2"), "{}", proposed.stderr());
+    let confirm = ["approval", "change", "approve", "2"];
     let alone = harness.run(&harness.administrator, &confirm).await.assert_code(5);
     assert!(alone.stderr().contains("SECOND_PERSON_REQUIRED"), "{}", alone.stderr());
     assert_over_quota(&harness, &[1, 2, 3], protector).await;
@@ -172,8 +173,7 @@ async fn dual_control_device_requires_approval_on_every_node() {
     harness.run(&harness.administrator, &["device", "group", "create", "vip"]).await.assert_code(0);
     let add = ["device", "group", "add", "vip", &device];
     harness.run(&harness.administrator, &add).await.assert_code(0);
-    let mark = ["key", "controls", "set", "--dual-control", "vip"];
-    harness.run(&ruth, &mark).await.assert_code(0);
+    harness.set_dual_control("vip").await;
     for node in 1..=3 {
         let refused = disclose(&harness, node, protector, None).await.unwrap_err();
         assert_eq!(refused.reason, "APPROVAL_REQUIRED", "node {node}");

@@ -1,8 +1,6 @@
 //! Command-line tests of the states of a device, and of the signed evidence about it.
 
-use holdfast_core::domain::Role;
-
-use crate::support::harness::{Harness, disclosure, new_escrow, new_key, operator, write_file};
+use crate::support::harness::{Harness, disclosure, new_escrow, new_key, write_file};
 
 /// Returns the number of active and of retired devices in the compliance summary.
 async fn figures(harness: &Harness) -> [String; 2] {
@@ -18,8 +16,6 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
     let harness = Harness::start().await;
     let (admin, desk, id) =
         (&harness.administrator, &harness.help_desk, harness.device.to_string());
-    let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
-    harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let (agent, escrow) = (harness.client(&harness.agent), new_escrow(harness.device));
     agent.escrow(&escrow, &new_key(), None).await.unwrap();
     let change = |verb| ["device", verb, id.as_str(), "--reason", "left on a train"];
@@ -76,9 +72,8 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
         harness.run(desk, &verify).await.assert_code(1);
     }
 
-    harness.run(admin, &change("mark-found")).await.assert_code(8);
-    harness.run(admin, &change("lift-hold")).await.assert_code(8);
-    harness.run(&ruth, &["approval", "change", "approve", "1", "2"]).await.assert_code(0);
+    harness.run(admin, &change("mark-found")).await.assert_code(0);
+    harness.run(admin, &change("lift-hold")).await.assert_code(0);
     agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap();
     assert_eq!(figures(&harness).await, ["1", "0"]);
     let shown = harness.run(desk, &["device", "show", &id, "-o", "json"]).await.json();

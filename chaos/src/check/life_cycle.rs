@@ -16,8 +16,8 @@ const APPROVED_ACTIONS: [&str; 6] = [
     "device-found",
     "device-unmerge",
     "hold-lift",
+    "mode-change",
     "user-assign",
-    "user-erase",
 ];
 
 /// The other actions that the life-cycle client causes.
@@ -126,12 +126,17 @@ fn check_records(history: &History<'_>, records: &[&Audit], result: &mut CheckRe
     }
 }
 
-/// Checks that the record of each approval directly follows that of the command that it released.
+/// Checks that the record of each approval for a device directly follows that of the released
+/// command. An approved erasure only begins to wait.
 fn check_approvals(records: &[&Audit], result: &mut CheckResult) {
     for (released, approval) in records.iter().zip(records.iter().skip(1)) {
-        if approval.action == "change-approve" && approval.outcome == "ok" {
+        if approval.action == "change-approve"
+            && approval.outcome == "ok"
+            && approval.device.is_some()
+        {
             let is_applied = released.outcome == "ok"
-                && APPROVED_ACTIONS.contains(&released.action.as_str())
+                && (APPROVED_ACTIONS.contains(&released.action.as_str())
+                    || released.action == "device-merge")
                 && released.device == approval.device;
             result.require(is_applied, &[], || {
                 format!("the approval in record {} follows no approved command", approval.sequence)

@@ -32,8 +32,16 @@ fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
     Ok(kill_process(pid, signal)?)
 }
 
+/// Changes a setting. The life-cycle client approves a proposal in its next round.
 async fn set(world: &World, key: &str, value: String) -> anyhow::Result<()> {
-    world.administrator()?.set_settings(&[(key.to_owned(), value)], false).await?;
+    let (client, changes) = (world.administrator()?, [(key.to_owned(), value)]);
+    let applied = poll_until(ACCESS_TIMEOUT, || async {
+        match client.set_settings(&changes, false).await {
+            Err(error) if error.is_pending() => None,
+            decided => Some(decided),
+        }
+    });
+    applied.await.with_context(|| format!("nobody has approved the change of {key}"))??;
     Ok(())
 }
 

@@ -48,7 +48,7 @@ enum Step {
 fn steps(round: usize, old: Uuid, new: Uuid) -> Vec<Step> {
     use LifeCycleCommand as C;
     use Step::{Approve, Disclose, Escrow, Report, Send};
-    // An erasure reads the whole audit log, so erasures become rarer as the log grows.
+    // The request for an erasure may read the whole audit log, so it becomes rarer as the log grows.
     let leave = if round.is_power_of_two() { C::EraseUser } else { C::RemoveUser(old) };
     [
         &[Escrow(0), Escrow(1), Report][..],
@@ -116,7 +116,7 @@ impl LifeCycleClient {
                 let Ok((_, client)) = self.approver.client(&shared.endpoints) else { return false };
                 let Ok(changes) = client.pending_changes().await else { return false };
                 let mut is_known = true;
-                for change in changes {
+                for change in changes.iter().filter(|change| change.needs_approval) {
                     let command = LifeCycleCommand::Approve(change.change_id);
                     is_known &= send(shared, self.id, &client, command).await;
                 }

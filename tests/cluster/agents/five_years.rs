@@ -113,11 +113,18 @@ async fn rename(laptop: &mut Laptop, key: &str) -> String {
     key.to_owned()
 }
 
+/// Proposes a change that gets this number, and approves it as the second administrator.
+async fn agree(laptop: &Laptop, line: &str, number: u64) {
+    laptop.admin(line).await.assert_code(8);
+    laptop.second_admin(&format!("approval change approve {number}")).await.assert_code(0);
+}
+
 /// The repair shop enrols the new mainboard in its own group, which has no dual control.
 async fn new_mainboard(laptop: &mut Laptop, old_key: &str) -> String {
     laptop.sleep_until(800).await;
     let old = laptop.id.clone();
-    laptop.admin("key controls set --dual-control berlin").await.assert_code(0);
+    agree(laptop, "cluster mode two-person", 1).await;
+    agree(laptop, "key controls set --dual-control berlin", 2).await;
     laptop.install_mainboard("PF9XYZ77");
     laptop.enrol("repaired").await;
     laptop.boot().await;
@@ -130,14 +137,14 @@ async fn new_mainboard(laptop: &mut Laptop, old_key: &str) -> String {
     assert_prints(laptop.admin(&format!("device show {old}")).await, &["is unknown", &new]);
     assert_figures(laptop, ["2", "1", "0"]).await;
 
-    laptop.admin(&format!("device merge {old} {new}")).await.assert_code(0);
+    agree(laptop, &format!("device merge {old} {new}"), 3).await;
     assert_figures(laptop, ["1", "1", "0"]).await;
     assert_prints(laptop.desk("key history --device ber-lt-7").await, &[&key, old_key]);
     assert_prints(laptop.auditor("audit list --action device-merge -o json").await, &[&old]);
     assert!(laptop.desk(&disclose).await.stderr().contains("APPROVAL_REQUIRED"));
 
-    laptop.admin("key controls set --no-dual-control").await.assert_code(8);
-    laptop.second_admin("approval change approve 1").await.assert_code(0);
+    agree(laptop, "key controls set --no-dual-control", 4).await;
+    agree(laptop, "cluster mode standard", 5).await;
     assert!(laptop.own_keys("ivan").await.contains(&key));
     key
 }
@@ -231,12 +238,9 @@ async fn first_user_erased(laptop: &mut Laptop, ivans_key: &str) {
     let [checkpoint, export, evidence] =
         ["checkpoint", "export.jsonl", "evidence.txt"].map(|name| laptop.file(name));
     laptop.auditor(&format!("audit checkpoint --out {checkpoint}")).await.assert_code(0);
-    // Ivan has a login, so the approver's certificate must be known not to be his.
-    laptop.admin("user link ruth --no-login").await.assert_code(8);
-    laptop.second_admin("approval change approve 2").await.assert_code(0);
     laptop.admin("user erase ivan@corp.example --reason DSR-17").await.assert_code(8);
     assert_prints(laptop.second_admin("approval change list").await, &["disclose records: erases"]);
-    laptop.second_admin("approval change approve 3").await.assert_code(0);
+    laptop.sleep_until(1834).await;
     wait_for("the erasure has finished", WAIT_TIMEOUT, || async {
         let listed = laptop.admin("user erasures -o json").await.assert_code(0).json();
         if listed["erasures"][0]["stage"] == "finished" { Ok(()) } else { Err(listed.to_string()) }

@@ -80,7 +80,7 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
-    fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
+    fleet.harness.set_dual_control("vip").await;
     configure(fleet, &machine.dir, "host_name = \"laptop\"\n[report]\njitter_s = 0\n");
     write_file(&machine.dir.join("machine-id"), Uuid::new_v4().simple().to_string().as_bytes());
     let (old, running) = boot_new_mainboard(&machine, "vip").await;
@@ -110,7 +110,7 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
     assert!(shown.contains(&format!("by the volume id {id}")) && !shown.contains(&new), "{shown}");
 
     fleet.admin(&["device", "merge", &new, &new]).await.assert_code(2);
-    fleet.admin(&["device", "merge", &old, &new]).await.assert_code(0);
+    harness.agree(&["device", "merge", &old, &new]).await;
     fleet.admin(&["device", "merge", &old, &new]).await.assert_code(6);
     assert!(show("laptop").await.stdout().contains("through a merge"));
     let history = fleet.admin(&["key", "history", "--device", "laptop", "-o", "json"]).await;
@@ -119,7 +119,7 @@ async fn a_new_mainboard_gets_a_working_key_and_keeps_dual_control() {
 
     fleet.admin(&["device", "unmerge", &old]).await.assert_code(8);
     fleet.admin(&["device", "end-inheritance", id, "--device", &new]).await.assert_code(8);
-    for change in ["1", "2"] {
+    for change in ["4", "5"] {
         assert!(disclose(&machine, &volume).await.stderr().contains("APPROVAL_REQUIRED"));
         harness.run(&ruth, &["approval", "change", "approve", change]).await.assert_code(0);
     }

@@ -1,21 +1,21 @@
 //! Command-line test of `holdfast user erase`, and of the host names in audit records.
 
-use holdfast_core::domain::{Role, Text};
+use holdfast_core::domain::Text;
 use serde_json::Value;
 
 use crate::support::harness::{
-    Harness, WAIT_TIMEOUT, advance_escrow, disclosure, new_escrow, new_key, operator,
-    temporary_dir, write_file,
+    Harness, WAIT_TIMEOUT, advance_escrow, disclosure, new_escrow, new_key, temporary_dir,
+    write_file,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_erased_user_leaves_the_audit_log_and_the_evidence_still_verifies() {
-    let (mut harness, dir) = (Harness::start().await, temporary_dir());
+    crate::support::require::faketime();
+    let (mut harness, dir) = (Harness::not_started_with_clocks(), temporary_dir());
+    harness.begin().await;
     let (admin, auditor) = (harness.administrator.clone(), harness.auditor.clone());
     let file = |name: &str| dir.path().join(name).display().to_string();
     let [checkpoint, old, new, forged] = ["checkpoint", "old", "new", "forged"].map(file);
-    let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
-    harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let (agent, mut escrow) = (harness.client(&harness.agent), new_escrow(harness.device));
     let receipt = agent.escrow(&escrow, &new_key(), None).await.unwrap();
     harness.client(&harness.help_desk).disclose(&disclosure(escrow.protector)).await.unwrap();
@@ -30,9 +30,9 @@ async fn an_erased_user_leaves_the_audit_log_and_the_evidence_still_verifies() {
 
     harness.run(&admin, &["user", "erase", "CORP\\alicia", "--reason", "x"]).await.assert_code(4);
     harness.run(&admin, &["user", "erase", "CORP\\alice", "--reason", "left"]).await.assert_code(8);
-    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
     let leader = harness.cluster.leader().await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
+    harness.pass_time_until(7 * 86_400 + 3600);
     let finished = async {
         loop {
             let listed = harness.run(&admin, &["user", "erasures", "-o", "json"]).await;
@@ -44,6 +44,10 @@ async fn an_erased_user_leaves_the_audit_log_and_the_evidence_still_verifies() {
     let listed: Value = tokio::time::timeout(WAIT_TIMEOUT, finished).await.unwrap();
     assert_eq!(listed["erasures"][0]["erased_records"], 3, "{listed}");
 
+    // A client refuses signatures that are dated in its future.
+    (1..=3).for_each(|node| harness.set_clock(node, "+0"));
+    harness.cluster.start_node(leader).await.unwrap();
+    super::retention::restart_all(&mut harness).await;
     harness.run(&auditor, &["audit", "export", "--out", &new]).await.assert_code(0);
     let text = std::fs::read_to_string(&new).unwrap();
     assert!(!text.contains("alice") && !text.contains("INC-4711"), "{text}");

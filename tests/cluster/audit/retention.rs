@@ -2,12 +2,9 @@
 
 use std::path::Path;
 
-use holdfast_core::domain::Role;
 use holdfast_devtools::local_cluster::wait_for;
 
-use crate::support::harness::{
-    Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, temporary_dir,
-};
+use crate::support::harness::{Harness, WAIT_TIMEOUT, new_escrow, new_key, temporary_dir};
 use crate::support::require;
 
 /// Returns the time of the only scheduled deletion; `None` if there is none or no server answers.
@@ -32,14 +29,15 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
     let (dir, mut harness) = (temporary_dir(), Harness::not_started_with_clocks());
     harness.begin().await;
     let (admin, device) = (harness.administrator.clone(), harness.device.to_string());
-    let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
-    harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let escrow = new_escrow(harness.device);
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
 
     harness.run(&admin, &["settings", "set", "retention.audit_days", "7"]).await.assert_code(2);
     harness.run(&admin, &["settings", "set", "retention.audit_days", "90"]).await.assert_code(8);
-    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
+    harness.pass_time_until(8 * 86_400);
+    harness
+        .wait_for_metric(harness.cluster.leader().await.unwrap(), "holdfast_changes_pending", 0.0)
+        .await;
     let shown = harness.run(&harness.auditor, &["settings", "show", "-o", "json"]).await;
     assert_eq!(shown.assert_code(0).json()["settings"][2]["value"], "90");
     add_backup_location(&harness, dir.path()).await;
@@ -47,14 +45,9 @@ async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archive
     let delete = ["device", "delete", &device, "--reason", "disk shredded"];
     assert!(harness.run(&admin, &delete).await.stderr().contains("DELETION_NOT_RETIRED"));
     harness.run(&admin, &["device", "retire", &device, "--reason", "old"]).await.assert_code(0);
-    for change in ["2", "3"] {
-        let proposed = harness.run(&admin, &delete).await.assert_code(8);
-        assert!(proposed.stderr().contains("expires at"), "{}", proposed.stderr());
-        harness.run(&ruth, &["approval", "change", "approve", change]).await.assert_code(0);
-        if change == "2" {
-            harness.run(&admin, &["device", "cancel-deletion", &device]).await.assert_code(0);
-        }
-    }
+    assert!(harness.run(&admin, &delete).await.assert_code(0).stdout().contains("in 30 days"));
+    harness.run(&admin, &["device", "cancel-deletion", &device]).await.assert_code(0);
+    harness.run(&admin, &delete).await.assert_code(0);
     let shown = harness.run(&harness.help_desk, &["device", "show", &device]).await.stdout();
     assert!(shown.contains("will be deleted on"), "{shown}");
 
@@ -96,7 +89,7 @@ async fn check_lost_archive_is_reported(harness: &Harness, dir: &Path) {
     wait_for("the report of the lost archive", WAIT_TIMEOUT, is_reported).await.unwrap();
 }
 
-async fn restart_all(harness: &mut Harness) {
+pub(super) async fn restart_all(harness: &mut Harness) {
     for node in 1..=3 {
         harness.cluster.kill_node(node).await.unwrap();
     }

@@ -68,7 +68,7 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
 async fn backup_that_was_never_read_back_does_not_replace_one_that_was() {
     let (harness, dir) = (Harness::start().await, temporary_dir());
     let (to, at) = (text(dir.path()), long_due());
-    harness.set_settings(&format!("[backup]\nto = {to:?}\nat = ['{at}']")).await;
+    harness.set_settings(&format!("[backup]\nto = {to:?}\nat = ['{at}']\n{KEEP_ONE}")).await;
     let scheduled = wait_for_backup(&harness, "").await;
     let create = async || {
         let args = ["backup", "create", "--to", to, "-o", "json"];
@@ -78,7 +78,8 @@ async fn backup_that_was_never_read_back_does_not_replace_one_that_was() {
     let (expired, damaged) = (create().await, create().await);
     let damaged = std::fs::File::options().write(true).open(damaged).unwrap();
     damaged.set_len(damaged.metadata().unwrap().len() - 100).unwrap();
-    harness.set_settings(&format!("[backup]\n{KEEP_ONE}")).await;
+    // A change of the settings applies the retention again.
+    harness.set_settings("backup.accept_loss_before = '2020-01-01'").await;
     let is_removed = || async { if expired.exists() { Err(String::new()) } else { Ok(()) } };
     wait_for("retention has been applied", WAIT_TIMEOUT, is_removed).await.unwrap();
     assert!(names(dir.path()).contains(&scheduled));

@@ -52,7 +52,7 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     let (token, _) = fleet.token("token", &["--group", "vip", "--count", "2"]).await;
     let backup = create(&fleet.harness, 1, dir.path()).await;
     let (device, laptop) = fleet.enrolled(&token, "laptop").await;
-    fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
+    fleet.harness.set_dual_control("vip").await;
     let export = fleet.dir("export");
     let harness = &mut fleet.harness;
     let write_export = ["audit", "export", "--out", text(&export)];
@@ -74,7 +74,9 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     let place = format!("device group add vip {device}");
     for expected in [
         "was not confirmed",
-        "Changes to repeat: 2",
+        "Changes to repeat: 3",
+        "is in standard mode",
+        "holdfast cluster mode two-person",
         &format!("device register {device} --group vip"),
         "holdfast key controls set --per-hour",
     ] {

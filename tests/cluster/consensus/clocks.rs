@@ -220,9 +220,7 @@ async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
     let (mut site, backups) = (Site::begin(0).await, temporary_dir());
     let settings = format!("[backup]\nto = {:?}\nat = [\"02:00\"]", backups.path());
     site.fleet.harness.set_settings(&settings).await;
-    site.fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
-    site.fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
-    site.fleet.admin(&["key", "controls", "set", "--no-dual-control"]).await.assert_code(8);
+    site.fleet.admin(&["settings", "set", "retention.audit_days", "400"]).await.assert_code(8);
 
     site.set_clocks(30 * DAY_S, [1.0, 0.0]).await;
     assert!(site.wait_for_status(7).await.contains("30 days ahead"));
@@ -235,9 +233,8 @@ async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
         site.fleet.token("token", &["--group", "staff", "--count", "9", "--ttl", "1h"]).await;
     site.restart().await;
     site.wait_for_alarms([1.0, 0.0]).await;
-    let propose = ["key", "mass-recovery", "propose", "--for", "1h", "--reason", "an update"];
-    site.fleet.admin(&propose).await.assert_code(0);
-    site.by_ruth(&["key", "mass-recovery", "confirm", "1"]).await;
+    let start = ["key", "mass-recovery", "start", "--for", "1h", "--reason", "an update"];
+    site.fleet.admin(&start).await.assert_code(0);
 
     site.set_clocks(0, [0.0; 2]).await;
     site.assert_escrow_is_dated(0, false).await;
@@ -258,7 +255,6 @@ async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
 
     let two_days = 2 * DAY_S.unsigned_abs();
     harness.pass_time_until(two_days);
-    harness.wait_for_metric(1, "holdfast_changes_pending", 0.0).await;
     site.assert_escrow_is_dated(2 * DAY_S, false).await;
     let due = (SystemClock.now().as_millis() / 1000 + two_days) as f64;
     wait_for("a backup of the third day", WAIT_TIMEOUT, || async {
@@ -267,12 +263,15 @@ async fn all_clocks_thirty_days_ahead_have_no_effect_once_corrected() {
     })
     .await
     .unwrap();
+    harness.pass_time_until(4 * two_days);
+    harness.wait_for_metric(1, "holdfast_changes_pending", 0.0).await;
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clocks_that_were_wrong_for_a_day_come_back_with_two_administrators() {
     let mut site = Site::begin(0).await;
+    site.fleet.harness.enter_two_person_mode().await;
     let week = ["--group", "staff", "--count", "9", "--ttl", "7d"];
     let (token, _) = site.fleet.token("token", &week).await;
     // The servers cannot tell this from a month in which they were stopped.
@@ -290,8 +289,8 @@ async fn clocks_that_were_wrong_for_a_day_come_back_with_two_administrators() {
     site.assert_escrow_is_dated(2 * DAY_S, true).await;
     site.disclose().await.unwrap();
     site.fleet.admin(&["cluster", "accept-clock"]).await.assert_code(8);
-    site.fleet.admin(&["approval", "change", "approve", "1"]).await.assert_code(5);
-    site.by_ruth(&["approval", "change", "approve", "1"]).await;
+    site.fleet.admin(&["approval", "change", "approve", "2"]).await.assert_code(5);
+    site.by_ruth(&["approval", "change", "approve", "2"]).await;
     site.wait_for_alarms([0.0; 2]).await;
     site.wait_for_status(0).await;
     site.assert_escrow_is_dated(2 * DAY_S, false).await;

@@ -41,7 +41,7 @@ async fn refusal(fleet: &Fleet, who: &IssuedPaths, key: ProtectorId) -> Option<S
 async fn enrolment_after_a_restore_does_not_capture_the_key_that_a_device_sends_again() {
     let ((mut fleet, paul), dir) = (fleet_with_paul().await, temporary_dir());
     fleet.admin(&["device", "group", "create", "vip"]).await.assert_code(0);
-    fleet.admin(&["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
+    fleet.harness.set_dual_control("vip").await;
     let backup = dir.path().join("backup");
     fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);
     let (device, victim) = enrol(&fleet, "vip").await;

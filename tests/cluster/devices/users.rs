@@ -27,11 +27,12 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
     };
     assert!(devices_of("ivan@corp.example").await && devices_of("CORP\\IVAN").await);
 
+    harness.enter_two_person_mode().await;
     let add = ["device", "user", "add", "pc-7", "CORP\\maria"];
     let pending = harness.run(admin, &add).await.stderr();
     assert!(pending.contains("CHANGE_PENDING"), "{pending}");
     assert!(!devices_of("maria").await);
-    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
+    harness.run(&ruth, &["approval", "change", "approve", "2"]).await.assert_code(0);
     assert!(devices_of("maria@corp.example").await && !devices_of("OTHER\\maria").await);
 
     let unknown = harness.run(admin, &["device", "user", "remove", "pc-7", "olga"]).await;

@@ -1,61 +1,60 @@
-//! Command-line tests of changes that loosen a control: pending changes, their approval and their
-//! delay.
+//! Command-line test of two-person mode, and of its way out with the root key.
 
-use holdfast_core::domain::Role;
+use holdfast_core::faults::FaultKind;
 
 use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator};
 use crate::support::require;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn loosening_dual_control_takes_a_second_administrator_or_a_day() {
+async fn only_the_root_key_and_never_time_replaces_the_second_administrator() {
     require::faketime();
     let mut harness = Harness::not_started_with_clocks();
     harness.begin().await;
     let (admin, device) = (harness.administrator.clone(), harness.device.to_string());
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
-    harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let escrow = new_escrow(harness.device);
     harness.client(&harness.agent).escrow(&escrow, &new_key(), None).await.unwrap();
     harness.run(&admin, &["device", "group", "create", "vip"]).await.assert_code(0);
     harness.run(&admin, &["device", "group", "add", "vip", &device]).await.assert_code(0);
-    harness.run(&admin, &["key", "controls", "set", "--dual-control", "vip"]).await.assert_code(0);
+    let run = async |who, line: &str, code| {
+        let output = harness.run(who, &line.split(' ').collect::<Vec<_>>()).await.assert_code(code);
+        output.stdout() + &output.stderr()
+    };
+    assert!(
+        run(&admin, "key controls set --dual-control vip", 6)
+            .await
+            .contains("TWO_PERSON_MODE_REQUIRED")
+    );
+    harness.set_dual_control("vip").await;
 
-    let grant = harness.run(&admin, &["user", "grant", "admin", "help-desk"]).await.assert_code(0);
-    assert!(grant.stdout().contains("`holdfast approval change approve 1`"), "{}", grant.stdout());
-    let key = escrow.protector.to_string();
-    let ask = ["approval", "key", "request", &key, "--reason", "LOST_PIN", "--user", "CORP\\eve"];
-    let early = harness.run(&admin, &ask).await.assert_code(5).stderr();
-    assert!(early.contains("GRANT_NOT_CONFIRMED"), "{early}");
-    let remove = harness.run(&admin, &["device", "group", "remove", "vip", &device]).await;
-    let remove = remove.assert_code(8).stdout();
-    assert!(remove.contains("NOT APPLIED YET") && remove.contains("approve 2"), "{remove}");
-    harness.run(&admin, &["key", "controls", "set", "--no-dual-control"]).await.assert_code(8);
+    run(&admin, "user revoke admin2 administrator", 0).await;
+    run(&admin, "user grant admin2 administrator", 8).await;
+    run(&admin, "key controls set --per-hour 9", 8).await;
+    assert!(
+        run(&admin, "key controls set --no-dual-control", 8)
+            .await
+            .contains("replaces pending change 4")
+    );
+    assert!(run(&harness.auditor, "approval change list", 0).await.contains("from vip to none"));
+    assert!(run(&admin, "approval change approve 5", 5).await.contains("SECOND_PERSON_REQUIRED"));
+    harness.wait_for_metric(1, FaultKind::TooFewAdministrators, 1.0).await;
+    harness.pass_time_until(7 * 86_400 + 3600);
+    for node in 1..=3 {
+        harness.wait_for_metric(node, "holdfast_changes_pending", 0.0).await;
+        harness.wait_for_metric(node, "holdfast_changes_proposed", 5.0).await;
+    }
     let request = disclosure(escrow.protector);
     let refused = harness.client(&harness.help_desk).disclose(&request).await.unwrap_err();
     assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
-    for node in 1..=3 {
-        harness.wait_for_metric(node, "holdfast_changes_pending", 3.0).await;
-    }
-    let listed = harness.run(&harness.auditor, &["approval", "change", "list", "-o", "json"]).await;
-    assert_eq!(listed.assert_code(0).json()["changes"][2]["summary"], "end dual control for vip");
 
-    let alone = harness.run(&admin, &["approval", "change", "approve", "1"]).await.assert_code(5);
-    assert!(alone.stderr().contains("SECOND_PERSON_REQUIRED"), "{}", alone.stderr());
-    harness.run(&ruth, &["approval", "change", "approve", "1"]).await.assert_code(0);
-    harness.run(&admin, &ask).await.assert_code(0);
-    harness.run(&ruth, &["approval", "change", "cancel", "3"]).await.assert_code(0);
-    harness.run(&ruth, &["approval", "change", "approve", "3"]).await.assert_code(4);
-
-    // The removal from the group takes effect without any further call, even under a different
-    // leader.
-    let leader = harness.cluster.leader().await.unwrap();
-    harness.cluster.kill_node(leader).await.unwrap();
-    harness.pass_time_until(86_400);
-    harness.cluster.start_node(leader).await.unwrap();
-    for node in 1..=3 {
-        harness.wait_for_metric(node, "holdfast_changes_pending", 0.0).await;
-        harness.wait_for_metric(node, "holdfast_changes_proposed", 3.0).await;
-    }
-    harness.client(&harness.help_desk).disclose(&request).await.unwrap();
+    run(&admin, "root-key seal --reason incident", 0).await;
+    let key = harness.cluster.dir().join("root.key");
+    let appoint =
+        |name| format!("user appoint operator/{name} --no-login --key-file {}", key.display());
+    run(&admin, &appoint("ruth"), 0).await;
+    assert!(run(&admin, &appoint("third"), 6).await.contains("ADMINISTRATORS_REMAIN"));
+    harness.wait_for_metric(1, FaultKind::TooFewAdministrators, 0.0).await;
+    run(&admin, &format!("device group remove vip {device}"), 8).await;
+    run(&ruth, "approval change approve 6", 0).await;
     harness.cluster.wait_same_digest(WAIT_TIMEOUT).await.unwrap();
 }

@@ -167,9 +167,8 @@ async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
     hosts.ok(1, "holdfast setup check").await;
     let output = hosts.admin("device list").await;
     assert!(!output.contains("holdfast-check"), "{output}");
-    // Under dual control, lifting a denial waits for a second administrator. A join must not.
-    hosts.admin("device group create vip").await;
-    hosts.admin("key controls set --dual-control vip").await;
+    // In two-person mode, lifting a denial needs a second administrator. A join must not.
+    hosts.enter_two_person_mode().await;
     hosts.invite(1, "holdfast cluster invite --host keys3", 3).await;
     // Root needs no options on any server, although only the first has an administrator's key.
     for host in 1..=3 {

@@ -67,25 +67,18 @@ async fn settings_apply_at_once_and_redirecting_a_secret_needs_a_second_administ
         "no change: the settings already have these values\n"
     );
 
-    // Only an administrator who supplies the password can move it at once, until a key is stored.
-    harness
-        .run(admin, &[&set[..], &["mail.server", "smtps://other"]].concat())
-        .await
-        .assert_code(0);
-    harness.run(admin, &set).await.assert_code(0);
-    harness.run(admin, &["settings", "set", "mail.server", "smtps://other"]).await.assert_code(8);
+    // Only an administrator who supplies the password can move it.
+    let moved = harness.run(admin, &["settings", "set", "mail.server", "smtps://other"]).await;
+    assert!(moved.code() != 0 && moved.stderr().contains("mail.password"), "{}", moved.stderr());
     escrow(&harness).await;
-    harness
-        .run(admin, &[&set[..], &["mail.server", "smtps://other"]].concat())
-        .await
-        .assert_code(8);
-    harness
-        .run(admin, &["settings", "set", "mail.server", "smtps://evil.example"])
-        .await
-        .assert_code(8);
+    harness.enter_two_person_mode().await;
+    for server in ["smtps://other", "smtps://evil.example"] {
+        harness.run(admin, &[&set[..], &["mail.server", server]].concat()).await.assert_code(8);
+    }
     let change = r#"mail.server from "smtps://localhost:1" to "smtps://evil.example""#;
     assert!(harness.run(&ruth, &["approval", "change", "list"]).await.stdout().contains(change));
     harness.run(&ruth, &["approval", "change", "approve", "3"]).await.assert_code(0);
+    harness.agree(&["cluster", "mode", "standard"]).await;
     let history = harness.run(admin, &["settings", "history"]).await.assert_code(0).stdout();
     let shown = harness.run(admin, &["settings", "show"]).await.assert_code(0).stdout();
     assert!(history.contains(change) && shown.contains("mail.addresses.CORP"), "{history}{shown}");

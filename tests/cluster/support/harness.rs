@@ -132,9 +132,27 @@ impl Harness {
         cluster.grant(&operator("helen"), &[Role::HelpDesk]).await.unwrap();
         cluster.grant(&operator("arthur"), &[Role::Auditor]).await.unwrap();
         cluster.grant(&operator("rita"), &[Role::ReportReader]).await.unwrap();
-        // After the first key, this administrator could not approve a change of settings for a day.
         let second = operator(holdfast_devtools::local_cluster::SECOND_ADMINISTRATOR);
         cluster.grant(&second, &[Role::Administrator]).await.unwrap();
+    }
+
+    /// Runs a command that must become a proposal, and approves it as the second administrator.
+    pub(crate) async fn agree(&self, args: &[&str]) {
+        self.run(&self.administrator, args).await.assert_code(8);
+        let second = operator(holdfast_devtools::local_cluster::SECOND_ADMINISTRATOR);
+        let second = self.client(&self.cluster.operator(&second).unwrap());
+        let newest = second.pending_changes().await.unwrap().pop().unwrap();
+        second.approve_change(newest.change_id).await.unwrap();
+    }
+
+    pub(crate) async fn enter_two_person_mode(&self) {
+        self.agree(&["cluster", "mode", "two-person"]).await;
+    }
+
+    /// Switches to two-person mode, and puts a group under dual control: two pending changes.
+    pub(crate) async fn set_dual_control(&self, group: &str) {
+        self.enter_two_person_mode().await;
+        self.agree(&["key", "controls", "set", "--dual-control", group]).await;
     }
 
     /// Prepares, without starting them, three servers whose clocks are set with

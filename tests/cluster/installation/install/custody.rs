@@ -130,14 +130,13 @@ async fn without_a_medium_the_tpms_are_used_and_the_passphrase_recovers_from_the
     let output = hosts.run(2, "holdfast cluster status").await.1;
     let sources = "node 1: systemd credential, node 2: systemd credential";
     assert!(output.contains(sources) && !output.contains("NOTICE"), "{output}");
-    hosts.admin("device group create vip").await;
-    hosts.admin("key controls set --dual-control vip").await;
+    hosts.enter_two_person_mode().await;
     let admin = "/etc/holdfast/pki/administrator/operator-alice";
     let who = format!("--cacert /etc/holdfast/node-ca.pem --cert {admin}.pem --key {admin}.key");
     let page = format!("curl --silent {who} https://keys1:7404/cluster");
     for line in ["holdfast cluster status", "holdfast cluster status -o json", &page] {
         let output = hosts.run(1, line).await.1;
-        assert_eq!(output.matches("dual control does not bind").count(), 2, "{output}");
+        assert_eq!(output.matches("two-person mode does not bind").count(), 2, "{output}");
     }
 
     // Without a passphrase or a medium, no copy would survive the TPM, so the TPM is not used.

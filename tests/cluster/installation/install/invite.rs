@@ -147,6 +147,16 @@ impl Hosts {
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
+
+    /// Creates a second administrator on the first host, and switches the mode with her.
+    pub(super) async fn enter_two_person_mode(&self) {
+        self.ok(1, "holdfast user create ruth --dir /etc/holdfast/pki --out /srv/ruth").await;
+        self.admin("user grant operator/ruth administrator").await;
+        assert_eq!(self.run(1, &format!("holdfast cluster mode two-person {ADMIN}")).await.0, 8);
+        let ruth = ADMIN
+            .replace("/etc/holdfast/pki/administrator/operator-alice", "/srv/ruth/operator-ruth");
+        self.ok(1, &format!("holdfast approval change approve 1 {ruth}")).await;
+    }
 }
 
 /// Attempts joins that must fail, on a cluster whose only server is the first host.

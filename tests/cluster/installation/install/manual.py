@@ -267,7 +267,6 @@ def create_cluster(disk):
 
 def install(disk):
     browser = create_cluster(disk)
-    # After the first key, a new audit destination would wait for a second administrator.
     hosts["keys1"].run(f"holdfast settings set audit.records_file {FEED}")
     follow(commands("install/servers.md", "Escrow the first key"), disk)
     read_key(browser, disk)
