@@ -214,11 +214,13 @@ fn restore_revokes_every_token() {
 #[test]
 fn device_whose_enrolment_is_lost_needs_approvals_until_it_is_placed() {
     let mut rig = with_enrolled_device();
-    rig.accept(operator(ROOT), add_to_group(2, "munich"));
+    rig.accept(operator(ROOT), register(2, "munich"));
     restore(&mut rig);
-    rig.accept(operator(ROOT), add_to_group(5, "berlin"));
+    let CommandBody::RegisterDevice(lost) = register(5, "berlin") else { unreachable!() };
+    let certificate = Some(Fingerprint::of(&[5]));
+    rig.accept(operator(ROOT), CommandBody::RegisterDevice(Registration { certificate, ..lost }));
     rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
-    rig.accept(operator(ROOT), add_to_group(3, "berlin"));
+    rig.accept(operator(ROOT), register(3, "berlin"));
     // Device 1 is known, 4 never had an enrolment, and 5 was placed before the confirmation.
     for (d, agent_ca) in [(1, 1), (2, 1), (4, 0), (5, 1)] {
         escrow_with(&mut rig, d, agent_ca);
@@ -230,7 +232,7 @@ fn device_whose_enrolment_is_lost_needs_approvals_until_it_is_placed() {
 
     // Neither a token nor another restore places a device.
     rig.accept(operator(ROOT), issue_for(2, group("berlin", 5)));
-    rig.accept(node(1), enrol_of(2, 2, 2, 2));
+    assert_eq!(rig.refuse(node(1), enrol_of(2, 2, 2, 2)), Rejection::DeviceIdTaken);
     restore(&mut rig);
     assert!(needs_approval(&mut rig, 2));
     rig.accept(operator(ROOT), CommandBody::ConfirmRestore);

@@ -259,7 +259,7 @@ fn group_history() -> Vec<Command> {
         (operator(ROOT), issue_for(2, group("munich", 2))),
         (node(1), enrol_of(1, 1, 1, 0x11)),
         (node(1), enrol_of(2, 1, 1, 0x12)),
-        (operator(ROOT), add_to_group(2, "vip")),
+        (operator(ROOT), register(2, "vip")),
         (operator(ROOT), add_to_group(2, "berlin")),
         (operator(ROOT), remove_from_group(2, "vip")),
         (operator(ROOT), remove_from_group(1, "munich")),

@@ -18,8 +18,6 @@ fn enrolling() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), agent_ca(1, 0xca));
     rig.accept(operator(ROOT), issue_for(1, group("berlin", 9)));
-    rig.accept(operator(ROOT), issue_for(2, group("munich", 9)));
-    rig.accept(operator(ROOT), issue_for(3, group("berlin", 1)));
     rig
 }
 
@@ -27,7 +25,7 @@ fn enrolling() -> Rig {
 fn only_administrators_add_and_remove_devices_in_groups() {
     for body in [add_to_group(1, "vip"), remove_from_group(1, "berlin")] {
         let mut rig = Rig::ready();
-        rig.accept(operator(ROOT), add_to_group(1, "berlin"));
+        rig.accept(operator(ROOT), register(1, "berlin"));
         for actor in [operator(HUGO), operator(ADA), operator(ODO), agent(1), node(1)] {
             let refused = rig.refuse(actor, body.clone());
             assert!(matches!(refused, Rejection::NotGranted { .. }), "{refused:?}");
@@ -37,16 +35,19 @@ fn only_administrators_add_and_remove_devices_in_groups() {
 }
 
 #[test]
-fn device_can_be_added_to_groups_before_it_has_a_record() {
+fn registered_device_has_groups_before_its_first_contact() {
     let mut rig = Rig::ready();
     assert!(groups(&rig, 1).is_empty());
-    assert_eq!(rig.run(operator(ROOT), add_to_group(1, "vip")).outcome, CHANGED);
+    assert_eq!(rig.run(operator(ROOT), register(1, "vip")).outcome, CHANGED);
     let record = rig.last_audit();
-    assert_eq!((record.action, record.device), (AuditAction::GroupAdd, Some(device(1))));
+    assert_eq!((record.action, record.device), (AuditAction::DeviceRegister, Some(device(1))));
     assert_eq!(record.details.to_string(), "group vip");
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
     assert_eq!(groups(&rig, 1), ["berlin", "vip"]);
-    assert_eq!(query::device(rig.store(), device(1)).unwrap(), None);
+    assert_eq!(
+        query::device(rig.store(), device(1)).unwrap().unwrap().state(),
+        DeviceState::Unmanaged
+    );
     assert_eq!(rig.run(operator(ROOT), remove_from_group(1, "vip")).outcome, CHANGED);
     assert_eq!(rig.last_audit().action, AuditAction::GroupRemove);
     assert_eq!(groups(&rig, 1), ["berlin"]);
@@ -59,6 +60,7 @@ fn device_can_be_added_to_groups_before_it_has_a_record() {
 #[test]
 fn group_changes_are_idempotent_and_retries_get_the_first_response() {
     let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
     assert_eq!(rig.run(operator(ROOT), remove_from_group(1, "berlin")).outcome, UNCHANGED);
     assert_eq!(rig.send(operator(ROOT), 7, add_to_group(1, "berlin")).outcome, CHANGED);
     assert_eq!(rig.run(operator(ROOT), add_to_group(1, "berlin")).outcome, UNCHANGED);
@@ -73,8 +75,6 @@ fn group_changes_are_idempotent_and_retries_get_the_first_response() {
 fn a_device_that_enrols_with_a_token_for_a_group_is_in_it() {
     let mut rig = enrolling();
     rig.accept(node(1), enrol_of(1, 1, 1, 0x11));
-    rig.accept(node(1), enrol_of(3, 1, 1, 0x12));
-    assert_eq!(groups(&rig, 1), ["berlin"], "a token for the device alone takes it nowhere");
     let begin = 1_700_000_000_000;
     rig.now = begin + 61 * 86_400_000;
     rig.accept(agent(1), renew_of(1, 2, 0x22, begin));
@@ -82,49 +82,34 @@ fn a_device_that_enrols_with_a_token_for_a_group_is_in_it() {
 }
 
 #[test]
-fn a_device_leaves_no_group_by_enrolling_again() {
-    let mut rig = enrolling();
-    rig.accept(operator(ROOT), add_to_group(1, "vip"));
-    rig.accept(node(1), enrol_of(1, 1, 1, 0x11));
-    rig.accept(node(1), enrol_of(2, 1, 1, 0x12));
-    assert_eq!(groups(&rig, 1), ["berlin", "munich", "vip"]);
-    rig.accept(node(1), enrol_of(1, 1, 1, 0x13));
-    assert_eq!(groups(&rig, 1), ["berlin", "munich", "vip"]);
-}
-
-#[test]
 fn a_device_is_taken_out_of_the_group_that_it_enrolled_into() {
     let mut rig = enrolling();
     rig.accept(node(1), enrol_of(1, 1, 1, 0x11));
-    rig.accept(node(1), enrol_of(2, 1, 1, 0x12));
+    rig.accept(operator(ROOT), add_to_group(1, "munich"));
     for group in ["munich", "berlin"] {
         assert_eq!(rig.run(operator(ROOT), remove_from_group(1, group)).outcome, CHANGED);
     }
     assert!(groups(&rig, 1).is_empty());
     let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!(known.token, Some(token_id(1)), "the rest of it stays");
-    rig.accept(node(1), enrol_of(2, 1, 1, 0x13));
-    assert_eq!(groups(&rig, 1), ["munich"], "who enrols anew comes in anew");
 }
 
 #[test]
 fn a_device_is_in_at_most_16_groups() {
     let mut rig = enrolling();
+    rig.accept(node(1), enrol_of(1, 1, 1, 0x11));
     for n in 0..15 {
         rig.accept(operator(ROOT), add_to_group(1, &format!("g{n}")));
     }
-    rig.accept(node(1), enrol_of(1, 1, 1, 0x11));
     assert_eq!(groups(&rig, 1).len(), limits::MAX_DEVICE_GROUPS);
     let full = Rejection::TooManyGroups(16);
     assert_eq!(rig.refuse(operator(ROOT), add_to_group(1, "more")), full);
-    assert_eq!(rig.refuse(node(1), enrol_of(2, 1, 1, 0x12)), full);
-    // The device is already in these groups.
+    assert_eq!(rig.refuse(operator(ROOT), register(1, "more")), full);
+    // The device is already in this group.
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
-    rig.accept(node(1), enrol_of(1, 1, 1, 0x13));
-    rig.accept(node(1), enrol_of(3, 1, 1, 0x14));
     assert_eq!(groups(&rig, 1).len(), 16);
     rig.accept(operator(ROOT), remove_from_group(1, "g0"));
-    rig.accept(node(1), enrol_of(2, 1, 1, 0x15));
+    rig.accept(operator(ROOT), add_to_group(1, "more"));
     assert_eq!(groups(&rig, 1).len(), 16);
 }
 
@@ -193,7 +178,7 @@ fn administrators_create_a_limited_number_of_groups_and_deletion_keeps_the_membe
     }
     assert_eq!(rig.run(operator(ROOT), create(0)).outcome, UNCHANGED);
     assert_eq!(rig.refuse(operator(ROOT), create(max)), Rejection::TooManyCreatedGroups(max));
-    rig.accept(operator(ROOT), add_to_group(1, "g0"));
+    rig.accept(operator(ROOT), register(1, "g0"));
     assert_eq!(rig.run(operator(ROOT), delete()).outcome, CHANGED);
     assert_eq!(rig.last_audit().action, AuditAction::GroupDelete);
     assert_eq!(query::created_groups(rig.store()).unwrap().len(), max - 1);

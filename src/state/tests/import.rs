@@ -136,7 +136,7 @@ fn an_import_adds_no_users_to_a_device_that_has_checked_in() {
 fn scoped_import_covers_only_devices_in_its_group() {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant_for(MIA, Role::DataMigration, &["berlin"]));
-    rig.accept(operator(ROOT), add_to_group(1, "berlin"));
+    rig.accept(operator(ROOT), register(1, "berlin"));
     import(&mut rig, escrow_of(1, 1, 1, 0, 1));
     let outside = CommandBody::Escrow(escrow_of(2, 1, 2, 0, 2));
     assert_eq!(rig.refuse(operator(MIA), outside), Rejection::OutsideGroups);

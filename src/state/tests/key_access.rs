@@ -88,7 +88,10 @@ fn device_that_renewed_after_the_backup_keeps_the_access_to_its_earlier_key() {
     model.run(&[report(1, 1), escrow(2)]);
     let direct = [("all", Access::Direct), (BERLIN, Access::Direct)];
     assert_eq!(model.help_desks(0), direct);
-    assert_eq!(model.help_desks(1), [("all", Access::WithApproval)]);
+    assert_eq!(
+        model.help_desks(1),
+        [("all", Access::WithApproval), (BERLIN, Access::WithApproval)]
+    );
     model.run(&[Step::Place { agent: 0, group: BERLIN }, Step::Renew(0), escrow(3)]);
     for key in 0..3 {
         assert_eq!(model.help_desks(key), direct);

@@ -18,7 +18,7 @@ pub(super) fn approve_last(rig: &mut Rig) {
 fn with_vip() -> Rig {
     let mut rig = Rig::ready();
     rig.accept(operator(ROOT), grant_for("bea", Role::HelpDesk, &["berlin"]));
-    rig.accept(operator(ROOT), add_to_group(1, "vip"));
+    rig.accept(operator(ROOT), register(1, "vip"));
     rig.enact(set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig

@@ -17,7 +17,7 @@ fn rig() -> Rig {
     let set_up = [
         edit("oidc.issuer=https://idp.example/realm"),
         grant(RUTH, Role::Administrator),
-        add_to_group(2, "vip"),
+        register(2, "vip"),
     ];
     for body in set_up.into_iter().chain(group_roles().map(grant_to_group)) {
         assert_eq!(rig.accept(operator(ROOT), body), Accepted::Done { changed: true });

@@ -21,7 +21,7 @@ fn a_report_writes_its_device_and_request_and_no_audit_record() {
         &[
             (Table::Controls, 1),
             (Table::DeviceClaims, 1),
-            (Table::Claims, 6),
+            (Table::Claims, 5),
             (Table::VolumeHolders, 1),
         ],
     ]

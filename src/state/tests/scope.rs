@@ -13,8 +13,8 @@ const BEA: &str = "bea";
 /// the key ids start with the same digits.
 fn rig() -> Rig {
     let mut rig = Rig::ready();
-    rig.accept(operator(ROOT), add_to_group(1, "berlin"));
-    rig.accept(operator(ROOT), add_to_group(2, "munich"));
+    rig.accept(operator(ROOT), register(1, "berlin"));
+    rig.accept(operator(ROOT), register(2, "munich"));
     rig.accept(operator(ROOT), grant_for(BEA, Role::HelpDesk, &["berlin"]));
     rig.escrow(escrow_of(1, 1, 2, 0, 1));
     rig.escrow(escrow_of(2, 1, 3, 0, 2));
@@ -68,7 +68,7 @@ fn out_of_scope_and_unknown_objects_give_the_same_error() {
     // Within the group nothing is hidden.
     let unknown = CommandBody::FindKeys(FindQuery::Volume(device(1), volume(9)));
     assert_eq!(rig.refuse(operator(BEA), unknown), Rejection::UnknownVolume);
-    rig.accept(operator(ROOT), add_to_group(7, "berlin"));
+    rig.accept(operator(ROOT), register(7, "berlin"));
     let silent = CommandBody::FindKeys(FindQuery::Device(device(7)));
     assert_eq!(rig.refuse(operator(BEA), silent), Rejection::UnknownDevice);
     // The audit record for a key that does not exist names no device.
@@ -112,15 +112,15 @@ fn group_change_affects_access_to_keys_immediately() {
 }
 
 #[test]
-fn enrolling_into_a_group_brings_the_keys_of_that_installation_into_it() {
+fn enrolling_into_a_group_brings_the_keys_of_that_device_into_it() {
     let mut rig = rig();
     rig.accept(operator(ROOT), agent_ca(1, 0xca));
     rig.accept(operator(ROOT), issue_for(1, group("berlin", 2)));
     assert_eq!(disclosed(&mut rig, BEA, 3, Some("eve")), Err(Rejection::OutsideGroups));
-    rig.accept(node(1), enrol_of(1, 2, 1, 0x11));
+    rig.accept(node(1), enrol_of(1, 9, 1, 0x11));
     assert_eq!(disclosed(&mut rig, BEA, 3, Some("eve")), Err(Rejection::OutsideGroups));
-    let escrow = CommandBody::Escrow(escrow_of(2, 9, 9, 0, 9));
-    rig.send_with(agent(2), super::enrolment::issued_certificate(0x11), 1, escrow).outcome.unwrap();
+    let escrow = CommandBody::Escrow(escrow_of(9, 9, 9, 0, 9));
+    rig.send_with(agent(9), super::enrolment::issued_certificate(0x11), 1, escrow).outcome.unwrap();
     assert!(disclosed(&mut rig, BEA, 9, Some("eve")).is_ok());
 }
 

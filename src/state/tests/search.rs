@@ -89,28 +89,28 @@ fn only_the_most_recent_former_host_names_are_kept() {
     assert!(!stored(&rig).former_host_names.contains(&name("name-5")));
     // The index has the current name, the former names and the serial number.
     let entries = rig.store().scan(Table::Claims, &[], &[], 100).unwrap();
-    let of_device = entries.iter().filter(|(key, _)| key.len() == 32);
-    assert_eq!(of_device.count(), MAX_FORMER_HOST_NAMES + 2);
+    let reported = query::claims_from(rig.store(), device(1)).unwrap().claims();
+    assert_eq!(entries.len() - reported.len(), MAX_FORMER_HOST_NAMES + 2);
 }
 
 #[test]
 fn archived_volume_is_still_found_by_its_id() {
     let mut rig = Rig::ready();
-    for n in 1..=70 {
+    for n in 2..=71 {
         rig.now += 1;
         rig.escrow(escrow_of(1, n, n, 0, n));
         let report = report_of(1, vec![compliance(n, EncryptionState::Encrypted)]);
         rig.accept(agent(1), CommandBody::ReportCompliance(report));
     }
-    assert!(stored(&rig).volume(volume(1)).is_none());
-    let found = (vec![protector(1)], vec![(device(1), MatchKind::VolumeId)], false);
-    assert_eq!(search(&mut rig, "luks-01010101"), found);
+    assert!(stored(&rig).volume(volume(2)).is_none());
+    let found = (vec![protector(2)], vec![(device(1), MatchKind::VolumeId)], false);
+    assert_eq!(search(&mut rig, "luks-02020202"), found);
 }
 
 #[test]
 fn search_finds_nothing_outside_the_scope() {
     let mut rig = Rig::ready();
-    rig.accept(operator(ROOT), add_to_group(1, "berlin"));
+    rig.accept(operator(ROOT), register(1, "berlin"));
     rig.accept(operator(ROOT), grant_for("bea", Role::HelpDesk, &["berlin"]));
     for d in [1, 2] {
         rig.escrow(escrow_of(d, 7, 20 * d, 0, d));

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn dual_control_follows_the_disk_over_several_mainboards_from_the_first_escrow() {
     let mut rig = with_vip();
-    rig.accept(operator(ROOT), add_to_group(2, "berlin"));
+    rig.accept(operator(ROOT), register(2, "berlin"));
     let receipt = rig.escrow(escrow_of(2, 1, 2, 0, 2));
     assert_eq!(receipt.audit, rig.last_audit().head(), "the receipt names the escrow's record");
     // The second disk of device 2 is all that moves on to device 3.
@@ -53,7 +53,7 @@ fn a_lost_mark_keeps_only_its_date_when_it_follows_a_disk() {
     rig.accept(operator(ROOT), merge(1, 4));
     rig.accept(operator(ROOT), mark(1, Transition::MarkLost));
     let own = record(&rig, 1).lost.unwrap();
-    let reason = name("this device reports a disk of a lost device");
+    let reason = name("this device reports a disk or the firmware UUID of a lost device");
     let inherited = Mark { by: "operator/withheld".parse().unwrap(), at: own.at, reason };
     let shown = [1, 2, 3, 4].map(|p| restrictions(&rig, p).lost.unwrap());
     assert_eq!(shown, [own.clone(), inherited.clone(), inherited, own]);
@@ -62,7 +62,7 @@ fn a_lost_mark_keeps_only_its_date_when_it_follows_a_disk() {
 #[test]
 fn exclusion_from_self_service_and_a_hold_follow_the_disk() {
     let mut rig = Rig::ready();
-    rig.accept(operator(ROOT), add_to_group(1, "kiosk"));
+    rig.accept(operator(ROOT), register(1, "kiosk"));
     report(&mut rig, 1, vec![disk(1, 1)]);
     report(&mut rig, 2, vec![disk(1, 2)]);
     rig.escrow(escrow_of(2, 1, 2, 0, 2));
@@ -164,7 +164,7 @@ fn beyond_64_clones_every_restriction_in_use_applies_until_the_image_is_declared
 fn the_index_forgets_the_keyless_volumes_that_a_device_forgets() {
     let mut rig = Rig::ready();
     for v in 1..=70 {
-        report(&mut rig, 1, vec![disk(v, v)]);
+        report(&mut rig, 99, vec![disk(v, v)]);
     }
     let holders = query::volume_holders(rig.store(), &[], 99).unwrap();
     assert_eq!(holders.len(), limits::MAX_DEVICE_VOLUMES);

@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn a_merge_shares_restrictions_and_searches_but_no_rights() {
     let mut rig = with_vip();
-    rig.accept(operator(ROOT), add_to_group(2, "berlin"));
+    rig.accept(operator(ROOT), register(2, "berlin"));
     rig.escrow(escrow_of(2, 2, 2, 0, 2));
     rig.accept(operator(ROOT), merge(1, 2));
     assert!(needs_approval(&mut rig, 2));

@@ -35,7 +35,6 @@ impl Model {
 
     /// Returns the step's command, and whether it must be accepted.
     fn apply(&mut self, step: Step) -> (Actor, CommandBody, bool) {
-        let exists = |d| self.keys.iter().any(|key| key.0 == d);
         let (body, is_valid) = match step {
             Step::Escrow(d, v) => {
                 let current = self.keys.iter().filter(|key| **key == (d, v)).count() as u32;
@@ -50,7 +49,7 @@ impl Model {
                 return (agent(d), CommandBody::Escrow(escrow), true);
             }
             Step::Merge(old, new) => {
-                let is_free = |d| exists(d) && !self.merged_into.contains_key(&d);
+                let is_free = |d| !self.merged_into.contains_key(&d);
                 let is_valid = old != new && is_free(old) && is_free(new);
                 self.merged_into.extend(is_valid.then_some((old, new)));
                 (merge(old, new), is_valid)
@@ -98,7 +97,7 @@ fn rig() -> Rig {
     let mut rig = Rig::ready();
     rig.enter_two_person_mode();
     for d in 0..DEVICES {
-        rig.accept(operator(ROOT), add_to_group(d, &format!("g{d}")));
+        rig.accept(operator(ROOT), register(d, &format!("g{d}")));
     }
     rig
 }
