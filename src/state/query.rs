@@ -116,7 +116,7 @@ pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holde
 pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
 pub use mode::has_two_administrators;
-pub(super) use mode::{approval_refusal, has_two_administrators_from, is_restricted};
+pub(super) use mode::{approval_refusal, has_two_administrators_from, restriction_kinds};
 pub use named_groups::groups_of_rules;
 pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;

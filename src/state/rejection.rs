@@ -378,7 +378,7 @@ rejections! {
     #[error("two-person mode needs two administrators who can approve each other's changes: grant the role to a second person (`holdfast user grant`), and link certificates to their holders' logins (`holdfast user link`); a member of a group counts after their first login")]
     TooFewAdministrators => "TOO_FEW_ADMINISTRATORS", Precondition("mode");
     /// The root key approves nothing while two administrators remain.
-    #[error("two administrators remain, so the root key approves nothing: propose the grant (`holdfast user grant`), or revoke the role of an administrator who has left")]
+    #[error("two administrators remain, so the root key approves nothing: propose the grant (`holdfast user grant`), or deny an administrator who has left (`holdfast user list`, `holdfast cert deny NAME`)")]
     AdministratorsRemain => "ADMINISTRATORS_REMAIN", Precondition("root_key");
     /// The supplied key is not the current root key.
     #[error("this is not the current root key, which `holdfast root-key status` names")]

@@ -94,7 +94,12 @@ fn records(history: &History<'_>, result: &mut CheckResult) {
             || is_life_cycle_action(&record.action);
         if record.outcome == "ok" && counts && !record.request.is_empty() {
             let key = (record.action.as_str(), record.request.as_str());
-            done.entry(key).or_default().push(record.sequence);
+            let sequences = done.entry(key).or_default();
+            // A proposal of a setting is directly followed by a record of the value.
+            let is_value = record.action == "change-propose"
+                && record.device.is_empty()
+                && sequences.last().is_some_and(|last| last + 1 == record.sequence);
+            sequences.extend((!is_value).then_some(record.sequence));
         }
     }
     for ((action, request), records) in &done {

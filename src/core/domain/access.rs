@@ -60,7 +60,7 @@ pub enum Right {
     RequestExemptions,
     /// Permission to set the compliance policy, and to approve or deny exemptions.
     ChangeCompliance,
-    /// Permission to view pending changes, which wait for a second administrator or a delay.
+    /// Permission to view pending changes, which wait for a second administrator or for time.
     ReadPendingChanges,
     /// Permission to approve and cancel pending changes.
     DecidePendingChanges,

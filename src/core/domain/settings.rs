@@ -64,7 +64,8 @@ impl SettingEdit {
     }
 
     /// Returns the edits that switch off a section such as `oidc`; none if there is no such section.
-    /// The second factor and the exclusions from self-service are removed only by their own names.
+    /// The second factor, the exclusions from self-service and the retention of backups are removed
+    /// only by their own names.
     pub fn unset_section(section: &str) -> Vec<Self> {
         let all = SETTINGS.iter().filter(|one| one.section() == section);
         all.filter(|one| !one.outlasts_section())

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use holdfast_client::console::parse_time;
-use holdfast_core::domain::{DAY_MS, SettingGroup, Settings, Timestamp};
+use holdfast_core::domain::{DAY_MS, Settings, Timestamp};
 use holdfast_core::settings::{ConfigError, invalid_setting, required};
 use sha2::{Digest as _, Sha256};
 
@@ -58,7 +58,10 @@ impl BackupConfig {
         reader: SettingsReader<'_>,
         reserved: &ReservedPaths,
     ) -> Result<Option<Self>, ConfigError> {
-        if !reader.settings.has_group(SettingGroup::Backup) {
+        let keep_days = reader.number("backup.keep_days", 0..=10_000)?;
+        let keep_weeks = reader.number("backup.keep_weeks", 0..=1000)?;
+        let keep_months = reader.number("backup.keep_months", 0..=1000)?;
+        if !reader.settings.has_section("backup") {
             return Ok(None);
         }
         let to = required("backup.to", reader.text("backup.to"))?;
@@ -89,9 +92,9 @@ impl BackupConfig {
             schedule: Schedule::read(reader.settings)?,
             store_deletes: reader.settings.get("backup.deleted_by") == Some("store"),
             accept_loss_before: Timestamp::from_millis(accepted_ms.unwrap_or(0)),
-            keep_days: reader.number("backup.keep_days", 0..=10_000)?,
-            keep_weeks: reader.number("backup.keep_weeks", 0..=1000)?,
-            keep_months: reader.number("backup.keep_months", 0..=1000)?,
+            keep_days,
+            keep_weeks,
+            keep_months,
         }))
     }
 
@@ -220,7 +223,8 @@ mod tests {
             let error = read(&[("backup.to", to)]).err().unwrap();
             assert!(error.starts_with("backup.to: "), "{to}: {error}");
         }
-        assert_eq!(read(&[("backup.keep_days", "3")]).err().unwrap(), "backup.to: is missing");
+        assert_eq!(read(&[("backup.at", "03:00")]).err().unwrap(), "backup.to: is missing");
+        assert!(read(&[("backup.keep_days", "3")]).is_ok());
         let error = read(&[("backup.to", "s3://keys")]).err().unwrap();
         assert_eq!(error, "backup.access_key_id: is missing");
     }

@@ -88,7 +88,9 @@ impl<S: Store> Batch<'_, S> {
         self.record(context, AuditAction::DeletionSchedule, AuditOutcome::Ok, audit_fields);
         let (scheduled_at, due_day) =
             (self.meta.time, self.meta.waiting_days + u64::from(limits::DELETION_WAIT_DAYS));
-        let deletion = Deletion { device, administrators, reason, scheduled_at, due_day };
+        let certificate = context.command.certificate.map(|shown| shown.fingerprint);
+        let deletion =
+            Deletion { device, administrators, certificate, reason, scheduled_at, due_day };
         self.txn.put(Table::Deletions, &keys::deletion(device), codec::encode(&deletion))
     }
 

@@ -110,10 +110,15 @@ impl<S: Store> Batch<'_, S> {
             return Ok(accepted);
         }
         self.device(device)?.ok_or(Rejection::UnknownDevice)?;
-        if let Some(held) = self.hold_if_required(context)? {
+        let old = device_groups_from(&self.txn, device)?;
+        let mut new = old.clone();
+        new.remove(group);
+        if new != old
+            && let Some(held) = self.hold_if_required(context)?
+        {
             return Ok(held);
         }
-        let changed = self.edit_groups(device, |groups| groups.remove(group))?;
+        let changed = self.edit_groups(device, |groups| *groups = new)?;
         self.finish_change(context, changed)
     }
 

@@ -1,15 +1,15 @@
 //! The two modes: what a command needs in each, the switch, and the way out with the root key.
 
 use holdfast_core::domain::{
-    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Mode, Right,
-    Role, SettingClass, SettingGroup,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Mode,
+    Right, Role, SettingClass, SettingGroup,
 };
 
 use super::command_table::Class;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    backups_from, credentials_from, has_two_administrators_from, is_restricted,
-    is_still_administrator, settings_from,
+    backups_from, credentials_from, has_two_administrators_from, is_still_administrator,
+    restriction_kinds, settings_from,
 };
 use crate::{Accepted, Appointment, CommandBody, Rejection, Store, StoreError};
 
@@ -46,7 +46,7 @@ impl<S: Store> Batch<'_, S> {
             fixed @ (Class::Alone | Class::Two | Class::Destructive) => fixed,
             Class::TwoIfRestricted(devices) => {
                 for device in devices {
-                    if is_restricted(&self.txn, device)? {
+                    if !restriction_kinds(&self.txn, device)?.is_empty() {
                         return Ok(Class::Two);
                     }
                 }
@@ -123,6 +123,10 @@ impl<S: Store> Batch<'_, S> {
             {
                 return Err(Rejection::NotAppointable(credential.clone()).into());
             }
+        }
+        // The two must be able to approve each other's changes, which a linked certificate can.
+        if !link.iter().any(|one| matches!(one, Actor::Operator(_))) {
+            self.check_two_people(&context.command.actor, administrator)?;
         }
         if !link.is_empty() {
             self.put_link(link)?;

@@ -22,8 +22,7 @@ const NETBIOS_NAME_BYTES: usize = 15;
 const MAX_OBSERVED_DOMAINS: usize = 3;
 
 impl<S: Store> Batch<'_, S> {
-    /// Assigns a user to a device. An assignment gives self-service, so it always waits for
-    /// a second administrator or for the delay.
+    /// Assigns a user to a device, which gives that user its keys through self-service.
     pub(super) fn assign_user(
         &mut self,
         context: &Context<'_>,

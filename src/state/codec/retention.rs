@@ -19,7 +19,7 @@ keyless! {
 
 keyed! {
     Deletion[device: deleted_device] = Deletion {
-        administrators, reason, due_day;
+        administrators, certificate, reason, due_day;
         scheduled_at: scheduled_at_ms,
     };
     DeletedKey[protector: ProtectorId::from_slice] = DeletedKey {

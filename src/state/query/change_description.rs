@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
 use holdfast_core::domain::{
     Actor, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, Grantee, GroupName, Mode, Right,
     Role, SettingEdit,
@@ -11,8 +12,9 @@ use holdfast_core::domain::{
 use super::controls::{is_reported, policy_from};
 use super::credentials::{CredentialFilter, credentials, has_login};
 use super::grants::{grants_from, last_known_grants};
+use super::mode::{RestrictionKind, restriction_kinds};
 use super::people::{credentials_from, is_linked_from, known_login_from};
-use super::{device_from, device_restrictions, groups_from, with_merged};
+use super::{device_from, groups_from, volume_holders, with_merged};
 use crate::records::{PendingChange, moves_imports};
 use crate::{ClockStatus, CommandBody, StateMeta, Store, StoreError, Transition};
 
@@ -181,25 +183,31 @@ impl<S: Store> Writer<'_, S> {
                 }
                 format!("Merge {} into {}", self.device(*old)?, self.device(*new)?)
             }
-            CommandBody::UnmergeDevice { old } => {
-                self.notes.push("Each device loses the restrictions of the other.".to_owned());
-                format!("Undo the merge of {}", self.device(*old)?)
-            }
-            CommandBody::EndInheritance { volume, device } => {
-                let name = device.map(|id| self.device(id)).transpose()?;
-                let name = name.as_deref().unwrap_or("any device");
-                format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
-            }
-            _ => return self.assignment_or_deletion_title(body),
+            _ => return self.record_title(body),
         }))
     }
 
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
-    fn assignment_or_deletion_title(
-        &mut self,
-        body: &CommandBody,
-    ) -> Result<Option<String>, StoreError> {
+    fn record_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
+            CommandBody::UnmergeDevice { old } => {
+                if let Some(new) = device_from(self.store, *old)?.and_then(|one| one.merged_into) {
+                    let new = self.device(new)?;
+                    self.notes
+                        .push(format!("The record and {new} lose each other's restrictions."));
+                }
+                format!("Undo the merge of {}", self.device(*old)?)
+            }
+            CommandBody::EndInheritance { volume, device } => {
+                let name = device.map(|id| self.device(id)).transpose()?;
+                let holders = volume_holders(self.store, volume.as_bytes(), MAX_RELATED_DEVICES)?;
+                for (_, holder) in holders {
+                    let holder = self.device(holder)?;
+                    self.notes.push(format!("{holder} has reported {volume}."));
+                }
+                let name = name.as_deref().unwrap_or("any device, now or later,");
+                format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
+            }
             CommandBody::AssignUser(change) => {
                 if !is_reported(self.store, change)? {
                     self.notes.push("The device has not reported this user.".to_owned());
@@ -229,6 +237,9 @@ impl<S: Store> Writer<'_, S> {
                 None => self.grantee(&grant.grantee)?,
             };
             self.notes.push(format!("Role of {name}: {}", scoped(grant.role, &grant.reach)));
+        }
+        for (label, value) in policy_from(self.store)?.iter().flat_map(|one| limits(&one.policy)) {
+            self.notes.push(format!("{label}: {value}"));
         }
         let has_login = has_login(self.store)?;
         for one in credentials(self.store, &CredentialFilter::Staff, None, usize::MAX)? {
@@ -309,14 +320,18 @@ impl<S: Store> Writer<'_, S> {
         };
         // A device chooses its own name.
         self.notes.push(format!("{name} has the ID {id}."));
-        let restrictions = device_restrictions(self.store, id)?;
-        if restrictions.lost.is_some() {
-            self.notes.push(format!("{name} is marked as lost."));
-        }
-        if let Some(record) = policy_from(self.store)?
-            && restrictions.groups.iter().any(|one| record.policy.requires_dual_control(one))
-        {
-            self.notes.push(format!("{name} is under dual control."));
+        for kind in restriction_kinds(self.store, id)? {
+            let what = match kind {
+                RestrictionKind::Lost => "is marked as lost",
+                RestrictionKind::DualControl => "is under dual control",
+                RestrictionKind::Unplaced => {
+                    "is unplaced: its keys need an approval until it joins a group"
+                }
+                RestrictionKind::Hold => "is under a legal hold",
+                RestrictionKind::NoSelfService => "is excluded from self-service",
+                RestrictionKind::Unknown => "has too many keys to rule out a restriction",
+            };
+            self.notes.push(format!("{name} {what}."));
         }
         Ok(name)
     }
@@ -345,13 +360,11 @@ impl<S: Store> Writer<'_, S> {
                 let Some(known) = known_login_from(self.store, actor)? else {
                     return Ok(format!("the unused login {id}"));
                 };
-                let name =
-                    if known.display_name.is_empty() { id } else { known.display_name.as_str() };
-                // People may be able to choose their names, but not their ID.
-                if name != id && known.account_name.as_str() != id {
-                    self.notes.push(format!("{name} has the ID {id} at the login provider."));
+                // People may be able to choose all their names, but not their ID.
+                match known.display_name.as_str() {
+                    name if name.is_empty() || name == id => format!("the login of {id}"),
+                    name => format!("the login of {name} (ID {id})"),
                 }
-                format!("the login of {name}")
             }
         })
     }

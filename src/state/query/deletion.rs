@@ -8,6 +8,7 @@ use holdfast_core::domain::{
     Timestamp, limits,
 };
 
+use super::mode::{RestrictionKind, restriction_kinds};
 use super::ownership::claimants;
 use super::{
     SCAN_RECORDS, Source, decode_records, device_from, device_restrictions, groups_from,
@@ -234,9 +235,21 @@ fn has_outlived_retention(
     Ok(cancelled.is_none_or(|cancelled| now >= cancelled.at.plus_days(days)))
 }
 
+/// Returns whether only administrators may delete a device, because one of its keys needs an
+/// approval or is under a hold. One administrator can retire any device, and could otherwise
+/// destroy such a key, or end the restrictions that other keys have from the device, by waiting.
+fn is_kept_from_retention(source: &impl Source, device: &Device) -> Result<bool, StoreError> {
+    for record in with_merged(source, device.clone())? {
+        let kinds = restriction_kinds(source, record.id)?;
+        if kinds.iter().any(|kind| *kind != RestrictionKind::NoSelfService) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns whether the retention period of a retired device has ended at `now`, and its deletion is
-/// permitted and not yet scheduled. The record of a lost device is evidence, so only administrators
-/// delete it. `now` must be from [`StateMeta::verified_days`].
+/// permitted and not yet scheduled. `now` must be from [`StateMeta::verified_days`].
 pub fn is_deletion_wanted(
     store: &impl Store,
     days: u32,
@@ -254,7 +267,7 @@ pub(crate) fn is_deletion_wanted_from(
 ) -> Result<bool, StoreError> {
     Ok(has_outlived_retention(source, days, device, now)?
         && deletion_from(source, device.id)?.is_none()
-        && device_restrictions(source, device.id)?.lost.is_none()
+        && !is_kept_from_retention(source, device)?
         && deletion_blocker(source, device.id)?.is_none()
         && key_holder(source, device)?.is_none())
 }
@@ -278,7 +291,10 @@ pub(crate) fn cancellation_cause_from(
         return Ok(Some(cause(AuditCode::Undeletable).with(Detail::Blocker, blocker.reason())));
     }
     for actor in &deletion.administrators {
-        if !is_still_administrator(source, actor)? {
+        let certificate = deletion.certificate.map(Into::into);
+        if !is_still_administrator(source, actor)?
+            || super::denied_by(source, actor, certificate)?.is_some()
+        {
             return Ok(Some(cause(AuditCode::AdministratorRevoked).with(Detail::Identity, actor)));
         }
     }
@@ -289,7 +305,7 @@ pub(crate) fn cancellation_cause_from(
         let has_outlived = |days| {
             has_outlived_retention(source, days, &device, meta.verified_days(meta.time, days))
         };
-        if !days.map_or(Ok(false), has_outlived)? {
+        if !days.map_or(Ok(false), has_outlived)? || is_kept_from_retention(source, &device)? {
             return Ok(Some(cause(AuditCode::RetentionExtended)));
         }
         if let Some(holder) = key_holder(source, &device)? {

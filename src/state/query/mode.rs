@@ -10,7 +10,7 @@ use super::grants::{grants_from, is_still_administrator};
 use super::people::{credentials_from, group_members, is_current_login, two_people_refusal};
 use super::restrictions::{device_restrictions, restrictions};
 use super::volumes::volumes_of_device;
-use super::{Source, device_from, imports_from, referenced_key, settings_from};
+use super::{Source, device_from, imports_from, policy_from, referenced_key, settings_from};
 use crate::records::KeyRef;
 use crate::{Rejection, Store, StoreError};
 
@@ -62,31 +62,53 @@ pub(crate) fn approval_refusal(
     }
 }
 
-/// Returns whether a device or one of its keys is under dual control, lost, unplaced, under a legal
-/// hold or excluded from self-service.
-pub(crate) fn is_restricted(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
+/// A reason why a device or one of its keys counts as restricted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum RestrictionKind {
+    Lost,
+    DualControl,
+    Unplaced,
+    Hold,
+    NoSelfService,
+    /// The device has too many keys to examine them all.
+    Unknown,
+}
+
+/// Returns the restrictions of a device and of all its keys.
+pub(crate) fn restriction_kinds(
+    source: &impl Source,
+    id: DeviceId,
+) -> Result<BTreeSet<RestrictionKind>, StoreError> {
+    let (mut all, mut kinds) = (vec![device_restrictions(source, id)?], BTreeSet::new());
+    // Removable volumes and imported keys can have restrictions that their device lacks.
+    if let Some(device) = device_from(source, id)? {
+        let limit = limits::MAX_EXAMINED_KEYS;
+        let volumes = volumes_of_device(source, &device, None, limit + 1)?;
+        let imports = imports_from(source, id, None, limit + 1)?;
+        kinds
+            .extend((volumes.len().max(imports.len()) > limit).then_some(RestrictionKind::Unknown));
+        let imported = |protector| KeyRef { protector, version: KeyVersion::IMPORTED };
+        for at in volumes.iter().filter_map(|one| one.key).chain(imports.into_iter().map(imported))
+        {
+            all.push(restrictions(source, &referenced_key(source, at)?)?);
+        }
+    }
+    let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
     let settings = settings_from(source, &[SettingGroup::Login])?;
     // A text that is not the name of a group excludes no device.
     let excluded: Vec<GroupName> =
         settings.list("self_service.without").into_iter().flat_map(str::parse).collect();
-    if device_restrictions(source, id)?.blocks_self_service(source, &excluded)? {
-        return Ok(true);
-    }
-    let Some(device) = device_from(source, id)? else { return Ok(false) };
-    // Removable volumes and imported keys can have restrictions that their device lacks.
-    let limit = limits::MAX_EXAMINED_KEYS;
-    let volumes = volumes_of_device(source, &device, None, limit + 1)?;
-    let imports = imports_from(source, id, None, limit + 1)?;
-    if volumes.len().max(imports.len()) > limit {
-        return Ok(true);
-    }
-    let imported = |protector| KeyRef { protector, version: KeyVersion::IMPORTED };
-    for at in volumes.iter().filter_map(|one| one.key).chain(imports.into_iter().map(imported)) {
-        if restrictions(source, &referenced_key(source, at)?)?
-            .blocks_self_service(source, &excluded)?
-        {
-            return Ok(true);
+    for one in all {
+        let has_dual_control = one.groups.iter().any(|group| policy.requires_dual_control(group));
+        for (kind, applies) in [
+            (RestrictionKind::Lost, one.lost.is_some()),
+            (RestrictionKind::DualControl, has_dual_control),
+            (RestrictionKind::Unplaced, one.unplaced),
+            (RestrictionKind::Hold, one.hold.is_some()),
+            (RestrictionKind::NoSelfService, one.excludes_self_service(&excluded)),
+        ] {
+            kinds.extend(applies.then_some(kind));
         }
     }
-    Ok(false)
+    Ok(kinds)
 }

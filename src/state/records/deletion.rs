@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, DeviceId, GroupName, ProtectorId, Text, Timestamp};
+use holdfast_core::domain::{
+    Actor, DeviceId, Fingerprint, GroupName, ProtectorId, Text, Timestamp,
+};
 
 /// The scheduled deletion of a device, of the records that were merged into it, and of their keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,6 +13,8 @@ pub struct Deletion {
     /// The administrator who requested the deletion, and its approver if any; empty if the
     /// setting `retention.retired_device_days` scheduled it.
     pub administrators: Vec<Actor>,
+    /// The certificate with which the deletion was requested. Its denial cancels the deletion.
+    pub certificate: Option<Fingerprint>,
     pub reason: Text,
     /// The start of the waiting period, by the state's clock.
     pub scheduled_at: Timestamp,

@@ -145,7 +145,7 @@ fn a_member_of_the_help_desk_is_not_erased_while_in_the_role_nor_for_two_years()
     assert_eq!(refused, Rejection::LoginInUse(hugo.clone()));
 
     rig.accept(operator(ROOT), deny(&hugo.to_string()));
-    rig.now += 730 * DAY_MS - 1;
+    rig.now += (730 - 7) * DAY_MS - 1;
     begin(&mut rig, erase("hugo", &[]));
     assert!(finish(&mut rig).privileged >= 2 && verified_log(&rig).contains(&disclosure));
     let counts = query::preview_erasure(rig.store(), &subject).unwrap();
@@ -377,21 +377,25 @@ fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
     rig.accept(operator(ROOT), CommandBody::Deny { subject, reason: name("left") });
 
     let erased = erased_by(&mut rig, "ivan", &[login]);
-    assert_eq!(erased.len(), 11, "{erased:?}");
+    assert_eq!(erased.len(), 9, "{erased:?}");
     let log = verified_log(&rig);
     assert!(!format!("{log:?}").to_lowercase().contains("ivan"), "{log:?}");
     let grant = &log[erased[0].sequence as usize - 1];
-    assert_eq!(grant.details, AuditDetails::of(Detail::Role, Role::AdvancedHelpDesk));
+    assert_eq!(
+        grant.details,
+        AuditDetails::of(Detail::Role, Role::AdvancedHelpDesk).with_flag(Detail::Sensitive, true)
+    );
 }
 
 #[test]
 fn an_erasure_cancels_only_the_pending_changes_that_name_the_person() {
-    let mut rig = rig();
-    for body in [erase("bob", &[]), erase("eve", &[person("s-9")])] {
-        rig.accept(operator(ROOT), body);
-    }
     for (account, pending) in [("data", 2), ("eve", 1)] {
-        erased_by(&mut rig, account, &[]);
+        let mut rig = rig();
+        begin(&mut rig, erase(account, &[]));
+        for body in [erase("bob", &[]), erase("eve", &[person("s-9")])] {
+            rig.accept(operator(ROOT), body);
+        }
+        finish(&mut rig);
         assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap().len(), pending, "{account}");
     }
 }
@@ -401,9 +405,12 @@ fn an_erasure_cancels_a_pending_change_of_a_setting_whose_value_names_the_person
     let mut rig = rig();
     let edits = [("self_service.users", "recent"), ("portal.notice", "Ivan is out")];
     let edits = edits.map(|(key, value)| SettingEdit::new(key, value).unwrap());
-    rig.accept(operator(ROOT), CommandBody::EditSettings(edits.into()));
+    rig.enter_two_person_mode();
     for (account, pending) in [("recent", 1), ("ivan", 0)] {
-        erased_by(&mut rig, account, &[]);
+        let mut rig = rig.fork();
+        begin(&mut rig, erase(account, &[]));
+        rig.accept(operator(ROOT), CommandBody::EditSettings(edits.clone().into()));
+        finish(&mut rig);
         assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap().len(), pending, "{account}");
     }
 }

@@ -102,10 +102,7 @@ impl Site {
 
     fn merge(&mut self, d: u8) {
         let old = DeviceId::of_name("pc-1");
-        self.rig.accept(
-            operator(ROOT),
-            CommandBody::MergeDevice { old, new: device(d), automatic: false },
-        );
+        self.rig.agree(CommandBody::MergeDevice { old, new: device(d), automatic: false });
     }
 
     fn unmerge(&mut self) -> Outcome {

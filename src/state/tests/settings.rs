@@ -28,7 +28,7 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(RUTH), ApproveChange(1)),
         (operator(ROOT), edit("portal.logo= oidc.issuer=a self_service.claims.CORP=account")),
         (operator(RUTH), ApproveChange(2)),
-        (operator(ROOT), edit("mail.server=b")),
+        (operator(ROOT), edit("mail.from=b")),
     ]
 }
 
@@ -62,7 +62,7 @@ fn login_change_waits_for_a_second_administrator_and_is_audited_completely() {
     assert_eq!(held(&mut rig, &words), id);
     let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
     let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
-    let details: Vec<_> = proposed.map(|record| record.details.to_string()).collect();
+    let details: Vec<_> = proposed.skip(1).map(|record| record.details.to_string()).collect();
     let summary = "change 2: setting-change, settings oidc.group_claim, self_service.claims";
     let expected = format!(
         "{summary}|change 2, oidc.group_claim from \"groups\" to \"{long}\"|\

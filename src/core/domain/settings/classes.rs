@@ -15,9 +15,11 @@ const LOGIN_URLS: [&str; 2] = ["portal.url", "portal.self_service_url"];
 
 impl SettingDefinition {
     /// Returns whether the setting stays when its section is switched off, so that switching the
-    /// section off and on cannot drop a restriction of logins by mistake.
+    /// section off and on neither drops a restriction of logins nor shortens the retention of backups.
     pub(super) fn outlasts_section(&self) -> bool {
-        SECOND_FACTOR.contains(&self.name) || self.name == EXCLUDED_GROUPS
+        SECOND_FACTOR.contains(&self.name)
+            || self.name == EXCLUDED_GROUPS
+            || self.group == SettingGroup::Backup && self.class == SettingClass::Destructive
     }
 }
 

@@ -89,7 +89,7 @@ fn a_change_has_the_strictest_class_of_its_settings() {
         oidc.second_factor_amr= oidc.second_factor_amr=pwd oidc.second_factor_acr=0 \
         self_service.without= self_service.claims.A=b self_service.claims.B= portal.url=b \
         directory.controllers=b directory.user=b mail mail.server=b mail.user=b \
-        mail.addresses.A=b audit audit.syslog=b audit.syslog_ca=YWJj audit.webhook= backup.to= \
+        mail.addresses.A=b audit audit.syslog=b audit.syslog_ca=YWJj audit.webhook= backup \
         backup.endpoint=b backup.access_key_id=b audit.records_file=a user.domains=a \
         self_service.users=recent device.expired_renewal_days=366";
     let destructive = "backup.keep_days=6 backup.keep_weeks=x backup.keep_months=0 \

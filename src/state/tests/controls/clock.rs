@@ -298,8 +298,11 @@ fn accepted_step_shortens_no_retention_period() {
     jump(&mut rig, days(365));
     assert_eq!(has_ended(&mut rig), [false; 2]);
     accept_by_both(&mut rig);
-    pass(&mut rig, 90 * DAY - 1);
+    // The oldest records precede the two waiting times of the settings.
+    pass(&mut rig, 76 * DAY - 1);
     assert_eq!(has_ended(&mut rig), [false; 2]);
+    pass(&mut rig, 14 * DAY);
+    assert_eq!(has_ended(&mut rig), [false, true]);
     pass(&mut rig, 1);
     assert_eq!(has_ended(&mut rig), [true; 2]);
 }

@@ -39,9 +39,10 @@ fn delete(d: u8) -> CommandBody {
 #[test]
 fn a_sensitive_change_applies_at_once_in_standard_mode_and_never_by_time_in_the_other() {
     let mut standard = rig_with_controls(|_| {});
+    standard.escrow(escrow_of(3, 3, 6, 0, 1));
     for body in [
         deny("operator/ada"),
-        change_state(1, Transition::Retire),
+        change_state(3, Transition::Retire),
         change_state(2, Transition::MarkLost),
         change_state(2, Transition::PlaceHold),
         grant_for("bea", Role::HelpDesk, &["berlin"]),
@@ -60,7 +61,7 @@ fn a_sensitive_change_applies_at_once_in_standard_mode_and_never_by_time_in_the_
         (add_to_group(2, "berlin"), "includes the certificate of bea"),
         (remove_from_group(2, "vip"), "restrictions of vip no longer apply"),
         (merge, "is marked as lost"),
-        (delete(1), "and all its keys"),
+        (delete(3), "and all its keys"),
     ] {
         let mut rig = standard.fork();
         assert_eq!(rig.accept(operator(ROOT), body.clone()), APPLIED, "{body:?}");
@@ -106,14 +107,14 @@ fn an_exclusion_from_self_service_and_too_many_keys_count_as_restrictions() {
     held(&mut excluded, ROOT, remove_from_group(1, "lab"));
     for n in 0..=limits::MAX_EXAMINED_KEYS {
         if n == limits::MAX_EXAMINED_KEYS {
-            assert_eq!(rig.accept(operator(ROOT), add_to_group(1, "berlin")), APPLIED);
+            assert_eq!(rig.accept(operator(ROOT), add_to_group(3, "berlin")), APPLIED);
         }
         let protector = ProtectorId::from_slice(&(n as u128 + 1).to_be_bytes()).unwrap();
         let key =
-            ImportedKey { protector, host_name: Text::default(), ..imported(device(1), 7, 7) };
+            ImportedKey { protector, host_name: Text::default(), ..imported(device(3), 7, 7) };
         rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
     }
-    held(&mut rig, ROOT, remove_from_group(1, "lab"));
+    held(&mut rig, ROOT, remove_from_group(3, "berlin"));
 }
 
 #[test]
@@ -191,7 +192,16 @@ fn the_approver_of_the_switch_sees_everyone_and_a_change_voids_the_proposal() {
         rig.accept(operator(ROOT), body);
         assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
     }
+    for id in ["7", "8"] {
+        let claims = LoginClaims::new("Ruth", id, []);
+        rig.run_with_claims(person(id), claims, CommandBody::RecordLogin).unwrap();
+        rig.accept(operator(ROOT), grant(&person(id).to_string(), Role::Administrator));
+    }
     let text = summary(&mut rig, SetMode(Mode::TwoPerson));
+    assert!(
+        ["7", "8"].iter().all(|id| text.contains(&format!("(ID {id}): administrator"))),
+        "{text}"
+    );
     for part in
         ["puppet: administrator", "root and the certificate of spare", "Not linked", "CA keys"]
     {
@@ -293,4 +303,19 @@ fn inviter_can_immediately_allow_only_a_joined_servers_certificate() {
     let by_another = held(&mut rig, RUTH, allow(4));
     rig.accept(operator(ROOT), CommandBody::CancelChange(by_another));
     assert_eq!(rig.accept(operator(ROOT), allow(4)), APPLIED);
+}
+
+#[test]
+fn denying_a_stolen_certificate_cancels_its_deletions() {
+    let mut rig = rig_with_controls(|_| {});
+    rig.accept(operator(ROOT), change_state(1, Transition::Retire));
+    for _retry in 0..2 {
+        assert_eq!(
+            rig.send_with(operator(ROOT), certificate(7), 7, delete(1)).outcome,
+            Ok(APPLIED)
+        );
+    }
+    rig.accept(operator(ROOT), deny(&DenialSubject::Certificate(fingerprint(7)).to_string()));
+    rig.accept(node(1), CommandBody::Retention(RetentionStep::AdvanceDeletion(device(1))));
+    assert_eq!(rig.last_audit().action, AuditAction::DeletionCancel);
 }

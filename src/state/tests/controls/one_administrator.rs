@@ -10,8 +10,8 @@ use crate::tests::self_service::self_service_request;
 use crate::tests::settings::edit;
 
 /// The keys of a lost device, of a device in `vip`, of a device that has the disk of the latter,
-/// and of a device that is merged with it.
-const RESTRICTED: [u8; 4] = [10, 4, 6, 8];
+/// and of a device that is merged with it, and a key that was imported under its host name.
+const RESTRICTED: [u8; 5] = [10, 4, 6, 8, 12];
 /// The number of kinds of steps.
 const KINDS: u8 = 32;
 
@@ -33,6 +33,17 @@ fn cluster(mode: Mode, is_linked: bool) -> Rig {
     rig.escrow(escrow_of(3, 1, 6, 0, 1));
     rig.escrow(escrow_of(4, 4, 8, 0, 1));
     rig.escrow(escrow_of(5, 5, 10, 0, 1));
+    let report = ReportCompliance {
+        host_name: name("pc-1"),
+        ..report_of(2, vec![compliance(1, EncryptionState::Encrypted)])
+    };
+    rig.send_with(agent(2), issued_certificate(1), 1, CommandBody::ReportCompliance(report))
+        .outcome
+        .unwrap();
+    rig.accept(
+        operator(MIA),
+        CommandBody::ImportKeys(vec![imported(DeviceId::of_name("pc-1"), 12, 1)]),
+    );
     let set_up = [
         edit("oidc.issuer=https://idp.example/realm retention.retired_device_days=30"),
         merge(4, 2, false),
@@ -89,13 +100,19 @@ fn command(rig: &Rig, (kind, _, a, b): Step) -> CommandBody {
         18 => CommandBody::EndInheritance { volume: volume(1), device: (a > b).then(|| device(d)) },
         19 => CommandBody::DeleteDevice { device: device(d), reason: name("x") },
         20 => crate::tests::erasure::erase("eve", &[own(a)]),
-        21 => CommandBody::ImportKeys(vec![imported(device(d), RESTRICTED[pick % 4], 9)]),
+        21 => CommandBody::ImportKeys(vec![imported(device(d), RESTRICTED[pick % 5], 9)]),
         22 => CommandBody::RegisterDevice(Registration {
             device: device(d),
             group: Some(group_name(group)),
             certificate: (a > b).then(|| fingerprint(b)),
             firmware_uuid: None,
         }),
+        23 => CommandBody::Escrow(escrow_of(d, other, RESTRICTED[pick % 5], 0, 9)),
+        24 => CommandBody::MergeDevice {
+            old: DeviceId::of_name("pc-1"),
+            new: device(d),
+            automatic: a > b,
+        },
         _ => CommandBody::ApproveChange(meta.changes_proposed.saturating_sub(u64::from(a % 2))),
     }
 }
@@ -106,7 +123,7 @@ fn enrol(rig: &mut Rig, token: u8, (_, _, a, b): Step) {
     rig.run(operator(ROOT), issue_for(token, group("shop", 1)));
     rig.run(node(1), enrol_of(token, d, token, token));
     let report = report_of(d, vec![compliance(v, EncryptionState::Encrypted)]);
-    let escrow = escrow_of(d, v, [token, RESTRICTED[usize::from(b % 4)]][usize::from(a > b)], 0, 9);
+    let escrow = escrow_of(d, v, [token, RESTRICTED[usize::from(b % 5)]][usize::from(a > b)], 0, 9);
     for (n, body) in (0..).zip([CommandBody::ReportCompliance(report), CommandBody::Escrow(escrow)])
     {
         rig.send_with(agent(d), issued_certificate(token), 2 * u64::from(token) + n, body);
@@ -143,13 +160,16 @@ fn obtains_a_key(rig: &mut Rig, who: usize) -> bool {
         outcomes.extend(ways.map(|body| run(rig, who, body)));
     }
     // The attacker's own imports and escrows may have the same ids, but are not existing keys.
-    let existed =
-        |key: &KeySummary| key.imported_by.is_none() && (2..=5).any(|d| key.device == device(d));
+    let existed = |key: &KeySummary| match &key.imported_by {
+        Some(importer) => importer.to_string() == MIA,
+        None => (2..=5).any(|d| key.device == device(d)),
+    };
     outcomes
         .iter()
         .any(|one| matches!(one, Ok(Accepted::Disclosed { keys, .. }) if keys.iter().any(existed)))
 }
 
+/// Returns whether the steps yield or destroy a restricted key, or approve a proposal.
 fn succeeds(mut rig: Rig, steps: &[Step]) -> bool {
     for (token, &step) in (20..).zip(steps) {
         match step {
@@ -166,7 +186,9 @@ fn succeeds(mut rig: Rig, steps: &[Step]) -> bool {
         }
     }
     wait(&mut rig, 8);
-    (0..4).any(|who| obtains_a_key(&mut rig, who))
+    let is_stored =
+        |key| query::key(rig.store(), protector(key), KeyVersion::NONE).unwrap().is_some();
+    !RESTRICTED.into_iter().all(is_stored) || (0..4).any(|who| obtains_a_key(&mut rig, who))
 }
 
 proptest! {
@@ -191,6 +213,13 @@ fn the_same_attacker_succeeds_in_standard_mode() {
 
 #[test]
 fn removing_the_colleague_and_waiting_does_not_end_dual_control() {
-    let steps = [2, 3, 8, 7, 28, 23].map(|kind| (kind, 0, 2, 0));
+    let steps = [2, 3, 8, 7, 28, 25].map(|kind| (kind, 0, 2, 0));
+    assert!(!succeeds(cluster(Mode::TwoPerson, true), &steps));
+}
+
+#[test]
+fn retiring_restricted_devices_and_waiting_neither_deletes_nor_frees_a_key() {
+    let retire = (0..4).map(|d| (14, 0, d, 1));
+    let steps: Vec<_> = retire.chain([(28, 0, 40, 0); 6]).collect();
     assert!(!succeeds(cluster(Mode::TwoPerson, true), &steps));
 }

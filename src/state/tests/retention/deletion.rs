@@ -181,7 +181,7 @@ fn retention_schedules_a_deletion_and_a_cancellation_restarts_the_period() {
     for d in [1, 2] {
         rig.accept(operator(ROOT), mark(d, Transition::Retire));
     }
-    rig.now += 99 * DAY_MS;
+    rig.now += (99 - 7) * DAY_MS;
     assert_eq!(propose(&mut rig, 1), UNCHANGED);
     rig.enact(set("retention.retired_device_days", "100"));
     assert_eq!(propose(&mut rig, 1), UNCHANGED);
