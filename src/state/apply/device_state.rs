@@ -1,8 +1,6 @@
 //! The states of a device: retired, lost and legal hold.
 //!
-//! Setting a mark takes effect at once. Removing a lost mark or a hold always waits for a second
-//! administrator or for the delay. A lost device is shut out through the deny-list, so that every
-//! check of that list applies to it.
+//! A lost device is shut out through the deny-list, so that every check of that list applies to it.
 
 use std::sync::Arc;
 

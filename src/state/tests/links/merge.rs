@@ -7,7 +7,7 @@ fn a_merge_shares_restrictions_and_searches_but_no_rights() {
     let mut rig = with_vip();
     rig.accept(operator(ROOT), register(2, "berlin"));
     rig.escrow(escrow_of(2, 2, 2, 0, 2));
-    rig.accept(operator(ROOT), merge(1, 2));
+    rig.enact(merge(1, 2));
     assert!(needs_approval(&mut rig, 2));
     assert_eq!(disclose(&mut rig, "bea", 1), Err(Rejection::OutsideGroups));
     let ids = |keys: Vec<KeySummary>| keys.iter().map(|key| key.protector).collect::<Vec<_>>();
