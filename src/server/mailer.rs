@@ -1,10 +1,13 @@
 //! Notifies a device's users by email of every disclosure of its keys, regardless of who requested
-//! the key, deciders of the requests that wait for them, and administrators of faults.
+//! the key, deciders of the requests that wait for them, people of their removal, and
+//! administrators of faults and of sensitive changes.
 
+mod access;
 mod addresses;
 mod announcement;
 mod decisions;
 mod delivery;
+mod digest;
 mod faults;
 mod outbox;
 mod primary_user;
@@ -176,12 +179,25 @@ impl Mailer {
 
 /// Returns how a mail refers to the computer with this host name.
 fn computer(host_name: &Text) -> String {
-    // Only the first label, because mail clients turn a name with dots into a link. Imported
-    // names were never checked as host names.
-    let host_name = Text::host_name_lossy(host_name.as_str());
-    match host_name.as_str().split('.').next().unwrap_or_default() {
+    match host_label(host_name).as_str() {
         "" => "your computer".to_owned(),
         label => format!("your computer \"{label}\""),
+    }
+}
+
+/// Returns the first label of a host name, because mail clients turn a name with dots into a link.
+fn host_label(host_name: &Text) -> String {
+    // Imported names were never checked as host names.
+    let host_name = Text::host_name_lossy(host_name.as_str());
+    host_name.as_str().split('.').next().unwrap_or_default().to_owned()
+}
+
+/// Names the caller of a record by identity, and then by the name that they may have chosen.
+fn author(record: &AuditRecord) -> String {
+    match &record.actor {
+        Some(actor) if record.actor_name.is_empty() => actor.to_string(),
+        Some(actor) => format!("{actor} ({:?})", record.actor_name.as_str()),
+        None => "an erased user".to_owned(),
     }
 }
 

@@ -18,6 +18,7 @@ mod chart;
 mod checklist;
 mod client_address;
 mod controls;
+mod destruction;
 mod device;
 mod disclose;
 mod evidence;
@@ -211,6 +212,7 @@ fn console() -> Router<Arc<Portal>> {
         ("/enrolment", get(lists::enrolment)),
         ("/exemptions", get(exemptions::list)),
         ("/people", get(people::show)),
+        ("/destruction", get(destruction::show)),
         ("/limits", get(controls::limits)),
         ("/settings", get(settings::overview)),
         ("/audit/log", get(audit::log)),

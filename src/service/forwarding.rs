@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use holdfast_core::domain::{AuditRecord, Detail, Text, User, UserDomains, limits};
+use holdfast_core::domain::{Actor, AuditRecord, Detail, Text, User, UserDomains, limits};
 use holdfast_state::{CommandBody, Destination, Forwarded, StateMeta, query};
 
 use super::context::new_request_id;
@@ -144,6 +144,19 @@ impl Context {
     /// templates decide, so that no device can end the notifications of another device's users.
     pub fn mail_domains(&self) -> Result<UserDomains, ServiceError> {
         Ok(query::trusted_user_domains(self.consensus().state_store(), &[])?)
+    }
+
+    /// Returns the credentials whose role or access an audit record has ended.
+    pub async fn removed_people(&self, record: AuditRecord) -> Result<Vec<Actor>, ServiceError> {
+        self.scan(move |view| query::removed_people(view, &record)).await
+    }
+
+    /// Returns the administrators, and those who were removed shortly before the record `last`.
+    pub async fn recent_administrators(
+        &self,
+        last: AuditRecord,
+    ) -> Result<Vec<Actor>, ServiceError> {
+        self.scan(move |view| query::recent_administrators(view, &last)).await
     }
 
     /// Returns the age of the oldest audit record not yet forwarded to `to`, or zero if the

@@ -29,6 +29,7 @@ mod ownership;
 mod people;
 mod person_names;
 mod placement;
+mod removals;
 mod renewal;
 mod restrictions;
 mod sealed;
@@ -131,6 +132,7 @@ pub(super) use placement::{
     unknown_certificates_from,
 };
 pub use placement::{UnknownCertificate, adopted_certificate, unknown_certificates};
+pub use removals::{recent_administrators, removed_grantee, removed_people};
 pub(super) use renewal::expired_renewal_refusal_from;
 pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub use restrictions::{

@@ -116,18 +116,11 @@ class Cluster:
         for grant in GRANTS:
             done = self.command("admin", "user", "grant", *grant, "-o", "json")
             assert done.returncode == 0, done
-            if change_id := json.loads(done.stdout).get("change_id"):
-                assert self.command("admin2", "approval", "change", "approve", change_id).returncode == 0
 
     def apply_settings(self):
-        """Proposes the file of the settings, which has to wait, and has it approved."""
-        change = "settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings
-        proposed = self.command("admin", *change)
-        assert proposed.returncode == 8, proposed
-        pending = json.loads(self.command("admin2", "approval", "change", "list", "-o", "json").stdout)["changes"]
-        # Repeating the change waits until every server has applied it.
-        for done in self.command("admin2", "approval", "change", "approve", pending[-1]["change_id"]), self.command("admin", *change):
-            assert done.returncode == 0, done
+        """Sets the file of the settings, and waits until every server has applied it."""
+        done = self.command("admin", "settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings)
+        assert done.returncode == 0, done
 
     def command(self, operator, *words, address=None):
         """Runs `holdfast` with the certificate of one of the operators of `holdfast dev`."""

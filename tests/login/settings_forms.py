@@ -1,7 +1,7 @@
 """Real services for mail, backups and audit feeds, and the browser steps that set them up.
 
 Each set_up_* function takes a Chromium in which an administrator is logged in. It fills in the form,
-sees a test fail and then succeed, and saves. It returns True if the change waits for an approval.
+sees a test fail and then succeed, and saves. It returns True if the change waits.
 """
 
 import base64
@@ -86,7 +86,7 @@ def press(page, button, values=None):
 
 
 def save(page, values=None):
-    """Saves the form, and returns True if the change waits for an approval."""
+    """Saves the form, and returns True if the change waits."""
     press(page, "Save", values)
     assert not page.run("return !!document.querySelector('#feedback .bad')"), page.text()
     return "not in force yet" in page.text()
@@ -156,16 +156,12 @@ def test_syslog(page):
     assert received[0].endswith("has tested this connection."), received
 
 
-def administrator_changes_settings(page, directory, cluster, service, log_in):
-    """The part of tests/login/week. `log_in` takes the name of a person."""
+def administrator_changes_settings(page, directory, cluster, service):
+    """The part of tests/login/week, in standard mode, where only destruction waits."""
     store, receiver = ObjectStore(directory), Webhook(cluster.ca, cluster.certificate, cluster.key)
-    waiting = {"backups": set_up_backups(page, store), "audit-feeds": set_up_webhook(page, receiver), "mail": set_up_mail(page, MailServer(directory))}
-    page.expect("A change is waiting", "Ruth Otto", "Address rules: CORP")
-    page.inspect("settings-pending")
-    log_in("rita")
-    for subject in filter(waiting.get, waiting):
-        approve(page, subject)
-    log_in("root")
+    mail = MailServer(directory)
+    assert not any([set_up_mail(page, mail), set_up_backups(page, store), set_up_webhook(page, receiver)])
+    rig.wait_for("the mail about the changes", lambda: "sensitive changes were made" in mail.log.read_text())
     rig.wait_for("audit records", lambda: len(receiver.bodies) > 1)
     back_up_now(page, store)
     press(page, "Test")
@@ -186,18 +182,16 @@ def administrator_changes_settings(page, directory, cluster, service, log_in):
     page.inspect("settings-conflict")
     save(page)
     page.expect("The settings are saved")
-    assert turn_off(page, "audit-feeds", "Turn the webhook off")
-    log_in("rita")
-    approve(page, "audit-feeds")
-    log_in("root")
+    assert save(page, {"retention.retired_device_days": 365})
+    page.expect("A change is waiting", "Ruth Otto")
+    page.inspect("settings-pending")
+    page.open("/home")
+    page.inspect("home-with-destruction")
+    page.follow("Cancel", row="365")
+    page.submit()
+    assert not turn_off(page, "audit-feeds", "Turn the webhook off")
+    rig.wait_for("the announcement", lambda: any(f'"old_value":"{receiver.url}"'.encode() in body for body in receiver.bodies))
     for path in "settings/self-service", "settings/portal", "settings":
         page.open(f"/{path}")
         page.inspect(path.replace("/", "-"))
     page.expect("Webhook\nOff", "Outgoing mail\nOn")
-
-
-def approve(page, subject):
-    """Approves the pending change of a subject, as the second administrator."""
-    page.open(f"/settings/{subject}")
-    page.follow("Approve")
-    page.follow("Approve")

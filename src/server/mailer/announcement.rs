@@ -4,7 +4,7 @@ use holdfast_client::console::time;
 use holdfast_core::domain::AuditRecord;
 use holdfast_service::{Context, ServiceError};
 
-use super::{Mail, MailError, Mailer, SendError};
+use super::{Mail, MailError, Mailer, SendError, author};
 
 const SUBJECT: &str = "The mail settings of Holdfast were changed";
 
@@ -24,7 +24,7 @@ impl Mailer {
         records: &[AuditRecord],
     ) -> Result<Announcement<'_>, ServiceError> {
         let describe = |record: &AuditRecord| {
-            let who = record.actor.as_ref().map(ToString::to_string).unwrap_or_default();
+            let who = author(record);
             format!("{}\n  by {who}, {}\n", record.details, time(record.time.as_millis()))
         };
         let body = format!(

@@ -85,11 +85,7 @@ fn text(request: &Request, record: &AuditRecord, portal: Option<&str>) -> (&'sta
         ),
         RequestKind::Change => (
             "A change waits for your decision",
-            "Most changes take effect after 24 hours unless they are discarded.",
-        ),
-        RequestKind::MassRecovery => (
-            "A proposed mass recovery waits for your decision",
-            "The disclosure quotas apply until it is confirmed.",
+            "Without an approval, the proposal expires after 7 days.",
         ),
     };
     let who = match &request.requester {

@@ -11,8 +11,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::decisions::{self, RateLimiter};
+use super::digest::{self, Digest};
 use super::outbox::{MailId, Outbox};
-use super::{Mail, MailError, Mailer, SendError, is_disclosure, primary_user, unlock_change};
+use super::{
+    Mail, MailError, Mailer, SendError, access, is_disclosure, primary_user, unlock_change,
+};
 use holdfast_service::{Context, ServiceError};
 
 /// Maximum time for which one step of mail delivery waits for the mail server.
@@ -23,6 +26,8 @@ pub(crate) struct Delivery {
     mailer: Arc<Mailer>,
     outbox: Outbox<Mail>,
     limiter: RateLimiter,
+    /// The sensitive changes whose mail waits for further ones. It has a place in the outbox.
+    digest: Option<Digest>,
     sending: JoinSet<(MailId, Mail, Result<(), SendError>)>,
     /// Sequence number of the last audit record that was processed: its mail, if any, is in the
     /// outbox or finished.
@@ -40,10 +45,22 @@ impl Delivery {
     ) -> Result<Self, ServiceError> {
         let (read, pending) = context.mail_progress().await?;
         let (mailer, outbox, sending) = (Arc::clone(mailer), Outbox::new(), JoinSet::new());
-        let mut delivery =
-            Self { mailer, outbox, sending, read, outage: None, limiter: RateLimiter::default() };
+        let mut delivery = Self {
+            mailer,
+            outbox,
+            sending,
+            read,
+            outage: None,
+            digest: None,
+            limiter: RateLimiter::default(),
+        };
         for record in &pending {
-            delivery.queue(context, record).await?;
+            if digest::is_notified(record) {
+                delivery.digest = Some(Digest::rebuild(context, record, read).await?);
+                delivery.close_digest(context).await?;
+            } else {
+                delivery.queue(context, record).await?;
+            }
         }
         Ok(delivery)
     }
@@ -59,7 +76,14 @@ impl Delivery {
         let mut taken = 0;
         // Not from the replicated position: another leader may have moved it past undelivered mail.
         for record in context.records_after(self.read).await? {
-            if is_disclosure(&record)
+            let is_digested = digest::is_notified(&record);
+            if let Some(open) =
+                self.digest.as_mut().filter(|open| is_digested && open.covers(&record))
+            {
+                open.add(&record);
+            } else if is_digested
+                || is_disclosure(&record)
+                || access::is_notified(&record)
                 || RequestKind::of(&record).is_some()
                 || primary_user::is_notified(&record)
                 || unlock_change::is_notified(&record)
@@ -73,13 +97,34 @@ impl Delivery {
             self.read = record.sequence;
             taken += 1;
         }
+        if self.digest.as_ref().is_some_and(Digest::is_quiet) {
+            self.close_digest(context).await?;
+        }
         self.send().await?;
         context.note_mailed(self.read, self.outbox.pending().collect()).await?;
         Ok(taken == limits::MAX_PAGE_ITEMS || !self.sending.is_empty())
     }
 
+    /// Queues the mail of the open digest, if there is one.
+    async fn close_digest(&mut self, context: &Context) -> Result<(), ServiceError> {
+        if let Some(digest) = &self.digest {
+            let mails = digest.compose(&self.mailer, context).await?;
+            self.outbox.add(digest.sequence, mails, Instant::now());
+        }
+        self.digest = None;
+        Ok(())
+    }
+
     async fn queue(&mut self, context: &Context, record: &AuditRecord) -> Result<(), ServiceError> {
-        let mails = if primary_user::is_notified(record) {
+        if digest::is_notified(record) {
+            self.close_digest(context).await?;
+            self.outbox.hold(record.sequence);
+            self.digest.insert(Digest::new(record)).add(record);
+            return Ok(());
+        }
+        let mails = if access::is_notified(record) {
+            access::compose(&self.mailer, context, record).await?
+        } else if primary_user::is_notified(record) {
             primary_user::compose(&self.mailer, record, &context.mail_domains()?)
         } else if unlock_change::is_notified(record) {
             unlock_change::compose(&self.mailer, context, record)?

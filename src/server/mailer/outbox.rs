@@ -51,15 +51,25 @@ impl<M: Clone> Outbox<M> {
             return Some(Vec::new());
         }
         let is_stuck = |entry: &Entry<M>| entry.deferrals >= MIN_DEFERRALS && !entry.is_sending;
-        let (&oldest, _) = self.disclosures.iter().find(|(_, all)| all.values().all(is_stuck))?;
+        let (&oldest, _) = self
+            .disclosures
+            .iter()
+            .find(|(_, all)| !all.is_empty() && all.values().all(is_stuck))?;
         let dropped = self.disclosures.remove(&oldest)?.into_values();
         Some(dropped.map(|entry| (oldest, entry.mail)).collect())
+    }
+
+    /// Counts a record as pending until [`Self::add`] provides its mail.
+    pub(super) fn hold(&mut self, sequence: u64) {
+        self.disclosures.entry(sequence).or_default();
     }
 
     /// Queues the mail about one disclosure.
     pub(super) fn add(&mut self, sequence: u64, mails: Vec<M>, now: Instant) {
         let entry = |mail| Entry { mail, deferrals: 0, due: now, is_sending: false };
-        if !mails.is_empty() {
+        if mails.is_empty() {
+            self.disclosures.remove(&sequence);
+        } else {
             self.disclosures.insert(sequence, mails.into_iter().map(entry).enumerate().collect());
         }
     }

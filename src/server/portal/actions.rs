@@ -176,7 +176,7 @@ impl<'a> Request<'a> {
         let change = changes.into_iter().find(|change| change.change_id.to_string() == number);
         let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
         super::changes::describe(page, &change);
-        if change.is_erasure && self.action.operation == Operation::ApproveChange {
+        if change.is_erasure {
             let request = v1::PreviewErasureRequest { change_id: change.change_id };
             let counts = self.portal.call(self.person, request).await?.counts;
             let row = |one: v1::ErasureCount| {
@@ -202,7 +202,7 @@ impl<'a> Request<'a> {
             Operation::ApproveChange | Operation::CancelChange => {
                 self.describe_change(page, number).await?;
             }
-            Operation::ConfirmMassRecovery | Operation::EndMassRecovery => {
+            Operation::EndMassRecovery => {
                 let status = portal.named_disclosure_status(person, &mut page.frame).await?;
                 match status.mass_recovery.filter(|recovery| recovery.number.to_string() == number)
                 {
@@ -293,6 +293,11 @@ pub(super) fn redirect(page: &str, done: &str) -> Response {
     Redirect::to(&format!("{page}{separator}done={done}")).into_response()
 }
 
+/// Redirects to a page that lists a new pending change, and states whether it `replaces` another.
+pub(super) fn redirect_pending(page: &str, replaces: bool) -> Response {
+    redirect(page, if replaces { "pending-replaced" } else { "pending" })
+}
+
 /// Shows the form of an action. The query string can fill in its values.
 pub(super) async fn form(
     State(portal): State<Arc<Portal>>,
@@ -341,15 +346,18 @@ pub(super) async fn submit(
     {
         return request.page(&[(String::new(), error.into())]).await;
     }
-    let (mut changed, mut pending, mut errors) = (false, false, Vec::new());
+    let (mut changed, mut pending, mut errors) = (false, None, Vec::new());
     for (device, result) in request.perform().await {
         match result {
             Ok(Outcome::Changed(own)) => changed |= own,
+            Ok(Outcome::Replaced) => return Ok(redirect(&request.back(), "replaced")),
             Ok(Outcome::SetupFile(file)) => {
                 let text = file.expose_text().to_string();
                 return Ok(download(SetupFile::FILE_NAME, "application/toml", text.into()));
             }
-            Err(failure) if failure.has_reason(ErrorReason::ChangePending) => pending = true,
+            Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
+                pending = pending.max(Some(failure.replaces_change()));
+            }
             Err(failure) if failure.has_reason(ErrorReason::TokenExists) => {
                 return Ok(redirect(request.action.back, "token-exists"));
             }
@@ -359,9 +367,9 @@ pub(super) async fn submit(
     }
     if errors.is_empty() {
         return Ok(match (pending, changed) {
-            (true, _) => redirect("/inbox", "pending"),
-            (false, true) => redirect(&request.back(), request.action.name),
-            (false, false) => redirect(&request.back(), "unchanged"),
+            (Some(replaces), _) => redirect_pending("/inbox", replaces),
+            (None, true) => redirect(&request.back(), request.action.name),
+            (None, false) => redirect(&request.back(), "unchanged"),
         });
     }
     for (_, failure) in

@@ -70,6 +70,7 @@ impl Portal {
         enrolment_tokens: ListTokensRequest.tokens -> EnrolmentToken,
         policy_versions: ListCompliancePoliciesRequest.policies -> CompliancePolicy,
         pending_changes: ListChangesRequest.changes -> PendingChange,
+        deletions: ListDeletionsRequest.deletions -> ScheduledDeletion,
         approvals: ListApprovalsRequest.approvals -> Approval,
     }
 

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse as _, Redirect};
 use holdfast_client::views::{ApprovalState, ApprovalView, ApprovalsView, key_of_path};
 use holdfast_core::domain::ApprovalId;
 use holdfast_proto::v1;
+use holdfast_state::query::RequestKind;
 use http::StatusCode;
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,12 @@ struct ApprovalPage {
     /// The form with which the key is disclosed once the request is approved.
     #[serde(skip)]
     asked: DiscloseForm,
+}
+
+impl ApprovalPage {
+    fn is_decidable(&self) -> bool {
+        self.frame.decidable.contains(RequestKind::Key, self.approval.approval_id)
+    }
 }
 
 #[derive(Serialize)]
@@ -110,6 +117,9 @@ pub(super) struct DecisionForm {
     decision: String,
     #[serde(default)]
     reason: String,
+    /// Whether the user has made the request, and so continues to its key.
+    #[serde(default)]
+    own: bool,
 }
 
 pub(super) async fn decide(
@@ -139,6 +149,8 @@ pub(super) async fn decide(
     Ok(if person.json {
         let (approval_id, expires_at_ms) = (number.get(), decided.expires_at_ms);
         Json(ApprovalResponse { approval_id, expires_at_ms }).into_response()
+    } else if decision.own {
+        Redirect::to(&format!("/approvals/{number}")).into_response()
     } else {
         Redirect::to("/inbox?done=decided").into_response()
     })

@@ -268,8 +268,7 @@ pub(super) async fn requests(
     };
     let found = found.await;
     let table = found.map(|(window, records)| {
-        let rows =
-            records.iter().map(|record| (record.sequence, rows::request(record, &page.frame)));
+        let rows = records.iter().map(|record| (record.sequence, rows::request(record)));
         let columns = [
             "Time",
             "Requested by",
@@ -323,7 +322,7 @@ pub(super) async fn log(
         let (mut parts, mut rows) = (portal.open_stream(&person, request).await?, Vec::new());
         while let Some(part) = parts.try_next().await? {
             for record in &part.records {
-                rows.push((record.sequence, rows::record(&portal, record, &page.frame)?));
+                rows.push((record.sequence, rows::record(&portal, record)?));
             }
         }
         Ok::<_, Failure>(window.table(&LOG_COLUMNS, rows, ("/audit/log", &params)))

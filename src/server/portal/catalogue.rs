@@ -69,8 +69,12 @@ impl Frame {
     /// shown, because anyone can write a URL.
     pub(super) fn confirmation(query: &str) -> &'static str {
         match query.split('&').find_map(|pair| pair.strip_prefix("done=")) {
-            Some("pending") => {
-                "The change is not in force yet. It waits here for a second administrator."
+            Some("pending") => "The change is not in force yet. It is listed below.",
+            Some("pending-replaced") => {
+                "The change is not in force yet. It replaces an earlier change that was still pending."
+            }
+            Some("replaced") => {
+                "The change is in force. It replaces an earlier change that was still pending."
             }
             Some("token-exists") => {
                 "This form has already created a set-up file, so no second one was created. If the file is not among your downloads, revoke its token here and create a new file."
@@ -79,7 +83,6 @@ impl Frame {
             Some("policy") => "The policy is in force. Devices receive it with their next report.",
             Some("decided") => "Your decision is recorded.",
             Some("settings") => "The settings are saved.",
-            Some("settings-pending") => "The change is proposed, and not in force yet.",
             Some("backup") => "The backup is stored.",
             name => name.and_then(Action::named).map_or("", |action| action.done),
         }
@@ -197,46 +200,50 @@ actions! {
             "The exemption is requested.";
         LOST "lost" MarkDeviceLost mark_lost dangerous,
             "Mark lost" / "Mark as lost or stolen", [REASON],
-            "The agent is refused, self-service ends, and every disclosure needs a second person's \
-             approval. Removing the mark waits for a second administrator or for 24 hours.",
+            "The agent is refused, self-service ends, and every disclosure needs an approval. In \
+             two-person mode, removing the mark needs a second administrator.",
             "The lost mark is set.";
         FOUND "found" MarkDeviceFound mark_found dangerous,
             "Mark found" / "Remove the lost mark", [REASON],
-            "The agent is accepted again and rotates its keys. The change waits for a second \
-             administrator or for 24 hours.",
+            "The agent is accepted again and rotates its keys. In two-person mode, a second \
+             administrator has to approve.",
             "The lost mark is removed.";
         RETIRE "retire" RetireDevice retire dangerous,
             "Retire" / "Retire", [REASON],
             "A retired device leaves the compliance figures until it reports again. Its keys are \
              kept, unless the retention settings schedule their deletion.",
             "The retirement is recorded.";
+        DELETION_CANCEL "deletion-cancel" CancelDeletion cancel_deletion,
+            "Cancel" / "Cancel the deletion", [],
+            "The device and its keys are kept. It stays retired.",
+            "The deletion is cancelled.";
         HOLD "hold" PlaceHold place_hold,
             "Legal hold" / "Place a legal hold", [REASON],
-            "A hold blocks self-service, erasure and deletion. Lifting it waits for a second \
-             administrator or for 24 hours.",
+            "A hold blocks self-service, erasure and deletion. In two-person mode, lifting it \
+             needs a second administrator.",
             "The legal hold is in place.";
         LIFT_HOLD "lift-hold" LiftHold lift_hold dangerous,
             "Lift hold" / "Lift the legal hold", [REASON],
-            "Self-service, erasure and deletion become possible again. The change waits for a \
-             second administrator or for 24 hours.",
+            "Self-service, erasure and deletion become possible again. In two-person mode, a \
+             second administrator has to approve.",
             "The legal hold is lifted.";
         MERGE "merge" MergeDevice merge dangerous,
             "Merge" / "Merge into another record",
             [Field::text("into", "Record that remains").hint("Its computer name or serial number.").required()],
             "Use this when two records describe one machine, for example after a mainboard change. \
              Both records then have the restrictions of both. The help desk of the remaining \
-             record's groups gains access to imported keys. Undoing a merge waits for a second \
-             administrator or for 24 hours.",
+             record's groups gains access to imported keys. In two-person mode, undoing a merge \
+             needs a second administrator.",
             "The records are merged.";
         UNMERGE "unmerge" UnmergeDevice unmerge dangerous,
             "Undo merge" / "Undo the merge", [],
-            "The records become separate devices again. The change waits for a second \
-             administrator or for 24 hours.",
+            "The records become separate devices again. In two-person mode, a second administrator \
+             has to approve.",
             "The merge is undone.";
         USER_ADD "user-add" AssignUser assign_user,
             "Assign user" / "Assign a user", [USER, INSTALLATION],
-            "An assigned user can get the device's keys through self-service. The change waits for \
-             a second administrator or for 24 hours.",
+            "An assigned user can get the device's keys through self-service. In two-person mode, \
+             a second administrator has to approve.",
             "The user is assigned.";
         USER_REMOVE "user-remove" RemoveUser remove_user dangerous,
             "Remove" / "Remove the user", [USER],
@@ -302,9 +309,8 @@ actions! {
              Field::text("grantee", "Name").hint("The account name or full name of a person, the name of a group as the provider spells it, or the name in a certificate.").required(),
              Field::select("role", "Role", ROLES),
              Field::new(Control::Groups, "groups", "Only for these groups").hint("Choose none for all devices.")],
-            "The role applies at once and replaces an earlier grant of the same role. It counts \
-             for approvals, and for keys that need one, after a second administrator has approved \
-             it or after 24 hours.",
+            "The role replaces an earlier grant of the same role. In two-person mode, a second \
+             administrator has to approve.",
             "The role is granted.";
         REVOKE "revoke" RevokeRole revoke_role dangerous,
             "Revoke" / "Revoke the role",
@@ -318,7 +324,7 @@ actions! {
              Field::select("relation", "Its holder", RELATIONS),
              Field::text("other", "Other login or certificate").hint("The account name or full name of a login that was used once, or the name in a certificate.")],
             "Linked credentials count as one person in approvals, and share their roles, their \
-             quota and any denial. The change waits for a second administrator or for 24 hours.",
+             quota and any denial. In two-person mode, a second administrator has to approve.",
             "The credentials are linked.";
         DENY "deny" DenyCertificate deny_certificate dangerous,
             "Deny access" / "Deny access",
@@ -328,11 +334,24 @@ actions! {
             "Access is denied.";
         ALLOW "allow" AllowCertificate allow_certificate dangerous,
             "Allow" / "Allow access again", [Field::text("subject", "Name").required()],
-            "Access and all earlier roles return. The change may wait for a second administrator \
-             or for 24 hours.",
+            "Access and all earlier roles return. In two-person mode, a second administrator has \
+             to approve.",
             "The denial is lifted.";
     }
     "/limits" => {
+        TWO_PERSON_MODE "two-person-mode" SetMode enter_two_person_mode dangerous,
+            "Switch to two-person mode" / "Propose two-person mode", [],
+            "Roles, disclosure limits, logins and other sensitive changes will need two \
+             administrators, and so will the way back. A second administrator reviews all roles, \
+             links, login settings and destinations, and approves the switch. It ends approvals, a \
+             mass recovery and waiting destruction. The mode does not bind the holders of the root \
+             key or of the CA keys.",
+            "The cluster is in two-person mode.";
+        STANDARD_MODE "standard-mode" SetMode enter_standard_mode dangerous,
+            "Switch to standard mode" / "Propose standard mode", [],
+            "Once a second administrator approves, each administrator can make any change alone, \
+             and can obtain any key. No group may be under dual control.",
+            "The cluster is in standard mode.";
         QUOTAS "quotas" SetDisclosurePolicy set_quotas,
             "Change" / "Change the disclosure limits",
             [Field::hidden("revision"),
@@ -340,30 +359,27 @@ actions! {
              number("requester_per_day", "Keys per person and day").hint("1 to 10,000."),
              number("cluster_per_hour", "Keys per hour in total").hint("1 to 10,000."),
              number("approval_minutes", "Minutes for which an approval is valid").hint("1 to 1,440."),
-             Field::new(Control::Groups, "dual_control_groups", "Groups under dual control").hint("Their keys always need a second person's approval.")],
-            "Beyond a quota, a key needs a second person's approval. Under dual control, a change \
-             that loosens a limit waits for a second administrator.",
+             Field::new(Control::Groups, "dual_control_groups", "Groups under dual control").hint("Their keys always need a second person's approval. This requires two-person mode.")],
+            "Beyond a quota, a key needs an approval. In two-person mode, a second administrator \
+             has to approve a change of the limits.",
             "The limits are in force.";
-        MASS_RECOVERY "mass-recovery" ProposeMassRecovery propose_mass_recovery dangerous,
-            "Propose mass recovery" / "Propose a mass recovery",
-            [number("hours", "Hours").hint("1 to 24, counted from the confirmation.").initially("4"), REASON],
-            "Once a second administrator confirms, the quotas are lifted. Every disclosure is \
-             still recorded, and dual control still applies.",
-            "The mass recovery is proposed. A second administrator has to confirm it.";
-        MASS_RECOVERY_CONFIRM "mass-recovery-confirm" ConfirmMassRecovery confirm_mass_recovery dangerous,
-            "Confirm" / "Confirm the mass recovery", [NUMBER],
-            "The quotas are lifted from now on. The administrator who proposed it cannot confirm it.",
+        MASS_RECOVERY "mass-recovery" StartMassRecovery start_mass_recovery dangerous,
+            "Start mass recovery" / "Start a mass recovery",
+            [number("hours", "Hours").hint("1 to 24.").initially("4"), REASON],
+            "The quotas are lifted. Every disclosure is still recorded, and dual control still \
+             applies. In two-person mode, a second administrator has to approve.",
             "The quotas are lifted.";
         MASS_RECOVERY_END "mass-recovery-end" EndMassRecovery end_mass_recovery,
             "End" / "End the mass recovery", [NUMBER],
-            "The quotas apply again at once, and a proposal is withdrawn.",
+            "The quotas apply again at once.",
             "The quotas apply.";
     }
     "/inbox" => {
         CHANGE_APPROVE "change-approve" ApproveChange approve_change dangerous,
             "Approve" / "Approve the change", [NUMBER],
-            "The change takes effect now. The administrator who proposed it cannot approve it.",
-            "The change is in force.";
+            "The change takes effect now, or after its waiting time if it destroys data. The \
+             administrator who proposed it cannot approve it.",
+            "The change is approved.";
         CHANGE_CANCEL "change-cancel" CancelChange cancel_change,
             "Discard" / "Discard the change", [NUMBER],
             "The change does not take effect.",

@@ -33,7 +33,7 @@ pub(super) fn lines(change: &v1::PendingChange) -> Vec<String> {
 
 /// Returns the label of the time at which a change ends without a decision.
 pub(super) const fn deadline_label(change: &v1::PendingChange) -> &'static str {
-    if change.needs_approval { "Expires" } else { "Takes effect automatically" }
+    if change.needs_approval { "Expires" } else { "Takes effect unless discarded" }
 }
 
 /// Adds a pending change to the page on which it is approved or discarded.

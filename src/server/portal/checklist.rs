@@ -30,13 +30,6 @@ const CERTIFICATE: StepText = StepText {
            address, you need a new login link.",
     evidence: "Not every server presents a valid certificate yet.",
 };
-const ADMINISTRATOR: StepText = StepText {
-    title: "Add a second administrator",
-    href: "/actions/grant?kind=group&role=administrator",
-    task: "Grant the role to a colleague, or to the administrators' group at your login provider.",
-    evidence: "Two different people have to log in as administrators. Until a certificate is \
-               linked, it does not count as another person than a login.",
-};
 const AUDITOR: StepText = StepText {
     title: "Add an auditor",
     href: "/actions/grant?kind=group&role=auditor",
@@ -46,7 +39,8 @@ const AUDITOR: StepText = StepText {
 const LOGIN: StepText = StepText {
     title: "Set up the login",
     href: "/settings/login",
-    task: "Saving it ends your session, so first grant the administrator role to your own group.",
+    task: "Saving it ends your session, so first grant the administrator role to your own group \
+           under People.",
     evidence: "No person with a role has logged in with it yet.",
 };
 const BACKUPS: StepText = StepText {
@@ -76,26 +70,19 @@ struct Step {
     /// What is missing; empty if the step is done.
     hint: &'static str,
     status: Cell,
-    /// When the pending change of the step is due.
-    due: Option<Cell>,
 }
 
 impl Step {
-    fn new(text: &StepText, step: v1::SetupStep, frame: &Frame) -> Self {
+    fn new(text: &StepText, step: v1::SetupStep) -> Self {
         let StepText { title, href, task, evidence } = *text;
         let line = |hint, status: &str, tone| Self {
             title,
             href,
             hint,
             status: Cell::badge(status, tone),
-            due: None,
         };
         if step.done {
             line("", "Done", Tone::Good)
-        } else if step.pending_until_ms != 0 {
-            let hint = "Without a second administrator's approval, the change takes effect";
-            let due = Some(frame.ago(step.pending_until_ms));
-            Self { href: "/inbox", due, ..line(hint, "Waiting for approval", Tone::Warning) }
         } else if step.configured {
             line(evidence, "Started", Tone::Warning)
         } else {
@@ -104,14 +91,13 @@ impl Step {
     }
 }
 
-/// The steps of the set-up, in the order in which none has to wait.
+/// The steps of the set-up.
 #[derive(Template)]
 #[template(path = "checklist.html")]
 pub(super) struct Checklist {
     steps: Vec<Step>,
     /// The number of steps that are done.
     done: usize,
-    has_stored_key: bool,
 }
 
 /// Returns whether each server that responds presents an unexpired certificate other than its own.
@@ -139,10 +125,9 @@ impl Portal {
         let has_stored_key = progress.has_stored_key;
         // Behind a reverse proxy, browsers receive the certificate of the proxy.
         let done = via_proxy || presents_certificate(status, frame.now_ms);
-        let step = |configured, done| Some(v1::SetupStep { configured, done, pending_until_ms: 0 });
+        let step = |configured, done| Some(v1::SetupStep { configured, done });
         let steps = [
             (CERTIFICATE, progress.certificate.map(|own| v1::SetupStep { done, ..own })),
-            (ADMINISTRATOR, progress.second_administrator),
             (AUDITOR, progress.auditor),
             (LOGIN, progress.login),
             (BACKUPS, progress.backups),
@@ -151,8 +136,7 @@ impl Portal {
         ]
         .map(|(text, step)| (text, step.unwrap_or_default()));
         let done = steps.iter().filter(|(_, step)| step.done).count();
-        let steps: Vec<_> =
-            steps.iter().map(|(text, step)| Step::new(text, *step, frame)).collect();
-        Ok((done < steps.len()).then_some(Checklist { steps, done, has_stored_key }))
+        let steps: Vec<_> = steps.iter().map(|(text, step)| Step::new(text, *step)).collect();
+        Ok((done < steps.len()).then_some(Checklist { steps, done }))
     }
 }

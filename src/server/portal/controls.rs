@@ -30,8 +30,10 @@ impl Portal {
         let status = self.disclosure_status(person).await?;
         self.add_names(frame, [(&status.set_by, status.set_at_ms)])?;
         if let Some(one) = &status.mass_recovery {
-            let proposer = (&one.proposed_by, one.proposed_at_ms);
-            self.add_names(frame, [proposer, (&one.confirmed_by, one.confirmed_at_ms)])?;
+            self.add_names(
+                frame,
+                [&one.started_by, &one.approved_by].map(|by| (by, one.started_at_ms)),
+            )?;
         }
         Ok(status)
     }
@@ -58,60 +60,64 @@ pub(super) fn limit_facts(
     facts
 }
 
-/// Returns true if a mass recovery has been proposed, and can still be confirmed.
-pub(super) fn awaits_confirmation(recovery: &v1::MassRecovery, now_ms: u64) -> bool {
-    recovery.confirmed_at_ms == 0
-        && recovery.ended_at_ms == 0
-        && now_ms < recovery.proposal_expires_at_ms
-}
-
-/// Describes a mass recovery that is proposed or active.
+/// Describes an active mass recovery.
 pub(super) fn mass_recovery_facts(
     recovery: &v1::MassRecovery,
     frame: &Frame,
 ) -> Vec<(&'static str, Cell)> {
-    // The second administrator decides by this name, which its owner may be able to choose.
-    let proposer = Cell::person(&frame.name(&recovery.proposed_by), &recovery.proposed_by);
+    let person = |identity: &str| Cell::person(&frame.name(identity), identity);
     let mut facts = vec![
         ("Reason", Cell::text(&recovery.reason)),
-        ("Duration", Cell::text(format!("{} minutes", recovery.duration_ms / 60_000))),
-        ("Proposed by", proposer),
+        ("Ends", frame.ago(recovery.until_ms)),
+        ("Started by", person(&recovery.started_by)),
     ];
-    if recovery.confirmed_by.is_empty() {
-        facts.push(("The proposal expires", frame.ago(recovery.proposal_expires_at_ms)));
-    } else {
-        facts.push(("Confirmed by", Cell::text(frame.name(&recovery.confirmed_by))));
-        facts.push(("Ends", frame.ago(recovery.until_ms)));
+    if !recovery.approved_by.is_empty() {
+        facts.push(("Approved by", person(&recovery.approved_by)));
     }
     facts
 }
 
-/// Shows the quotas, dual control and the mass recovery.
+fn show_mode(page: &mut Page, status: &v1::GetDisclosureStatusResponse) {
+    let (title, switch, text) = match status.two_person_mode {
+        true => (
+            "Two-person mode",
+            Action::STANDARD_MODE,
+            "Sensitive changes need a second administrator, and a proposal expires after 7 days. \
+             The mode does not bind the holders of the root key or of the CA keys.",
+        ),
+        false => (
+            "Standard mode",
+            Action::TWO_PERSON_MODE,
+            "Changes apply at once, and only destruction waits. This mode protects against mistakes \
+             and records what happens, but does not stop an administrator.",
+        ),
+    };
+    page.heading(title, page.frame.action(switch, []));
+    page.text(text);
+    if status.two_person_mode && !status.has_two_administrators {
+        let text = "Fewer than two administrators remain, so no change can be approved. See “The two modes” in the manual.";
+        page.notice(Tone::Bad, text);
+    }
+}
+
+/// Shows the mode, the quotas, dual control and the mass recovery.
 pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
     let intro = "How many keys can be disclosed, and when a second person has to approve.";
     let mut page = Page::new(portal.frame(&person)?, "Disclosure limits", intro);
     let status = portal.named_disclosure_status(&person, &mut page.frame).await?;
     let (frame, now_ms) = (page.frame.clone(), status.time_ms);
+    show_mode(&mut page, &status);
     page.heading("Quotas and dual control", frame.action(Action::QUOTAS, []));
     page.facts(limit_facts(&status, &frame));
-    let is_current =
-        |one: &v1::MassRecovery| awaits_confirmation(one, now_ms) || now_ms < one.until_ms;
-    let Some(recovery) = status.mass_recovery.filter(is_current) else {
+    let is_active = |one: &v1::MassRecovery| one.ended_at_ms == 0 && now_ms < one.until_ms;
+    let Some(recovery) = status.mass_recovery.filter(is_active) else {
         page.heading("Mass recovery", frame.action(Action::MASS_RECOVERY, []));
-        page.text("The quotas apply. If many computers are locked at once, two administrators can lift them for up to 24 hours.");
+        page.text("The quotas apply. If many computers are locked at once, they can be lifted for up to 24 hours.");
         return Ok(page.into_response());
     };
     let number = recovery.number.to_string();
-    let is_waiting = awaits_confirmation(&recovery, now_ms);
-    let is_other = recovery.proposed_by != person.caller.actor().to_string();
-    let confirm = frame
-        .action(Action::MASS_RECOVERY_CONFIRM, [("number", &number)])
-        .filter(|_| is_waiting && is_other);
-    let end = frame.action(Action::MASS_RECOVERY_END, [("number", &number)]);
-    page.heading("Mass recovery", confirm.into_iter().chain(end));
-    let status =
-        if is_waiting { "Waiting for a second administrator" } else { "The quotas are lifted" };
-    let status = [("Status", Cell::badge(status, Tone::Warning))];
+    page.heading("Mass recovery", frame.action(Action::MASS_RECOVERY_END, [("number", &number)]));
+    let status = [("Status", Cell::badge("The quotas are lifted", Tone::Warning))];
     page.facts(status.into_iter().chain(mass_recovery_facts(&recovery, &frame)));
     Ok(page.into_response())
 }

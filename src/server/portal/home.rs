@@ -22,6 +22,7 @@ use super::faults::{FaultCard, tone};
 use super::frame::Frame;
 use super::person::PortalUser;
 use super::response::{Failure, HandlerResult, page};
+use super::table::Table;
 
 /// A number with the link to its list.
 struct Count {
@@ -70,6 +71,8 @@ struct HomePage {
     faults: Option<FaultCard>,
     is_unavailable: bool,
     checklist: Option<Checklist>,
+    /// The deletions, erasures and shorter retention that wait.
+    destruction: Option<Table>,
     /// The devices that need attention.
     attention: Vec<Count>,
     compliance: Option<ComplianceCard>,
@@ -190,7 +193,7 @@ impl Portal {
     }
 }
 
-/// Summarises the servers, the last backup and the certificates.
+/// Summarises the servers, the last backup, the certificates and the mode.
 fn health(
     raw: &v1::GetStatusResponse,
     status: &StatusView,
@@ -217,7 +220,9 @@ fn health(
         ("Last scheduled backup", backup),
         ("Expiring certificates", certificates),
     ];
-    all.into_iter().map(|(label, cell)| (label, cell.to("/cluster"))).collect()
+    let mode = if raw.two_person_mode { "Two-person" } else { "Standard" };
+    let mode = ("Mode", Cell::badge(mode, Tone::Neutral).to("/limits"));
+    all.into_iter().map(|(label, cell)| (label, cell.to("/cluster"))).chain([mode]).collect()
 }
 
 pub(super) async fn show(
@@ -228,7 +233,7 @@ pub(super) async fn show(
     let (raw, status) = portal.cluster_status(&person).await?;
     let frame = portal.frame(&person)?;
     let (mut attention, mut compliance) = (Vec::new(), None);
-    let mut checklist = None;
+    let (mut checklist, mut destruction) = (None, None);
     // Without a majority, the state of the servers is all that can be shown.
     let is_unavailable = status.exit() == Exit::Unavailable;
     if !is_unavailable {
@@ -236,11 +241,23 @@ pub(super) async fn show(
             attention = portal.attention(&person).await?;
             compliance = Some(portal.compliance(&person, frame.now_ms).await?);
         }
+        if frame.may(Operation::ListDeletions) {
+            destruction = portal.destruction_summary(&person, &frame).await?;
+        }
         let has_device = compliance.as_ref().is_some_and(|card| card.managed > 0);
         checklist = portal.checklist(&person, &frame, &raw, via_proxy, has_device).await?;
     }
     let sees_servers = frame.may(Operation::ListSettings);
     let health = if sees_servers { health(&raw, &status, frame.now_ms) } else { Vec::new() };
     let faults = sees_servers.then_some(FaultCard { faults: status.faults, shows_details: false });
-    Ok(page(&HomePage { frame, faults, is_unavailable, checklist, attention, compliance, health }))
+    Ok(page(&HomePage {
+        frame,
+        faults,
+        is_unavailable,
+        checklist,
+        destruction,
+        attention,
+        compliance,
+        health,
+    }))
 }

@@ -13,15 +13,16 @@ use holdfast_state::query::RequestKind;
 
 use super::catalogue::Action;
 use super::cell::{Cell, Link, Tone, reason_title, sentence};
-use super::controls::{awaits_confirmation, mass_recovery_facts};
 use super::frame::Frame;
 use super::params::Params;
 use super::person::PortalUser;
-use super::response::{Failure, HandlerResult, page};
+use super::response::{HandlerResult, page};
 use super::table::PAGE_ROWS;
 use super::{Portal, changes, exemptions};
 
 const PATH: &str = "/inbox";
+/// Maximum number of details of a change that an administrator reads in the inbox itself.
+const MAX_ITEM_LINES: usize = 12;
 
 /// A request on the page.
 #[derive(Default)]
@@ -36,6 +37,8 @@ struct Item {
     actions: Vec<Link>,
     /// Whether the user can decide the request.
     is_decidable: bool,
+    /// Whether the user has proposed the change.
+    is_own: bool,
 }
 
 #[derive(Template)]
@@ -43,7 +46,7 @@ struct Item {
 struct InboxPage {
     frame: Frame,
     /// The English headings of the sections, each with its requests.
-    sections: [(&'static str, Vec<Item>); 2],
+    sections: [(&'static str, Vec<Item>); 3],
     /// The links to the requests that do not fit on the page.
     more: Vec<Link>,
     /// The warning about people who decide requests and get no mail.
@@ -72,33 +75,21 @@ fn key_item(one: &ApprovalView, frame: &Frame) -> Item {
     }
 }
 
-fn mass_recovery_item(one: &v1::MassRecovery, frame: &Frame) -> Item {
-    let number = one.number.to_string();
-    let values = [("number", number.as_str()), ("back", PATH)];
-    let is_decidable = frame.decidable.contains(RequestKind::MassRecovery, one.number);
-    let confirm = frame.action(Action::MASS_RECOVERY_CONFIRM, values).filter(|_| is_decidable);
-    Item {
-        kind: "Mass recovery",
-        title: Cell::text("Lift the disclosure quotas"),
-        facts: mass_recovery_facts(one, frame),
-        actions: confirm
-            .into_iter()
-            .chain(frame.action(Action::MASS_RECOVERY_END, values))
-            .collect(),
-        is_decidable,
-        ..Item::default()
-    }
-}
-
 fn change_item(one: &v1::PendingChange, frame: &Frame) -> Item {
     let number = one.change_id.to_string();
     let values = [("number", number.as_str())];
     let is_decidable = frame.decidable.contains(RequestKind::Change, one.change_id);
+    let mut lines = changes::lines(one);
+    if lines.len() > MAX_ITEM_LINES && frame.may(Operation::ApproveChange) {
+        // A part of a change must not be mistaken for all of it.
+        lines = vec![format!("The next page lists all {} details before you decide.", lines.len())];
+    }
     let approve = frame.action(Action::CHANGE_APPROVE, values).filter(|_| is_decidable);
     Item {
-        kind: "Pending change",
+        kind: if one.needs_approval { "Proposal" } else { "Waiting destruction" },
+        is_own: one.own,
         title: Cell::text(sentence(&one.title)),
-        lines: changes::lines(one),
+        lines,
         facts: vec![
             ("Proposed by", Cell::person(&one.proposer_name, &one.proposed_by)),
             (changes::deadline_label(one), frame.ago(one.effective_at_ms)),
@@ -126,21 +117,6 @@ fn exemption_item(one: &v1::Exemption, is_lost: bool, frame: &Frame) -> Item {
     }
 }
 
-impl Portal {
-    /// Returns the proposed mass recovery and the pending changes.
-    async fn proposals(
-        &self,
-        person: &PortalUser,
-        frame: &mut Frame,
-    ) -> Result<Vec<Item>, Failure> {
-        let status = self.named_disclosure_status(person, frame).await?;
-        let changes = self.pending_changes(person).await?;
-        let proposal = status.mass_recovery.filter(|one| awaits_confirmation(one, status.time_ms));
-        let proposal = proposal.map(|one| mass_recovery_item(&one, frame));
-        Ok(proposal.into_iter().chain(changes.iter().map(|one| change_item(one, frame))).collect())
-    }
-}
-
 /// Shows the requests that the user can decide, and then the others that the user may see.
 pub(super) async fn show(
     State(portal): State<Arc<Portal>>,
@@ -152,7 +128,9 @@ pub(super) async fn show(
     let (mut frame, mut more) = (portal.frame(&person)?, Vec::new());
     let mut items: Vec<_> = approvals.iter().map(|one| key_item(one, &frame)).collect();
     if frame.may(Operation::ListChanges) {
-        items.extend(portal.proposals(&person, &mut frame).await?);
+        items.extend(
+            portal.pending_changes(&person).await?.iter().map(|one| change_item(one, &frame)),
+        );
     }
     if frame.may(Operation::ListExemptions) {
         // Half a page, so that the requests of devices cannot displace all others.
@@ -172,15 +150,18 @@ pub(super) async fn show(
             more.push(Link::new(frame.t("All requests for exemptions"), "/exemptions?q=waiting"));
         }
     }
-    items.sort_by_key(|item| !item.is_decidable);
+    items.sort_by_key(|item| (!item.is_decidable, !item.is_own));
     let skip =
         Some(params.number::<usize>("skip")?).filter(|skip| *skip < items.len()).unwrap_or(0);
     let end = skip + PAGE_ROWS as usize;
     more.extend(
         (end < items.len()).then(|| Link::new(frame.t("Next"), format!("{PATH}?skip={end}"))),
     );
-    let (own, others) = items.into_iter().take(end).skip(skip).partition(|item| item.is_decidable);
-    let sections = [("For you to decide", own), ("Other open requests", others)];
+    let (decidable, rest): (_, Vec<_>) =
+        items.into_iter().take(end).skip(skip).partition(|item| item.is_decidable);
+    let (own, others) = rest.into_iter().partition(|item| item.is_own);
+    let sections =
+        [("For you to decide", decidable), ("Your changes", own), ("Other open requests", others)];
     let mail_notice = portal.mail_notice(&person, &frame).await?;
     Ok(page(&InboxPage { frame, sections, more, mail_notice }))
 }

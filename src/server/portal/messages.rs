@@ -28,10 +28,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "Several domains are in use. Write the user with the domain, such as CORP\\alice.",
     ),
     ("APPROVAL_DECIDED", "Another person has already decided this request. Nothing was changed."),
-    (
-        "APPROVAL_REQUIRED",
-        "This key needs a second person's approval. Open the key again to request one.",
-    ),
+    ("APPROVAL_REQUIRED", "This key needs an approval. Open the key again to request one."),
     (
         "APPROVER_REVOKED",
         "The person who approved this request may no longer approve. Request another approval.",
@@ -66,12 +63,6 @@ const MESSAGES: &[(&str, &str)] = &[
     ),
     ("EXEMPTION_REFUSED", "This exemption was denied. Only an administrator can grant it now."),
     (
-        "GRANT_NOT_CONFIRMED",
-        "A new role does not count for approvals or restricted keys until a second \
-         administrator has approved it in the Inbox, or 24 hours have passed. If the Inbox has \
-         no such change, the role must be granted again.",
-    ),
-    (
         "INSTALLATION_NOT_ADOPTABLE",
         "The certificate of this installation is unused, denied or replaced. See the report of \
          unknown device certificates.",
@@ -100,7 +91,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "The cluster has no CA for devices yet. An administrator must create it on the command \
          line.",
     ),
-    ("NO_MASS_RECOVERY", "This mass recovery has ended, or was withdrawn."),
+    ("NO_MASS_RECOVERY", "This mass recovery has ended."),
     (
         "NO_RECOVERY_KEY",
         "The device has no recovery key to rotate. Its page shows what the agent needs to add \
@@ -132,7 +123,10 @@ const MESSAGES: &[(&str, &str)] = &[
         "Too many users have been removed from this device. Users who have left must be erased \
          first.",
     ),
-    ("UNKNOWN_CHANGE", "This change is no longer pending. It has taken effect, or was discarded."),
+    (
+        "UNKNOWN_CHANGE",
+        "This change is no longer pending. It has taken effect or expired, or was discarded or replaced.",
+    ),
     ("UNKNOWN_INSTALLATION", "The device has no such installation. Open its page again."),
     ("UNKNOWN_INSTALLATION_USER", "The device has no such user. Its page lists the users."),
     ("UNKNOWN_LOGIN", "No audit record names the login that was to be erased."),

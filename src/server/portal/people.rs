@@ -46,8 +46,7 @@ pub(super) async fn access(State(portal): State<Arc<Portal>>, person: PortalUser
 /// Describes a role with its device groups.
 fn role_text(grant: &v1::Grant) -> String {
     let scope = if grant.groups.is_empty() { "" } else { " for " };
-    let note = if grant.confirmed { "" } else { " (not yet for approvals)" };
-    format!("{}{scope}{}{note}", sentence(role(grant.role)), grant.groups.join(", "))
+    format!("{}{scope}{}", sentence(role(grant.role)), grant.groups.join(", "))
 }
 
 /// Returns the row of the person who has these credentials.

@@ -30,6 +30,8 @@ pub(super) struct Call<'a> {
 pub(super) enum Outcome {
     /// Whether the action has changed anything.
     Changed(bool),
+    /// The action has also discarded a pending change.
+    Replaced,
     /// The file that the user downloads.
     SetupFile(Box<SetupFile>),
 }
@@ -190,16 +192,22 @@ impl Call<'_> {
         Ok(send!(self, SetDisclosurePolicyRequest { revision, policy }).changed)
     }
 
-    pub(super) async fn propose_mass_recovery(&self) -> Result<bool, Failure> {
+    pub(super) async fn start_mass_recovery(&self) -> Result<bool, Failure> {
         let duration_ms = self.form.number::<u64>("hours")?.saturating_mul(60 * MINUTE_MS);
-        send!(self, ProposeMassRecoveryRequest { duration_ms, reason: self.form.text("reason") });
+        send!(self, StartMassRecoveryRequest { duration_ms, reason: self.form.text("reason") });
         Ok(true)
     }
 
-    pub(super) async fn confirm_mass_recovery(&self) -> Result<bool, Failure> {
-        let number = self.form.number("number")?;
-        send!(self, ConfirmMassRecoveryRequest { number });
-        Ok(true)
+    pub(super) async fn enter_two_person_mode(&self) -> Result<bool, Failure> {
+        Ok(send!(self, SetModeRequest { two_person: true }).changed)
+    }
+
+    pub(super) async fn enter_standard_mode(&self) -> Result<bool, Failure> {
+        Ok(send!(self, SetModeRequest { two_person: false }).changed)
+    }
+
+    pub(super) async fn cancel_deletion(&self) -> Result<bool, Failure> {
+        Ok(send!(self, CancelDeletionRequest { device_id: self.device_id() }).changed)
     }
 
     pub(super) async fn end_mass_recovery(&self) -> Result<bool, Failure> {

@@ -86,6 +86,8 @@ pub(super) enum Detail {
     Field(FieldError),
     /// The user may not perform `action`, which may come with the `requirement` that is not met.
     Forbidden { action: String, requirement: Option<String> },
+    /// The change is pending, and has discarded another pending change.
+    Replaced,
 }
 
 impl Detail {
@@ -94,6 +96,11 @@ impl Detail {
             let mut metadata = status.get_details_error_info()?.metadata;
             let action = metadata.remove("action")?;
             return Some(Self::Forbidden { action, requirement: metadata.remove("requirement") });
+        }
+        let info = status.get_details_error_info();
+        if info.is_some_and(|info| info.metadata.get("replaced").is_some_and(|all| !all.is_empty()))
+        {
+            return Some(Self::Replaced);
         }
         let violation = status.get_details_bad_request()?.field_violations.into_iter().next()?;
         Some(Self::Field(FieldError::new(violation.field, violation.description)))
@@ -168,8 +175,13 @@ impl Failure {
     pub(super) fn invalid_field(&self) -> Option<&FieldError> {
         match self.detail.as_deref()? {
             Detail::Field(error) => Some(error),
-            Detail::Forbidden { .. } => None,
+            Detail::Forbidden { .. } | Detail::Replaced => None,
         }
+    }
+
+    /// Returns whether the change that is now pending has discarded another one.
+    pub(super) fn replaces_change(&self) -> bool {
+        matches!(self.detail.as_deref(), Some(Detail::Replaced))
     }
 
     /// Creates a 401 error that asks the user to log in.

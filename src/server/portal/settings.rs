@@ -17,7 +17,7 @@ use http::header::HOST;
 use http::{HeaderMap, StatusCode};
 
 use super::Portal;
-use super::actions::{is_about_input, redirect};
+use super::actions::{is_about_input, redirect, redirect_pending};
 use super::frame::Frame;
 use super::params::Params;
 use super::person::{PortalUser, Submitted};
@@ -96,7 +96,7 @@ pub(super) async fn submit(
         Ok(Outcome::BackupRunning) => return Ok(Redirect::to(&subject.path()).into_response()),
         Ok(Outcome::Tested(test)) => (StatusCode::OK, Feedback::tested(test)),
         Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
-            return Ok(redirect(&subject.path(), "settings-pending"));
+            return Ok(redirect_pending(&subject.path(), failure.replaces_change()));
         }
         Err(failure) if failure.has_reason(ErrorReason::SettingsChanged) => {
             // The page shows what the form would overwrite, so a second submission is deliberate.
@@ -153,6 +153,13 @@ async fn perform(
     }
     let based_on = form.text("version");
     let request = v1::SetSettingsRequest { request_id, changes, dry_run: false, based_on };
-    let is_changed = !request.changes.is_empty() && portal.call(person, request).await?.changed;
-    Ok(Outcome::Done(if is_changed { "settings" } else { "unchanged" }))
+    if request.changes.is_empty() {
+        return Ok(Outcome::Done("unchanged"));
+    }
+    let saved = portal.call(person, request).await?;
+    Ok(Outcome::Done(match saved.changed {
+        _ if !saved.replaced_changes.is_empty() => "replaced",
+        true => "settings",
+        false => "unchanged",
+    }))
 }

@@ -10,7 +10,7 @@ use super::*;
 use holdfast_service::testing::{PROTECTOR, request};
 
 /// The mails that the test server has accepted, as recipient and text.
-type AcceptedMails = Arc<Mutex<Vec<(String, String)>>>;
+pub(super) type AcceptedMails = Arc<Mutex<Vec<(String, String)>>>;
 
 /// Starts an SMTP server that accepts every recipient except eve.
 pub(super) async fn mail_server() -> (String, AcceptedMails) {

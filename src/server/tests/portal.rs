@@ -14,6 +14,7 @@ mod key_status;
 mod login;
 mod login_link;
 mod lost;
+mod modes;
 mod people;
 mod policy;
 mod ports;
@@ -304,7 +305,7 @@ async fn cross_site_forms_and_requests_for_another_host_are_rejected() {
 
 #[tokio::test]
 async fn dual_control_page_waits_for_approval_and_then_continues() {
-    let portal = Portal::start().await;
+    let portal = Portal::start_with_two_people().await;
     let mut admin = AdminServiceClient::new(portal.running.alice().await);
     let add = v1::AddDeviceToGroupRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
@@ -313,18 +314,15 @@ async fn dual_control_page_waits_for_approval_and_then_continues() {
         installation_id: String::new(),
     };
     admin.add_device_to_group(add).await.unwrap();
-    let channel = portal.running.alice().await;
-    let mut controls =
-        v1::disclosure_control_service_client::DisclosureControlServiceClient::new(channel);
-    let status = controls.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
-    let status = status.unwrap().into_inner();
-    let dual_control_groups = vec!["board".to_owned()];
-    let set = v1::SetDisclosurePolicyRequest {
-        request_id: uuid::Uuid::new_v4().to_string(),
-        revision: status.revision,
-        policy: Some(v1::DisclosurePolicy { dual_control_groups, ..status.policy.unwrap() }),
-    };
-    controls.set_disclosure_policy(set).await.unwrap();
+    let mut root = portal.logged_in("root", &["administrator"]).await;
+    let quotas =
+        ["requester_per_hour", "requester_per_day", "cluster_per_hour", "approval_minutes"];
+    root.act(
+        "quotas",
+        &[&quotas.map(|name| (name, "30"))[..], &[("dual_control_groups", "board")]].concat(),
+    )
+    .await;
+    portal.approve("2").await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
     // The domain of a bare user name comes from the first page, and must reach the request.

@@ -11,7 +11,6 @@ use holdfast_proto::v1;
 use super::wording;
 use crate::portal::Portal;
 use crate::portal::cell::{Cell, Tone, reason_title};
-use crate::portal::frame::Frame;
 use crate::portal::response::Failure;
 use crate::portal::table::Row;
 
@@ -24,20 +23,15 @@ pub(super) fn is_erased(part: Option<&v1::Commitment>) -> bool {
     part.is_some_and(|part| part.erased_by != 0)
 }
 
-/// Returns the name of a device, as a link to its page or, for a user who may not open that page,
-/// to its signed evidence.
-fn computer(record: &v1::AuditRecord, frame: &Frame) -> Cell {
+/// Returns the name of a device, as a link to its page.
+fn computer(record: &v1::AuditRecord) -> Cell {
     let name = match record.host_name.as_str() {
         _ if record.device_id.is_empty() => record.host_name.clone(),
         _ if is_erased(record.subject.as_ref()) => ERASED.to_owned(),
         "" => format!("Device {:.8}", record.device_id),
         name => name.to_owned(),
     };
-    let cell = Cell::device(&name, &record.device_id);
-    match frame.reads_devices || record.device_id.is_empty() {
-        true => cell,
-        false => cell.to(crate::portal::evidence::path(&record.device_id)),
-    }
+    Cell::device(&name, &record.device_id)
 }
 
 fn caller(record: &v1::AuditRecord) -> Cell {
@@ -73,7 +67,7 @@ fn clock_mark(record: &v1::AuditRecord) -> &'static str {
 }
 
 /// Converts the audit record of a key request to its row.
-pub(super) fn request(record: &v1::AuditRecord, frame: &Frame) -> Row {
+pub(super) fn request(record: &v1::AuditRecord) -> Row {
     let operation = record.details.iter().find(|detail| detail.name == Detail::Operation.name());
     let is_search = record.action == AuditAction::Find.as_str()
         || operation.is_some_and(|operation| operation.value == Operation::FindKeys.name());
@@ -95,7 +89,7 @@ pub(super) fn request(record: &v1::AuditRecord, frame: &Frame) -> Row {
         caller(record),
         Cell::text(kind),
         result,
-        computer(record, frame),
+        computer(record),
         Cell::text(if is_erased(record.subject.as_ref()) { ERASED } else { &user }),
         Cell::prose(shortened(&joined([
             clock_mark(record),
@@ -108,11 +102,7 @@ pub(super) fn request(record: &v1::AuditRecord, frame: &Frame) -> Row {
 }
 
 /// Converts any audit record to its row. What a change has changed is never shortened.
-pub(super) fn record(
-    portal: &Portal,
-    record: &v1::AuditRecord,
-    frame: &Frame,
-) -> Result<Row, Failure> {
+pub(super) fn record(portal: &Portal, record: &v1::AuditRecord) -> Result<Row, Failure> {
     let (details, mut names) = (parse_details(&record.details)?, BTreeMap::new());
     for (_, identity) in
         details.pairs().into_iter().filter(|(one, _)| one.kind() == DetailKind::Login)
@@ -155,7 +145,7 @@ pub(super) fn record(
         caller(record),
         Cell::text(wording::action(&record.action)),
         result,
-        computer(record, frame),
+        computer(record),
         Cell::prose(text).to(link.unwrap_or_default()),
         Cell::text(record.sequence.to_string()),
     ]))

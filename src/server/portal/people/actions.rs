@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_auth::Operation;
+use holdfast_client::ErrorReason;
 use holdfast_client::views::role;
 use holdfast_core::domain::{Actor, FieldError, Grantee};
 use holdfast_core::runtime::random_uuid;
@@ -11,7 +12,7 @@ use holdfast_proto::v1;
 use super::names::{Candidate, is_identity};
 use crate::portal::cell::sentence;
 use crate::portal::form::Form;
-use crate::portal::perform::Call;
+use crate::portal::perform::{Call, Outcome};
 use crate::portal::response::Failure;
 
 fn is_ambiguous(found: &[Candidate]) -> bool {
@@ -25,18 +26,21 @@ impl Call<'_> {
         let earlier = self.own_grants(&chosen).await?.into_iter().filter(|one| one.role == role);
         let mut grantees: Vec<_> = earlier.map(|one| one.grantee).collect();
         grantees.extend(grantees.is_empty().then_some(chosen.identity));
-        let (mut request_id, mut changed) = (self.request_id.clone(), false);
+        let (mut request_id, mut changed, mut pending) = (self.request_id.clone(), false, None);
         for grantee in grantees {
             let groups = self.form.list("groups");
             let request = v1::GrantRoleRequest { request_id, grantee, role, groups };
-            changed |= self.portal.call(self.person, request).await?.changed;
+            match self.portal.call(self.person, request).await.map_err(Failure::from) {
+                Err(held) if held.has_reason(ErrorReason::ChangePending) => pending = Some(held),
+                result => changed |= result?.changed,
+            }
             request_id = random_uuid().to_string();
         }
-        Ok(changed)
+        pending.map_or(Ok(changed), Err)
     }
 
     /// Revokes a role from each credential of the person that has it.
-    pub(in crate::portal) async fn revoke_role(&self) -> Result<bool, Failure> {
+    pub(in crate::portal) async fn revoke_role(&self) -> Result<Outcome, Failure> {
         let (chosen, role) = (self.chosen("grantee").await?, self.role()?);
         let mut grants = self.own_grants(&chosen).await?;
         grants.retain(|grant| grant.role == role);
@@ -45,13 +49,16 @@ impl Call<'_> {
                         the person leaves the group or is denied";
             return Err(FieldError::new("role", what).into());
         }
+        let mut outcome = Outcome::Changed(true);
         for v1::Grant { grantee, .. } in grants {
             // One request id cannot serve several calls, and a revocation is idempotent.
             let request_id = random_uuid().to_string();
             let request = v1::RevokeRoleRequest { request_id, grantee, role };
-            self.portal.call(self.person, request).await?;
+            if !self.portal.call(self.person, request).await?.replaced_changes.is_empty() {
+                outcome = Outcome::Replaced;
+            }
         }
-        Ok(true)
+        Ok(outcome)
     }
 
     pub(in crate::portal) async fn link_credentials(&self) -> Result<bool, Failure> {

@@ -18,18 +18,13 @@ async fn status(browser: &mut Browser, title: &str) -> String {
 async fn steps_are_ticked_by_logins_and_not_by_grants() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", &["administrator"]).await;
-    let (second, auditor) = ("Add a second administrator", "Add an auditor");
+    let auditor = "Add an auditor";
     assert_eq!(status(&mut root, "Set up the login").await, "Done");
     assert_eq!(status(&mut root, "Schedule backups").await, "To do");
     assert_eq!(status(&mut root, auditor).await, "Started");
-    assert_eq!(status(&mut root, second).await, "Started");
     let mut ada = portal.logged_in("ada", &["auditor"]).await;
     assert!(!ada.get("/home").await.body.contains(auditor));
     assert_eq!(status(&mut root, auditor).await, "Done");
-    root.act("grant", &[("grantee", "ada"), ("role", "administrator")]).await;
-    assert_eq!(status(&mut root, second).await, "Waiting for approval");
-    portal.logged_in("bea", &["administrator"]).await;
-    assert_eq!(status(&mut root, second).await, "Done");
 }
 
 /// Returns a certificate that expires at the start of `year`, and its key.
@@ -74,7 +69,6 @@ async fn certificate_in_the_settings_replaces_that_of_the_host_without_a_restart
     let mut portal = Portal::start().await;
     let (certificate, key) = issue(&["keys.example.org", "localhost"], 2100);
     let mut root = portal.logged_in("root", &["administrator"]).await;
-    let mut bea = portal.logged_in("bea", &["administrator"]).await;
     let form = root.get("/settings/portal").await;
     let (token, version, chain) = (form.field("token"), form.field("version"), certificate.pem());
     let values = [
@@ -84,7 +78,6 @@ async fn certificate_in_the_settings_replaces_that_of_the_host_without_a_restart
         ("portal.private_key", &key),
     ];
     assert_eq!(root.post("/settings/portal", &values).await.status, 303);
-    assert_eq!(bea.act("change-approve", &[("number", "1")]).await.status, 303);
     portal.ca = certificate.der().clone();
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while portal.browser().connector.connect("localhost", portal.port).await.is_err() {

@@ -55,7 +55,7 @@ async fn bulk_action_names_its_devices_keeps_the_input_and_reports_what_remains(
 
 #[tokio::test]
 async fn change_that_waits_is_approved_by_a_second_administrator() {
-    let portal = Portal::start().await;
+    let portal = Portal::start_with_two_people().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let device = DEVICE.to_string();
     let values = [("device", device.as_str()), ("reason", "on a train")];
@@ -64,17 +64,17 @@ async fn change_that_waits_is_approved_by_a_second_administrator() {
     assert!(!root.get("/inbox").await.shows("change-cancel").body.contains("change-approve"));
     let mut other = portal.logged_in("other", ADMINISTRATOR).await;
     other.get("/home").await.shows("id=\"inbox-count\">1<");
-    let form = other.get("/actions/change-approve?number=1").await;
+    let form = other.get("/actions/change-approve?number=2").await;
     let done = other
         .submit(form.shows("root").shows("lost mark of pc-1"), "/actions/change-approve")
         .await;
     assert_eq!(done.location(), "/inbox?done=change-approve");
-    other.get("/actions/change-approve?number=1").await.shows("no longer pending");
+    other.get("/actions/change-approve?number=2").await.shows("no longer pending");
 }
 
 #[tokio::test]
 async fn assignment_asks_for_the_installation_and_a_removal_covers_all() {
-    let portal = Portal::start().await;
+    let portal = Portal::start_with_two_people().await;
     portal.running.bench.report(70, &["Bob"]).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let device = DEVICE.to_string();
@@ -104,16 +104,16 @@ async fn assignment_asks_for_the_installation_and_a_removal_covers_all() {
 
 #[tokio::test]
 async fn approver_of_a_setting_sees_every_value_and_no_page_shows_a_secret() {
-    let portal = Portal::start().await;
+    let portal = Portal::start_with_two_people().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let saved = root.save("login", &[("portal.client_secret", "canary")]).await;
     assert_eq!(saved.location(), "/settings/login?done=settings");
     let issuer = ("oidc.issuer", "https://evil.example");
     root.save("login", &[issuer]).await.shows("must be given again");
     let saved = root.save("login", &[issuer, ("portal.client_secret", "canary")]).await;
-    assert_eq!(saved.location(), "/settings/login?done=settings-pending");
+    assert_eq!(saved.location(), "/settings/login?done=pending");
     let mut other = portal.logged_in("other", ADMINISTRATOR).await;
-    let form = other.get("/actions/change-approve?number=1").await;
+    let form = other.get("/actions/change-approve?number=2").await;
     form.shows(": from “").shows(&portal.provider.shown.issuer).shows("https://evil.example");
     let page = other.get("/settings/login").await;
     assert!(

@@ -5,7 +5,7 @@ use super::*;
 const ADMINISTRATOR: &[&str] = &["administrator"];
 
 impl Browser {
-    async fn request_key(&mut self) {
+    pub(super) async fn request_key(&mut self) {
         let token = self.cookies["__Host-form"].clone();
         let fields = [("token", &*token), ("reason", "LOST_PIN"), ("user", "CORP\\bob")];
         assert_eq!(self.post(&format!("/keys/{PROTECTOR}/approval"), &fields).await.status, 303);
@@ -20,32 +20,18 @@ impl Browser {
 
 #[tokio::test]
 async fn each_request_is_counted_for_and_mailed_to_those_who_can_decide_it() {
-    let (server, taken) = crate::tests::mail::mail_server().await;
-    let mail = "from = 'holdfast@example.org'\naddresses.corp = '{name}@corp.example'";
-    let portal = Portal::start_with(&format!("[mail]\nserver = {server:?}\n{mail}"), |_| ()).await;
+    let (portal, taken) = Portal::start_with_mail().await;
+    portal.enter_two_person_mode().await;
+    portal.take_mail(&taken).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let mut rita = portal.logged_in("rita", ADMINISTRATOR).await;
     let mut ida = portal.logged_in("ida", &["advanced-help-desk"]).await;
     let mut hugo = portal.logged_in("hugo", DESK).await;
     let mailed = async || {
-        let view = portal.running.bench.context.consensus().state_store();
-        let last = holdfast_state::StateMeta::load(view).unwrap().audit.sequence;
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        while !query::forwarded(view).is_ok_and(|to| to.mail >= last && to.mail_pending.is_empty())
-        {
-            assert!(Instant::now() < deadline, "the mail is not finished");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-        let mut mails = std::mem::take(&mut *taken.lock());
-        mails.sort();
-        assert!(mails.iter().all(|(_, text)| text.contains("/inbox") && !text.contains("typed")));
-        mails
-            .iter()
-            .map(|(to, _)| to.split(['<', '@']).nth(1).unwrap())
-            .collect::<Vec<_>>()
-            .join(" ")
+        let (names, texts) = portal.take_mail(&taken).await;
+        assert!(texts.iter().all(|text| text.contains("/inbox") && !text.contains("typed")));
+        names
     };
-    assert_eq!(mailed().await, "");
     hugo.request_key().await;
     assert_eq!(mailed().await, "ida rita root");
     let device = DEVICE.to_string();

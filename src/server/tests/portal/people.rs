@@ -44,8 +44,8 @@ async fn person_who_logs_in_is_granted_a_role_listed_and_denied_by_id() {
     let grant = [("grantee", "s-6e696e61"), ("role", "help-desk")];
     assert_eq!(root.act("grant", &grant).await.location(), "/people?done=grant");
     assert!(!root.get("/people").await.body.contains("without a role"));
-    root.get("/people").await.shows("Help desk (not yet for approvals), granted by root");
-    root.get("/people").await.shows("Login nina").shows("Certificate alice (not linked)");
+    root.get("/people").await.shows("Help desk, granted by root");
+    root.get("/people").await.shows("Login nina");
 
     let (mut nina, _) = portal.log_in_as("nina", &["staff"]).await;
     let page = nina.get("/?q=03030303").await;
@@ -87,21 +87,22 @@ async fn only_a_declared_claim_selects_a_login() {
 
 #[tokio::test]
 async fn administrator_with_a_certificate_and_a_login_is_one_person() {
-    let portal = Portal::start().await;
+    let portal = Portal::start_with_two_people().await;
     let mut certificate = portal.with_certificate().await;
     let (mut login, _) = portal.log_in_as("alice", ADMINISTRATOR).await;
     let (mut bea, _) = portal.log_in_as("bea", ADMINISTRATOR).await;
     certificate.act("grant", &[("grantee", "operator/puppet"), ("role", "help-desk")]).await;
-    let first = [("number", "1")];
+    let first = [("number", "2")];
     for approver in [&mut login, &mut bea] {
         approver.act("change-approve", &first).await.shows("do not count as two people");
     }
+    bea.get("/people").await.shows("Certificate alice (not linked)");
     let ambiguous = login.act("grant", &[("grantee", "alice"), ("role", "auditor")]).await;
     ambiguous.shows("choose one").shows(">Certificate alice<").shows(">Login with the ID s-");
 
     let link = login.act("link", &[("person", "operator/alice"), ("other", "alice")]).await;
     assert_eq!(link.location(), "/inbox?done=pending");
-    let form = bea.get("/actions/change-approve?number=2").await;
+    let form = bea.get("/actions/change-approve?number=3").await;
     bea.submit(
         form.shows("the certificate of alice and the login of alice"),
         "/actions/change-approve",
@@ -122,7 +123,6 @@ async fn linked_credentials_are_one_row_and_lose_a_role_together() {
     }
     root.get("/people?q=nina").await.shows("1–2 of 2");
     root.act("link", &[("person", "operator/nina"), ("other", "nina")]).await;
-    portal.logged_in("bea", ADMINISTRATOR).await.act("change-approve", &[("number", "1")]).await;
     root.get("/people?q=nina").await.shows("1–1 of 1").shows("Certificate nina\nLogin nina");
     root.get("/people?format=csv").await.shows(r#"s-6e696e61","operator/nina","auditor","#);
     let revoke = [("grantee", "nina"), ("role", "auditor")];
@@ -159,7 +159,7 @@ async fn groups_devices_and_certificates_are_named_without_internal_forms() {
 }
 
 #[tokio::test]
-async fn erasure_finds_the_login_refuses_staff_and_shows_its_records_to_the_approver() {
+async fn erasure_finds_the_login_refuses_staff_and_shows_its_records_while_it_waits() {
     let portal = Portal::start().await;
     let (mut hugo, _) = portal.log_in_as("hugo", DESK).await;
     let page = hugo.get("/?q=03030303").await;
@@ -175,8 +175,8 @@ async fn erasure_finds_the_login_refuses_staff_and_shows_its_records_to_the_appr
     let refused = erase("CORP\\hugo").await;
     assert!(matches!(&refused, ServiceError::Rejected(why) if why.reason() == "LOGIN_IN_USE"));
     let pending = erase("CORP\\bob").await;
-    assert!(matches!(pending, ServiceError::ChangePending(held) if held.needs_approval));
+    assert!(matches!(pending, ServiceError::ChangePending(held) if !held.needs_approval));
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
-    let form = root.get("/actions/change-approve?number=1").await;
+    let form = root.get("/actions/change-cancel?number=1").await;
     form.shows("Subject erased").shows(">Disclose</td>");
 }

@@ -16,7 +16,7 @@ const ROLES: [(char, &[&str]); 7] = [
     ('-', &[]),
 ];
 /// The routes, each with the letters of the roles that may use it.
-const MATRIX: [(&str, &str); 35] = [
+const MATRIX: [(&str, &str); 36] = [
     ("GET /", "hH"),
     ("GET /keys/{id}", "hH"),
     ("POST /keys/{id}/disclose", "hH"),
@@ -27,6 +27,7 @@ const MATRIX: [(&str, &str); 35] = [
     ("POST /approvals/{number}", "HA"),
     ("GET /home", "hHraA"),
     ("GET /cluster", "aA"),
+    ("GET /destruction", "aA"),
     ("GET /limits", "aA"),
     ("GET /settings", "aA"),
     ("GET /settings/{subject}", "aA"),

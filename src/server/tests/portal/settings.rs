@@ -88,7 +88,7 @@ async fn every_setting_has_a_field_and_no_page_repeats_a_secret() {
 
 #[tokio::test]
 async fn stale_form_overwrites_neither_a_value_nor_a_pending_change() {
-    let portal = Portal::start().await;
+    let portal = Portal::start_with_two_people().await;
     let mut ann = portal.logged_in("ann", ADMINISTRATOR).await;
     let mut bob = portal.logged_in("bob", ADMINISTRATOR).await;
     let old = ann.get("/settings/portal").await;
@@ -101,7 +101,7 @@ async fn stale_form_overwrites_neither_a_value_nor_a_pending_change() {
     // A change of another group is no conflict, and neither is a double click.
     for _ in 0..2 {
         let proposed = ann.save_from(&old, "mail", &mail("smtp://first.example")).await;
-        assert_eq!(proposed.location(), "/settings/mail?done=settings-pending");
+        assert_eq!(proposed.location(), "/settings/mail?done=pending");
     }
     let refused = ann.save_from(&old, "mail", &mail("smtp://second.example")).await;
     refused.shows("nothing was saved").shows("A change is waiting").shows("first.example");
@@ -115,8 +115,10 @@ async fn login_is_turned_off_with_self_service_but_keeps_its_restrictions() {
     root.get("/settings/self-service").await.shows("value=\"board\" checked");
     let ticked = [("self_service.without", "board"), ("self_service.without", "")];
     assert!(root.save("self-service", &ticked).await.location().ends_with("unchanged"));
+    portal.enter_two_person_mode().await;
     assert!(root.save("self-service", &ticked[1..]).await.location().ends_with("pending"));
     assert_eq!(root.save("login", &[("off", "oidc.issuer")]).await.status, 303);
+    portal.approve("3").await;
     let left = portal.stored_settings().group(SettingGroup::Login);
     assert_eq!(left.iter().map(|one| one.key()).collect::<Vec<_>>(), ["self_service.without"]);
 }

@@ -261,7 +261,7 @@ def create_cluster(disk):
     browser = Chromium(WORK, "", None)
     follow_link(browser, follow(commands("install/servers.md", "Create the cluster", "Open the console")))
     browser.open("/home")
-    browser.expect("Complete the installation", "0 of 7 steps done")
+    browser.expect("Complete the installation", "0 of 6 steps done")
     return browser
 
 

@@ -1,0 +1,151 @@
+//! The mail to the administrators about what one of them has done alone, and what two-person mode
+//! would leave to two. Changes that follow each other closely share a mail, so that a bulk action
+//! causes only one, whichever client takes it.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use holdfast_client::console::time;
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, AuditRecord, Detail, DetailKind, Timestamp,
+};
+use holdfast_service::{Context, ServiceError};
+use tokio::time::Instant;
+
+use super::{Mail, Mailer, author, host_label};
+
+/// The time without a further change after which a digest is sent.
+const QUIET_INTERVAL: Duration = Duration::from_secs(5);
+/// The longest time that one digest covers, so that a stream of changes cannot withhold the mail.
+const MAX_DIGEST_SPAN: Duration = Duration::from_secs(10 * 60);
+/// Maximum number of changes of one kind and author that a mail lists. The others are counted.
+const MAX_LISTED_CHANGES: usize = 50;
+
+/// Returns whether the administrators are told about the record in a digest.
+pub(super) fn is_notified(record: &AuditRecord) -> bool {
+    let is = |action, detail| record.action == action && record.details.has(detail);
+    record.outcome == AuditOutcome::Ok
+        && (record.details.has(Detail::Sensitive)
+            || record.action == AuditAction::ModeChange
+            || is(AuditAction::ApprovalGrant, Detail::SelfApproved)
+            // The holder of a certificate with this fingerprint is unknown, and may be one of them.
+            || is(AuditAction::Deny, Detail::Certificate))
+}
+
+/// The changes of one mail.
+pub(super) struct Digest {
+    /// The sequence number of the first change, under which the mail is queued.
+    pub(super) sequence: u64,
+    first: Timestamp,
+    last: Timestamp,
+    /// When this server added the last change. The records' times come from other clocks too.
+    added_at: Instant,
+    /// The number of changes and the listed ones, by author and action.
+    changes: BTreeMap<(String, &'static str), (usize, Vec<String>)>,
+}
+
+impl Digest {
+    /// Creates an empty digest that begins with `first`.
+    pub(super) fn new(first: &AuditRecord) -> Self {
+        let (sequence, time) = (first.sequence, first.time);
+        Self {
+            sequence,
+            first: time,
+            last: time,
+            added_at: Instant::now(),
+            changes: BTreeMap::new(),
+        }
+    }
+
+    /// Reads an earlier leader's digest again, from `first` up to at most the record `end`.
+    pub(super) async fn rebuild(
+        context: &Context,
+        first: &AuditRecord,
+        end: u64,
+    ) -> Result<Self, ServiceError> {
+        let (mut digest, mut read) = (Self::new(first), first.sequence.saturating_sub(1));
+        while read < end {
+            let page = context.records_after(read).await?;
+            read = page.last().map_or(end, |last| last.sequence);
+            for record in page.iter().filter(|one| one.sequence <= end && is_notified(one)) {
+                if !digest.covers(record) {
+                    return Ok(digest);
+                }
+                digest.add(record);
+            }
+        }
+        Ok(digest)
+    }
+
+    /// Returns whether a later change belongs to this digest.
+    pub(super) fn covers(&self, record: &AuditRecord) -> bool {
+        let since = |time: Timestamp| {
+            Duration::from_millis(record.time.as_millis().abs_diff(time.as_millis()))
+        };
+        since(self.last) <= QUIET_INTERVAL && since(self.first) <= MAX_DIGEST_SPAN
+    }
+
+    /// Returns whether no further change is expected.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.added_at.elapsed() >= QUIET_INTERVAL
+    }
+
+    pub(super) fn add(&mut self, record: &AuditRecord) {
+        (self.last, self.added_at) = (record.time, Instant::now());
+        let (count, lines) =
+            self.changes.entry((author(record), record.action.as_str())).or_default();
+        *count += 1;
+        if lines.len() < MAX_LISTED_CHANGES {
+            lines.push(describe(record));
+        }
+    }
+
+    /// Returns the mail for each administrator. The authors get it too, because another person may
+    /// have used their credentials.
+    pub(super) async fn compose(
+        &self,
+        mailer: &Mailer,
+        context: &Context,
+    ) -> Result<Vec<Mail>, ServiceError> {
+        let subject = match self.changes.values().map(|(count, _)| count).sum::<usize>() {
+            1 => "A sensitive change was made in Holdfast".to_owned(),
+            count => format!("{count} sensitive changes were made in Holdfast"),
+        };
+        let mut lines =
+            vec![format!("{subject}."), format!("When: {}", time(self.first.as_millis()))];
+        for ((author, action), (count, listed)) in &self.changes {
+            lines.push(format!("\n{action} by {author}:"));
+            lines.extend(listed.iter().map(|line| format!("- {line}")));
+            lines.extend(
+                (*count > listed.len()).then(|| format!("- and {} more", count - listed.len())),
+            );
+        }
+        lines.push(format!(
+            "\nThe audit log has the details, from record {}.\n\
+             Deletion, erasure and shorter retention wait: you can cancel them on Home.\n",
+            self.sequence
+        ));
+        let people = context.administrators().await?;
+        mailer.address_to_people(context, &subject, &lines.join("\n"), &people)
+    }
+}
+
+fn describe(record: &AuditRecord) -> String {
+    let device =
+        record.device.map(|id| format!("device \"{}\" ({id})", host_label(&record.host_name)));
+    // A mail would outlast the erasure of the user that a waiting change names.
+    let user = record.user.as_ref().filter(|_| record.action != AuditAction::ChangePropose);
+    let details = record.details.render(
+        |detail| (detail != Detail::Sensitive).then(|| detail.phrase()),
+        |detail, value| {
+            record
+                .details
+                .code(detail)
+                .filter(|_| detail.kind() == DetailKind::Code)
+                .map_or(value, |code| code.phrase())
+                .to_owned()
+        },
+    );
+    let parts = [device, user.map(|user| format!("user {user}")), Some(details)];
+    parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
+}
