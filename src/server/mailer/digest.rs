@@ -6,9 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use holdfast_client::console::time;
-use holdfast_core::domain::{
-    AuditAction, AuditOutcome, AuditRecord, Detail, DetailKind, Timestamp,
-};
+use holdfast_core::domain::{AuditAction, AuditOutcome, AuditRecord, Detail, Timestamp};
 use holdfast_service::{Context, ServiceError};
 use tokio::time::Instant;
 
@@ -135,17 +133,6 @@ fn describe(record: &AuditRecord) -> String {
         record.device.map(|id| format!("device \"{}\" ({id})", host_label(&record.host_name)));
     // A mail would outlast the erasure of the user that a waiting change names.
     let user = record.user.as_ref().filter(|_| record.action != AuditAction::ChangePropose);
-    let details = record.details.render(
-        |detail| (detail != Detail::Sensitive).then(|| detail.phrase()),
-        |detail, value| {
-            record
-                .details
-                .code(detail)
-                .filter(|_| detail.kind() == DetailKind::Code)
-                .map_or(value, |code| code.phrase())
-                .to_owned()
-        },
-    );
-    let parts = [device, user.map(|user| format!("user {user}")), Some(details)];
+    let parts = [device, user.map(|user| format!("user {user}")), Some(record.details.to_string())];
     parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }

@@ -15,6 +15,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "The CA for devices has expired. An administrator must create the next one on the \
          command line.",
     ),
+    ("ADMINISTRATORS_REMAIN", "Two administrators remain, so the root key approves nothing."),
     ("ALREADY_LOST", "The device is already marked as lost. Its page shows when and why."),
     (
         "ALREADY_MERGED",
@@ -44,6 +45,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "CLUSTER_SEALED",
         "An administrator has sealed the servers. No key can be shown until they are unsealed.",
     ),
+    ("CHANGE_WAITING", "This change needs no approval, and nothing shortens its waiting time."),
     ("DELETION_HELD", "A legal hold covers the device, so it cannot be deleted."),
     (
         "DELETION_INHERITED",
@@ -60,6 +62,10 @@ const MESSAGES: &[(&str, &str)] = &[
     (
         "EXEMPTION_DECIDED",
         "This exemption has a decision that the form did not show, so it was not changed.",
+    ),
+    (
+        "DUAL_CONTROL_IN_USE",
+        "A group is under dual control. End that first, under Disclosure limits.",
     ),
     ("EXEMPTION_REFUSED", "This exemption was denied. Only an administrator can grant it now."),
     (
@@ -82,6 +88,7 @@ const MESSAGES: &[(&str, &str)] = &[
     ("MERGE_CYCLE", "The other device is merged into this one. Undo that merge first."),
     ("NOTHING_INHERITED", "The device no longer inherits a restriction through this drive."),
     ("NOTHING_TO_ERASE", "No device and no audit record names this user."),
+    ("NOT_APPOINTABLE", "This person is denied, or is an administrator already."),
     ("NOT_GRANTED", "The roles of the person who asked for this do not permit it."),
     ("NOT_LOST", "The device is not marked as lost."),
     ("NOT_MERGED", "The device is not merged into another one."),
@@ -116,6 +123,16 @@ const MESSAGES: &[(&str, &str)] = &[
         "TOO_MANY_CHANGES",
         "Too many changes are pending. Approve or discard some in the Inbox first.",
     ),
+    (
+        "TOO_FEW_ADMINISTRATORS",
+        "Two-person mode needs two administrators. Under People, grant the role to a second \
+         person, and link each certificate to its holder's login. A member of a group counts \
+         after their first login.",
+    ),
+    (
+        "TWO_PERSON_MODE_REQUIRED",
+        "Dual control needs two-person mode. Switch to it first, under Disclosure limits.",
+    ),
     ("TOO_MANY_ERASURES", "Too many erasures are in progress. Try again when they have finished."),
     ("TOO_MANY_MERGED", "The merge would combine too many records. Undo an earlier merge first."),
     (
@@ -131,6 +148,7 @@ const MESSAGES: &[(&str, &str)] = &[
     ("UNKNOWN_INSTALLATION_USER", "The device has no such user. Its page lists the users."),
     ("UNKNOWN_LOGIN", "No audit record names the login that was to be erased."),
     ("UNKNOWN_USER", "None of your devices has reported this user."),
+    ("WRONG_ROOT_KEY", "This is not the current root key."),
 ];
 
 /// Returns the browser's text for a reason code; `None` if the API's own message is suitable.
