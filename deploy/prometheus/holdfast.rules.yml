@@ -64,14 +64,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} sent the root key to another server. If no server was restarted, deny the recipient (peer_unseal)."
           runbook: "troubleshoot/alerts.html#holdfastrootkeygiven"
-      - alert: HoldfastDeviceEnrolledAgain
-        # Use the cluster-wide maximum: a new server's value starts at 0 and then jumps.
-        expr: max by (job) (holdfast_enrolled_again) > max by (job) (holdfast_enrolled_again offset 1h)
-        labels: { severity: ticket }
-        annotations:
-          summary: "A device has enrolled again. If it was not reinstalled, its identity may have been stolen."
-          runbook: "troubleshoot/alerts.html#holdfastdeviceenrolledagain"
       - alert: HoldfastDeviceIdConflict
+        # Use the cluster-wide maximum: a new server's value starts at 0 and then jumps.
         expr: max by (job) (holdfast_id_conflicts) > max by (job) (holdfast_id_conflicts offset 1h)
         labels: { severity: ticket }
         annotations:
@@ -95,15 +89,15 @@ groups:
         annotations:
           summary: "The disclosure quotas are lifted for a mass recovery."
           runbook: "troubleshoot/alerts.html#holdfastmassrecovery"
-      - alert: HoldfastControlLoosening
+      - alert: HoldfastChangePending
         # The second half catches a change that was proposed and approved between two scrapes.
         expr: >
           max by (job) (holdfast_changes_pending) > 0
           or max by (job) (holdfast_changes_proposed) > max by (job) (holdfast_changes_proposed offset 1h)
-        labels: { severity: page }
+        labels: { severity: ticket }
         annotations:
-          summary: "An administrator has proposed to loosen a control. Unless it is cancelled, the change may take effect within 24 hours."
-          runbook: "troubleshoot/alerts.html#holdfastcontrolloosening"
+          summary: "A change waits for a second administrator, or will destroy data unless it is cancelled."
+          runbook: "troubleshoot/alerts.html#holdfastchangepending"
       - alert: HoldfastDeletionScheduled
         expr: max by (job) (holdfast_deletions_scheduled) > 0
         labels: { severity: ticket }

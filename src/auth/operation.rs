@@ -84,12 +84,13 @@ operations! {
     ListApprovals: Has(ReadApprovals);
     GetDisclosureStatus: Has(ReadConfiguration);
     SetDisclosurePolicy: Has(ChangeDisclosureControls);
-    ProposeMassRecovery: Has(ChangeDisclosureControls);
-    ConfirmMassRecovery: Has(ChangeDisclosureControls);
+    StartMassRecovery: Has(ChangeDisclosureControls);
     EndMassRecovery: Has(ChangeDisclosureControls);
     ListChanges: Has(ReadPendingChanges);
     ApproveChange: Has(DecidePendingChanges);
     CancelChange: Has(DecidePendingChanges);
+    SetMode: Has(ChangeDisclosureControls);
+    AppointAdministrator: Has(ChangeGrants);
     EraseUser: Has(EraseUsers);
     PreviewErasure: Has(ReadPendingChanges);
     ListErasures: Has(ReadPendingChanges);
@@ -111,8 +112,10 @@ operations! {
 
     GetDevice: Has(ReadDevices);
     ListDevices: Has(ReadDevices);
+    ResolveDevice: Has(ReadDevices);
     ListDeviceGroups: Has(ReadDevices);
     AddDeviceToGroup: Has(ChangeGroups);
+    RegisterDevice: Has(ChangeGroups);
     RemoveDeviceFromGroup: Has(ChangeGroups);
     ListGroups: Has(ReadDevices);
     CreateGroup: Has(ChangeGroups);

@@ -4,7 +4,8 @@
 use holdfast_client::Client;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
-use holdfast_core::domain::{Fingerprint, GroupName};
+use holdfast_client::views::ChangedView;
+use holdfast_core::domain::GroupName;
 use serde::Serialize;
 
 use crate::Context;
@@ -13,31 +14,33 @@ use crate::named::{self, NamedDevice};
 /// Subcommands of `holdfast device group`.
 #[derive(Debug, clap::Subcommand)]
 pub enum GroupCommand {
+    /// Create groups
+    ///
+    /// Devices, tokens, grants, the policy and dual control can name only a group that exists. Two
+    /// names must differ in more than their case.
+    Create {
+        /// Group names: 1 to 64 letters, digits and any of . - _
+        #[arg(required = true)]
+        groups: Vec<GroupName>,
+    },
+    /// Delete a group that nothing uses
+    Delete {
+        /// Group name
+        group: GroupName,
+    },
     /// Add devices to a group
     ///
-    /// This also works for devices that have not checked in yet. After a restore, it places an
-    /// unplaced device, and lets the device's only installation renew its certificate.
-    Add {
-        #[command(flatten)]
-        args: GroupArgs,
-        /// Installation that may renew its certificate after a restore (for one device)
-        ///
-        /// The group then covers only the keys of this installation. Take the id from `holdfast
-        /// report unknown-certificates`.
-        #[arg(long, value_name = "sha256:HEX")]
-        installation: Option<Fingerprint>,
-    },
+    /// After a restore, this places an unplaced device, and lets it renew its certificate.
+    Add(GroupArgs),
     /// Remove devices from a group
     ///
     /// This works whether an administrator or an enrolment added them.
     Remove(GroupArgs),
-    /// List the groups of a device
-    ///
-    /// This also works for a device that has not checked in yet.
+    /// List all groups, or those of a device
     List {
         /// Device id, or host name if the device has checked in
         #[arg(value_parser = named::device)]
-        device: NamedDevice,
+        device: Option<NamedDevice>,
     },
 }
 
@@ -54,17 +57,29 @@ pub struct GroupArgs {
 pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        GroupCommand::Add { args, installation } => {
-            if installation.is_some() && args.devices.len() > 1 {
-                return Err(CliError::usage("--installation: give only one device"));
+        GroupCommand::Add(args) => return change(context, &client, args, true).await,
+        GroupCommand::Remove(args) => return change(context, &client, args, false).await,
+        GroupCommand::Create { groups } => {
+            let mut changed = false;
+            for group in &groups {
+                changed |= client.create_group(group).await?;
             }
-            return change(context, &client, args, true, installation).await;
+            let names: Vec<_> = groups.iter().map(GroupName::as_str).collect();
+            let what = format!("created: {}", names.join(", "));
+            context.printer.print(&ChangedView { what, changed })?;
         }
-        GroupCommand::Remove(args) => return change(context, &client, args, false, None).await,
-        GroupCommand::List { device } => {
+        GroupCommand::Delete { group } => {
+            let changed = client.delete_group(&group).await?;
+            context.printer.print(&ChangedView { what: format!("deleted: {group}"), changed })?;
+        }
+        GroupCommand::List { device: None } => {
+            let groups = client.groups().await?.into_iter().map(|group| group.name).collect();
+            context.printer.print(&GroupsView { device_id: None, groups })?;
+        }
+        GroupCommand::List { device: Some(device) } => {
             let device = device.id_to_read(context, &client).await?;
             let groups = client.device_groups(device).await?;
-            context.printer.print(&GroupsView { device_id: device.to_string(), groups })?;
+            context.printer.print(&GroupsView { device_id: Some(device.to_string()), groups })?;
         }
     }
     Ok(Exit::Ok)
@@ -76,7 +91,6 @@ async fn change(
     client: &Client,
     GroupArgs { group, devices }: GroupArgs,
     into: bool,
-    installation: Option<Fingerprint>,
 ) -> CommandResult {
     let mut done = ChangesView { group: group.to_string(), into, devices: Vec::new() };
     let all = devices.len();
@@ -87,7 +101,7 @@ async fn change(
     }
     for device in ids {
         let changed = if into {
-            client.place(device, &group, installation).await
+            client.add_to_group(device, &group).await
         } else {
             client.remove_from_group(device, &group).await
         };
@@ -141,10 +155,11 @@ impl Show for ChangesView {
     }
 }
 
-/// Output of `holdfast device group list`: the groups that a device belongs to.
+/// Output of `holdfast device group list`: all groups, or those of one device.
 #[derive(Debug, Serialize)]
 struct GroupsView {
-    device_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    device_id: Option<String>,
     groups: Vec<String>,
 }
 

@@ -4,7 +4,8 @@
 //! gives access to keys.
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
-use holdfast_client::{Client, ClientError, ErrorReason};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
 use serde::Serialize;
@@ -73,28 +74,11 @@ pub(crate) async fn run(context: &Context, args: MergeArgs) -> CommandResult {
 
 pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs) -> CommandResult {
     let client = context.connection.client()?;
-    let id = match &old {
-        NamedDevice::Id(id) => *id,
-        NamedDevice::Term(term) => {
-            let mut found = client.search_devices(term).await?;
-            found.retain(|device| device.state() == v1::DeviceState::Merged);
-            match found.as_slice() {
-                [only] => response_id(&only.device_id)?,
-                // A search omits a merged record if its new device has the same name.
-                _ => DeviceId::of_name(term.as_str()),
-            }
-        }
-    };
-    // The servers always answer with a pending change, which is reported like an error.
-    match (client.unmerge_device(id).await, old) {
-        (Err(error), NamedDevice::Term(name)) if error.has_reason(ErrorReason::UnknownDevice) => {
-            let what = format!(
-                "\"{name}\" does not identify one merged record: give its id, which `holdfast device show` lists for the device that it was merged into"
-            );
-            Err(CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"))
-        }
-        (proposed, _) => Ok(proposed.map(|()| Exit::Ok)?),
-    }
+    let (id, _) = old.resolve(&client, v1::NamePurpose::Unmerge).await?;
+    client.unmerge_device(id).await?;
+    let what = format!("the merge of device {id} is undone");
+    context.printer.print(&ChangedView { what, changed: true })?;
+    Ok(Exit::Ok)
 }
 
 /// What happened to one match of an imported and an enrolled device.
@@ -106,6 +90,8 @@ enum MatchResult {
     /// An administrator must verify the machine and merge the two ids.
     Ambiguous,
     Merged,
+    /// The merge waits for a second administrator.
+    Pending,
     /// The servers refused the merge.
     Refused,
 }
@@ -160,6 +146,8 @@ async fn merge_imported(context: &Context, client: &Client, yes: bool) -> Comman
     let has = |result| view.devices.iter().any(|one| one.result == result);
     let (exit, what) = if has(MatchResult::Refused) {
         (Exit::Partial, "the servers refused some merges: see the column \"result\"")
+    } else if has(MatchResult::Pending) {
+        (Exit::Pending, "some merges wait for a second administrator: see the column \"result\"")
     } else if has(MatchResult::Merged) {
         return Ok(Exit::Ok);
     } else if has(MatchResult::Listed) {
@@ -189,6 +177,7 @@ async fn merge_match(
     let (old, new) = (response_id(&found.imported_id)?, response_id(&found.device_id)?);
     match client.merge_match(old, new).await {
         Ok(()) => Ok((MatchResult::Merged, "merged; no group gains access".to_owned())),
+        Err(error) if error.is_pending() => Ok((MatchResult::Pending, error.to_string())),
         Err(error @ ClientError::Refused(_)) => Ok((MatchResult::Refused, error.to_string())),
         Err(error) => Err(error),
     }

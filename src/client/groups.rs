@@ -1,6 +1,6 @@
 //! Devices and their group membership.
 
-use holdfast_core::domain::{DeviceId, Fingerprint, GroupName, SearchTerm, VolumeId};
+use holdfast_core::domain::{DeviceId, Fingerprint, FirmwareUuid, GroupName, SearchTerm, VolumeId};
 use holdfast_proto::v1;
 
 use super::error::ClientError;
@@ -14,26 +14,29 @@ impl Client {
         device: DeviceId,
         group: &GroupName,
     ) -> Result<bool, ClientError> {
-        self.place(device, group, None).await
-    }
-
-    /// Adds a device to a group, and adopts the certificate of `installation`, whose record a
-    /// restore has lost. Returns false if nothing changed.
-    ///
-    /// # Errors
-    /// Fails if that certificate is denied, or if an unplaced device has several installations and
-    /// none is named.
-    pub async fn place(
-        &self,
-        device: DeviceId,
-        group: &GroupName,
-        installation: Option<Fingerprint>,
-    ) -> Result<bool, ClientError> {
         let message = v1::AddDeviceToGroupRequest {
-            installation_id: installation.map(|id| id.to_string()).unwrap_or_default(),
             request_id: new_request_id(),
             device_id: device.to_string(),
             group: group.to_string(),
+        };
+        Ok(self.call(message).await?.changed)
+    }
+
+    /// Creates the record of a device without a token, or adopts a `certificate` whose record a
+    /// restore has lost. Returns false if nothing changed.
+    pub async fn register_device(
+        &self,
+        device: DeviceId,
+        group: Option<&GroupName>,
+        certificate: Option<Fingerprint>,
+        firmware_uuid: Option<FirmwareUuid>,
+    ) -> Result<bool, ClientError> {
+        let message = v1::RegisterDeviceRequest {
+            request_id: new_request_id(),
+            device_id: device.to_string(),
+            group: group.map(ToString::to_string).unwrap_or_default(),
+            certificate: certificate.map(|hash| hash.to_string()).unwrap_or_default(),
+            firmware_uuid: firmware_uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
         };
         Ok(self.call(message).await?.changed)
     }
@@ -129,13 +132,33 @@ impl Client {
         .await
     }
 
-    /// Returns all devices in the caller's scope that match a search term.
-    pub async fn search_devices(&self, term: &SearchTerm) -> Result<Vec<v1::Device>, ClientError> {
+    /// Returns the device that a name selects, if any, and the records that match.
+    pub async fn resolve_device(
+        &self,
+        name: &SearchTerm,
+        purpose: v1::NamePurpose,
+    ) -> Result<v1::ResolveDeviceResponse, ClientError> {
+        self.read(v1::ResolveDeviceRequest { name: name.to_string(), purpose: purpose.into() })
+            .await
+    }
+
+    /// Creates a group. Returns false if it exists already.
+    pub async fn create_group(&self, group: &GroupName) -> Result<bool, ClientError> {
+        let (request_id, group) = (new_request_id(), group.to_string());
+        Ok(self.call(v1::CreateGroupRequest { request_id, group }).await?.changed)
+    }
+
+    /// Deletes a group that is not in use. Returns false if it did not exist.
+    pub async fn delete_group(&self, group: &GroupName) -> Result<bool, ClientError> {
+        let (request_id, group) = (new_request_id(), group.to_string());
+        Ok(self.call(v1::DeleteGroupRequest { request_id, group }).await?.changed)
+    }
+
+    /// Returns the groups in the caller's scope, in ascending order.
+    pub async fn groups(&self) -> Result<Vec<v1::Group>, ClientError> {
         pages::all(|page_token| async move {
-            let search = term.to_string();
-            let message = v1::ListDevicesRequest { search, page_token, ..Default::default() };
-            let page = self.devices_page(message).await?;
-            Ok((page.devices, page.next_page_token))
+            let page = self.read(v1::ListGroupsRequest { page_size: 0, page_token }).await?;
+            Ok((page.groups, page.next_page_token))
         })
         .await
     }

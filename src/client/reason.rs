@@ -32,7 +32,6 @@ reasons! {
     ClusterNotInitialised = "CLUSTER_NOT_INITIALISED",
     ClusterSealed = "CLUSTER_SEALED",
     DeviceIdShared = "DEVICE_ID_SHARED",
-    DeviceIdTaken = "DEVICE_ID_TAKEN",
     ExemptionDecided = "EXEMPTION_DECIDED",
     ForeignVolume = "FOREIGN_VOLUME",
     IntegrityCheckFailed = "INTEGRITY_CHECK_FAILED",
@@ -57,11 +56,11 @@ reasons! {
     StaleVersion = "STALE_VERSION",
     TokenExists = "TOKEN_EXISTS",
     TooManyGroups = "TOO_MANY_GROUPS",
-    TokenForeignDevice = "TOKEN_FOREIGN_DEVICE",
     TooManyRecords = "TOO_MANY_RECORDS",
     UnknownCertificate = "UNKNOWN_CERTIFICATE",
     UnknownDevice = "UNKNOWN_DEVICE",
     UnknownEpoch = "UNKNOWN_EPOCH",
+    UnknownGroup = "UNKNOWN_GROUP",
 }
 
 impl ErrorReason {

@@ -48,7 +48,7 @@ pub use compliance::{
 pub use denial::{
     DenialSubject, Fingerprint, PresentedCertificate, ca_withdrawn_message, denied_message,
 };
-pub use disclosure::{ApprovalId, DisclosurePolicy, PolicyParts, QuotaScope};
+pub use disclosure::{ApprovalId, DisclosurePolicy, Mode, PolicyParts, QuotaScope};
 pub use enrolment::{CertificateKey, TokenBinding};
 pub use error::FieldError;
 pub use exemption::ExemptionSubject;
@@ -56,8 +56,8 @@ pub use expiry::Expiry;
 pub use grantee::{Grantee, ProviderGroup};
 pub use groups::{DeviceScope, Grants, GroupName};
 pub use ids::{
-    ClusterId, DAY_MS, DeviceId, Epoch, Incarnation, KeyIdPrefix, KeyVersion, NodeId, ProtectorId,
-    RequestId, Timestamp, TokenId, VolumeId,
+    ClusterId, DAY_MS, DeviceId, Epoch, FirmwareUuid, Incarnation, KeyIdPrefix, KeyVersion, NodeId,
+    ProtectorId, RequestId, Timestamp, TokenId, VolumeId,
 };
 pub use key::{KeyStatus, ProtectorKind, Sealed, VolumeKind, sealed_digest};
 pub use login::Login;
@@ -69,12 +69,12 @@ pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
 pub use search::{MatchKind, SearchTerm, host_name_matches};
 pub use serial_number::is_firmware_placeholder;
 pub use settings::{
-    SETTINGS, SettingDefinition, SettingEdit, SettingEdits, SettingGroup, SettingKind, Settings,
-    SettingsVersion,
+    SETTINGS, SettingClass, SettingDefinition, SettingEdit, SettingEdits, SettingGroup,
+    SettingKind, Settings, SettingsVersion,
 };
 pub use shares::{ShareSet, ShareSetId};
 pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};
-pub use user_domains::{SelfServiceUsers, UserDomains};
+pub use user_domains::{SelfServiceUsers, UserDomains, may_be_same_domain};
 pub use verdict::{
     ComplianceStatus, DevicePosture, Exemption, KeyEvidence, MAX_SILENT_DAYS, MAX_UNVERIFIED_DAYS,
     ReasonCodes, UnlockMethodSet, Verdict, VolumePosture,

@@ -12,7 +12,7 @@ use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{BackupKey, RootKey, RootKeyId, system_rng};
 use holdfast_core::domain::{
-    Actor, AuditCode, AuditDetails, Detail, NodeId, PresentedCertificate, RequestId, Text,
+    Actor, AuditCode, AuditDetails, Detail, Mode, NodeId, PresentedCertificate, RequestId, Text,
 };
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
@@ -29,6 +29,7 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::backup_file::{BackupFile, RootKeyArgs, new_file, snapshot_progress, work_directory};
+use crate::conversion::ConversionView;
 use crate::custody::configured_root_key;
 use crate::missing::{EvidenceArgs, Missing};
 
@@ -130,6 +131,7 @@ pub(crate) async fn restore_here(
         runs: false,
         needs_certificate: node != config.node_id,
         node_id: node.get(),
+        conversion: restoring.conversion().map(Into::into),
         state: complete(restoring, &file, &root, node, by)?,
         missing,
         newer_backups,
@@ -210,6 +212,7 @@ pub(crate) fn complete(
         unconfirmed_since_ms: meta.unconfirmed_restore().map(|last| last.state_time.as_millis()),
         signed_by: Some(file.header.manifest().node_id).filter(|node| *node != 0),
         suite,
+        mode: meta.mode,
         root_key_split: keyring.shares.is_some(),
         devices,
         keys,
@@ -324,6 +327,7 @@ pub(crate) struct RestoredState {
     signed_by: Option<u64>,
     /// The cipher suite to which new keys are encrypted.
     suite: &'static str,
+    mode: Mode,
     root_key_split: bool,
     pub(crate) devices: u64,
     pub(crate) keys: u64,
@@ -340,6 +344,8 @@ pub(crate) struct RestoredView {
     #[serde(flatten)]
     state: RestoredState,
     missing: Missing,
+    /// The results of converting a backup of 0.1.0.
+    conversion: Option<ConversionView>,
     /// Backups in the same location that are newer or from another history, newest first.
     newer_backups: Vec<String>,
 }
@@ -378,10 +384,12 @@ impl Show for RestoredView {
                 state.log_index
             ))
             .line(format!("It has {} devices and {} recovery keys. New keys are encrypted with {}.", state.devices, state.keys, state.suite))
+            .line(format!("The backup, and so the restored cluster, is in {} mode.", state.mode))
             .line(origin)
             .lines(unconfirmed)
             .line("All enrolment tokens are revoked. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.")
             .line("A restore does not stop the former servers. If they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" in the manual).");
+        let output = self.conversion.iter().fold(output, |output, one| one.add_to(output));
         let output = self
             .missing
             .add_to(output)
@@ -400,7 +408,7 @@ impl Show for RestoredView {
         output
             .line("The cluster is sealed: it stores keys, and discloses none. Next:")
             .line(start)
-            .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, dual control and lost marks (see \"After a restore\" in the manual). Then")
+            .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, the mode, dual control and lost marks (see \"After a restore\" in the manual). Then")
             .line("     confirm that: holdfast cluster confirm-restore")
             .line(if state.root_key_split {
                 "  3. Unseal with enough shares: holdfast root-key unseal"

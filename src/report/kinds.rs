@@ -95,7 +95,8 @@ pub fn device_lines(
     let Some(row) = fleet.entry(id, scope) else { return Ok(()) };
     let status = Cell::Compliance(row.status);
     match which {
-        Report::EnterpriseCompliance | Report::OverTime => {}
+        // These reports have their own functions.
+        Report::EnterpriseCompliance | Report::OverTime | Report::ReplacedDevices => {}
         Report::Devices => device(row, row.verdict(), out),
         Report::EnterpriseComplianceDetails => line(row, out, |out| {
             out.text(row.domain());
@@ -321,24 +322,17 @@ fn unknown_certificates(
     out: &mut impl LineSink,
 ) -> Result<(), StoreError> {
     for unknown in query::unknown_certificates(store, row.id)? {
-        let problems = [
-            (true, "cannot renew"),
-            (unknown.is_unplaced, "unplaced"),
-            (unknown.has_other_installation, "the device id has another installation"),
-        ];
-        let problems: Vec<_> =
-            problems.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect();
+        let is_unplaced = query::is_device_unplaced(store, row.id)?;
         line(row, out, |out| {
-            out.text(&unknown.installation.to_string());
-            out.text(unknown.host_name.as_str());
-            out.text(&problems.join("; "));
+            out.text(&unknown.to_string());
+            out.text(if is_unplaced { "cannot renew; unplaced" } else { "cannot renew" });
         });
     }
     Ok(())
 }
 
 /// Writes a device's line: its name, the report-specific cells, the last contact and its id.
-fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl FnOnce(&mut L)) {
+pub(crate) fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl FnOnce(&mut L)) {
     if row.is_lost {
         out.cell(Cell::LostDevice(row.host_name().to_owned()));
     } else {

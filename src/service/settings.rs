@@ -91,6 +91,11 @@ impl Context {
         Ok(query::settings_revision(self.consensus().state_store())?)
     }
 
+    /// Returns one group of the settings from the local state.
+    pub fn settings_of(&self, group: SettingGroup) -> Result<Settings, ServiceError> {
+        Ok(query::settings(self.consensus().state_store(), &[group])?)
+    }
+
     /// Returns, from the local state, the device groups that are excluded from self-service, and the
     /// account domains whose users can log in for it.
     ///

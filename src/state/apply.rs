@@ -12,6 +12,7 @@ mod audit;
 mod audit_fields;
 mod backup;
 mod check_in;
+mod claims;
 mod clock;
 mod command_table;
 mod compliance;
@@ -29,16 +30,14 @@ mod find;
 mod grants;
 mod groups;
 mod id_conflict;
-mod identity;
 mod import;
 mod inheritance;
-mod installation;
 mod keyring;
 mod listed_keys;
 mod login_link;
-mod loosening;
 mod mass_recovery;
 mod merge;
+mod mode;
 mod pending;
 mod people;
 mod placement;
@@ -51,7 +50,6 @@ mod retention;
 mod rotation;
 mod seal;
 mod search;
-mod second_person;
 mod self_service;
 mod session;
 mod settings;
@@ -115,9 +113,11 @@ struct Context<'a> {
     position: Position,
     command: &'a Command,
     body_digest: [u8; 32],
-    /// Whether the command is a pending change that now takes effect.
+    /// Whether the command is a pending change that is now approved or due.
     is_released: bool,
-    /// The second administrator, if the command is a pending change that is now approved.
+    /// Whether the command is a destructive change whose waiting time has passed.
+    has_waited: bool,
+    /// The second administrator, if the command is a pending change that was approved.
     approver: Option<&'a Actor>,
 }
 
@@ -222,8 +222,14 @@ impl<'a, S: Store> Batch<'a, S> {
         reading: Option<ClockReading>,
     ) -> Result<Outcome, StoreError> {
         self.auditing.salt = command.salt;
-        let context =
-            Context { position, command, body_digest, is_released: false, approver: None };
+        let context = Context {
+            position,
+            command,
+            body_digest,
+            is_released: false,
+            has_waited: false,
+            approver: None,
+        };
         self.advance_clock(&context, reading)?;
         match self.run_rule(&context) {
             Ok(accepted) => Ok(Ok(accepted)),
@@ -264,7 +270,14 @@ impl<'a, S: Store> Batch<'a, S> {
         if !uses_only_device_cache(&command.body) {
             self.flush_devices()?;
         }
-        let accepted = self.dispatch(context)?;
+        let audited = self.meta.audit.sequence;
+        let mut accepted = self.dispatch(context)?;
+        // The response to a retry has no audit record, and must have no consequences either.
+        if let Accepted::Done { changed } = accepted
+            && self.meta.audit.sequence != audited
+        {
+            accepted = self.void_outdated_changes(context, changed)?;
+        }
         self.record_login(context)?;
         self.cancel_interrupted_deletions(context, &accepted)?;
         Ok(accepted)
@@ -326,9 +339,8 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Renew(renew) => self.renew(context, renew),
             CommandBody::AssignUser(change) => self.assign_user(context, change),
             CommandBody::RemoveUser(change) => self.remove_user(context, change),
-            CommandBody::AddToGroup { device, group, installation } => {
-                self.add_to_group(context, *device, group, *installation)
-            }
+            CommandBody::AddToGroup { device, group } => self.add_to_group(context, *device, group),
+            CommandBody::RegisterDevice(registration) => self.register(context, registration),
             CommandBody::CreateGroup(group) => self.create_group(context, group),
             CommandBody::DeleteGroup(group) => self.delete_group(context, group),
             CommandBody::RemoveFromGroup { device, group } => {
@@ -346,10 +358,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::SetDisclosurePolicy(set) => self.set_policy(context, set),
             CommandBody::RequestApproval(wanted) => self.request_approval(context, wanted),
             CommandBody::DecideApproval(decide) => self.decide_approval(context, decide),
-            CommandBody::ProposeMassRecovery(wanted) => self.propose_mass_recovery(context, wanted),
-            CommandBody::ConfirmMassRecovery(number) => {
-                self.confirm_mass_recovery(context, *number)
-            }
+            CommandBody::StartMassRecovery(wanted) => self.start_mass_recovery(context, wanted),
+            CommandBody::SetMode(mode) => self.set_mode(context, *mode),
+            CommandBody::AppointAdministrator(appointment) => self.appoint(context, appointment),
             CommandBody::EndMassRecovery(number) => self.end_mass_recovery(context, *number),
             CommandBody::ApproveChange(id) => self.approve_change(context, *id),
             CommandBody::CancelChange(id) => self.cancel_change(context, *id),
@@ -426,39 +437,6 @@ impl<'a, S: Store> Batch<'a, S> {
             }
         }
         Ok(())
-    }
-
-    /// Returns the initial record of a device that has not been stored yet.
-    fn new_device(&self, id: DeviceId) -> Result<Device, StoreError> {
-        Ok(Device {
-            id,
-            host_name: Default::default(),
-            operating_system: Default::default(),
-            manufacturer: Default::default(),
-            agent_version: Default::default(),
-            model: Default::default(),
-            serial_number: Default::default(),
-            former_host_names: Vec::new(),
-            runs: Vec::new(),
-            id_conflict_at: None,
-            users: Vec::new(),
-            occasional_users: 0,
-            volumes: Vec::new(),
-            has_disclosed_import: false,
-            first_seen: self.meta.time,
-            last_contact: self.meta.time,
-            identity: self.initial_identity(id)?,
-            has_tpm: None,
-            is_portable: None,
-            merged_into: None,
-            merged_at: Default::default(),
-            merged_from: Default::default(),
-            merged_membership: None,
-            installation: None,
-            retired: None,
-            lost: None,
-            hold: None,
-        })
     }
 }
 

@@ -11,6 +11,7 @@ mod apply;
 mod clock;
 pub mod codec;
 mod command;
+pub mod conversion;
 mod digest;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
@@ -34,22 +35,22 @@ pub use command::{
     CommandBody, DayTotal, DecideApproval, DecideExemption, Destination, DeviceCertificate,
     DeviceMatch, Disclose, DiscloseOwn, DisclosureFailed, Enrol, Enrolled, EpochRecord, Escrow,
     FindQuery, Forwarded, Held, ImportedKey, IssueToken, KeepSession, KeySummary, LoginAttempt,
-    NewAgentCa, Outcome, Position, ProposeMassRecovery, ReceiptBody, RefusalCount, Rekey, Renew,
-    RenewSigner, ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey,
-    RetentionStep, Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StateChange,
+    NewAgentCa, Outcome, Position, ReceiptBody, RefusalCount, Rekey, Renew, RenewSigner,
+    ReportCompliance, RequestApproval, RequestExemption, Reseal, ResealedKey, RetentionStep,
+    Rotate, SetCompliancePolicy, SetDisclosurePolicy, Signer, StartMassRecovery, StateChange,
     StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
-pub use command::{CreateLoginLink, NamedKey, UseLoginLink};
-pub use command::{DataSubject, EraseUser, UserRemoval};
+pub use command::{Appointment, CreateLoginLink, NamedKey, UseLoginLink};
+pub use command::{DataSubject, EraseUser, Registration, UserRemoval};
 pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, DiscardedLog, RestoreStatus, StateMeta};
 pub use records::{
     AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, DeletedKey, Deletion,
-    Denial, Device, DeviceState, Enrolment, ExemptionRecord, ExemptionState, Grant, Identity,
-    InstallationId, InstallationUser, KeyRef, Keyring, Mark, MassRecovery, Membership,
-    PendingChange, PolicyRecord, PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
+    Denial, Device, DeviceState, DeviceUser, Enrolment, ExemptionRecord, ExemptionState, Grant,
+    KeyRef, Keyring, Mark, MassRecovery, PendingChange, PolicyRecord, PolicyVersion, Seal,
+    SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
 pub use records::{FenceStep, FormerServer, FormerServers};

@@ -25,6 +25,9 @@ mod key_evidence;
 mod keyring;
 mod links;
 mod merged;
+mod mode;
+mod named_groups;
+mod names;
 mod ownership;
 mod people;
 mod person_names;
@@ -71,7 +74,7 @@ pub(super) use controls::{
 };
 pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
 pub use credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
-pub(super) use decisions::has_confirmed_right;
+pub(super) use decisions::has_right;
 pub use decisions::{
     Decider, Request, RequestKind, administrators, deciders, numbered_requests, request_of_record,
 };
@@ -79,7 +82,7 @@ use deletion::missing_record_error;
 pub use deletion::{cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted};
 pub(super) use deletion::{
     cancellation_cause_from, deleted_key_from, deletion_blocker, deletion_from, deletions_from,
-    is_deletion_wanted_from,
+    heirs, is_deletion_wanted_from,
 };
 pub(super) use denials::{agent_ca_withdrawn, denied_by};
 pub use denials::{denial_of, denials};
@@ -100,14 +103,10 @@ pub use evidence::{DeviceEvidence, device_evidence};
 pub use export::{ExportedKey, ExportedRecord, exported};
 pub(super) use fence::former_servers_from;
 pub use fence::{NewerKey, former_servers, keys_after_backup};
-pub(super) use grants::{
-    applicable_grants, granted_from, grants_from, is_still_administrator, last_known_grants,
-};
 pub use grants::{granted, granted_groups, grants, roles_of};
-pub(super) use groups::{
-    assigned_groups_from, created_groups_from, device_groups_from, groups_from,
-};
+pub(super) use grants::{granted_from, grants_from, is_still_administrator, last_known_grants};
 pub use groups::{created_groups, devices_in, groups_of};
+pub(super) use groups::{created_groups_from, device_groups_from, groups_from};
 pub use imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
 pub(super) use imports::{imports_from, summaries_of_imports, syncs_from};
 pub use key_evidence::{ReportedDrives, reported_drives};
@@ -117,10 +116,13 @@ pub use links::{Link, merge_targets};
 pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holders, with_merged};
 pub(super) use merged::summaries_of_records;
 pub use merged::{devices_named, key_history};
+pub use mode::has_two_administrators;
+pub(super) use mode::{approval_refusal, has_two_administrators_from, is_restricted};
+pub use named_groups::groups_of_rules;
+pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;
 pub(super) use ownership::{
-    device_ids_of, installation_from, installation_records, is_in_scope, key_scope,
-    removed_users_from, summary_of,
+    claims_from, is_in_scope, key_scope, removed_users_from, summary_of, users_and_removals,
 };
 pub(super) use people::{
     credentials_from, known_login_from, person_from, provider_digest_from, two_people_refusal,
@@ -128,10 +130,10 @@ pub(super) use people::{
 pub use people::{credentials_of, known_login};
 pub use person_names::{PersonLookup, look_up_person};
 pub(super) use placement::{
-    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_installation,
+    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_certificate,
     unknown_certificates_from,
 };
-pub use placement::{UnknownCertificate, adopted_certificate, unknown_certificates};
+pub use placement::{adopted_certificate, is_device_unplaced, unknown_certificates};
 pub use removals::{recent_administrators, removed_grantee, removed_people};
 pub(super) use renewal::expired_renewal_refusal_from;
 pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
@@ -139,8 +141,7 @@ pub use restrictions::{
     RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
 };
 pub(super) use restrictions::{
-    device_restrictions, is_placed, is_unplaced, latest_lost_mark, needs_approval, restrictions,
-    unplaced_since,
+    device_restrictions, is_unplaced, latest_lost_mark, needs_approval, restrictions,
 };
 pub use sealed::{is_needed, sealed_key, sealed_keys};
 pub(super) use search::{MatchedDevice, matching_devices};
@@ -152,15 +153,14 @@ pub use settings::{
     feeds, setting_days, setting_history, settings, settings_revision, settings_version,
 };
 pub(crate) use settings::{setting_days_from, setting_from, setting_history_from, settings_from};
-pub(super) use setup::is_before_first_key;
 pub use setup::{SetupProgress, SetupStep, setup_progress};
 pub use users::{
-    InstallationSummary, PrimaryUserChange, UserSummary, installation_users, installations,
-    primary_user_changes, trusted_user_domains, user_domains, users_to_notify,
+    PrimaryUserChange, UserSummary, all_users, device_users, primary_user_change,
+    trusted_user_domains, user_domains, users_to_notify,
 };
 pub(super) use users::{
-    TABLES_WITH_USERS, has_user_outside_audit_log, installation_key, names_user,
-    observed_domains_from, trusted_user_domains_from, user_domains_from,
+    TABLES_WITH_USERS, has_user_outside_audit_log, names_user, observed_domains_from,
+    trusted_user_domains_from, user_domains_from,
 };
 pub use volumes::{ReportedKey, reported_keys};
 pub(super) use volumes::{condition_of, volume_from, volumes_of_device};

@@ -3,8 +3,8 @@
 use std::fmt;
 
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, CipherSuite, DeviceId, Epoch, KeyVersion, QuotaScope,
-    Timestamp, ca_withdrawn_message, denied_message,
+    Actor, ApprovalId, AuditAction, CipherSuite, DeviceId, Epoch, GroupName, KeyVersion,
+    QuotaScope, Timestamp, ca_withdrawn_message, denied_message,
 };
 
 /// The category of a rejection. The transport layer maps it to status codes and error details.
@@ -108,8 +108,7 @@ rejections! {
     /// An agent wrote or named a device that is not its own.
     #[error("the device is not the caller's own")]
     ForeignDevice => "FOREIGN_DEVICE", Permission;
-    /// An escrow was rejected because its key id already belongs to another volume, device or
-    /// installation.
+    /// An escrow was rejected because its key id already belongs to another volume or device.
     #[error("the key id belongs to another volume")]
     ForeignVolume => "FOREIGN_VOLUME", Precondition("protector_id");
     /// The volume's key version differs from the expected one.
@@ -196,9 +195,9 @@ rejections! {
     /// A disclosure was repeated with the same request id after the retry window had passed.
     #[error("the disclosure was repeated too late; send it with a new request id")]
     RepeatTooLate => "REPEAT_TOO_LATE", Precondition("request_id");
-    /// An operator sealed the cluster.
+    /// An operator or a restore sealed the cluster.
     #[error(
-        "the cluster was sealed by an operator: no key can be decrypted until it is unsealed (`holdfast root-key unseal`)"
+        "the cluster is sealed: no key can be decrypted until it is unsealed (`holdfast root-key unseal`); `holdfast root-key status` shows the reason"
     )]
     Sealed => "CLUSTER_SEALED", Precondition("cluster");
     /// The cluster was sealed again while it was being unsealed.
@@ -228,9 +227,6 @@ rejections! {
     /// An administrator revoked the enrolment token, or restored the cluster from a backup.
     #[error("the enrolment token was revoked, by an administrator or by a restore from a backup")]
     TokenRevoked => "TOKEN_REVOKED", Permission;
-    /// The enrolment token is bound to another device.
-    #[error("the enrolment token is for another device")]
-    TokenForeignDevice => "TOKEN_FOREIGN_DEVICE", Permission;
     /// An enrolment token with this id already exists.
     #[error("an enrolment token with this id exists already")]
     TokenExists => "TOKEN_EXISTS", Exists;
@@ -274,6 +270,12 @@ rejections! {
     /// The device would be in more groups than allowed.
     #[error("the device is in {0} groups, the maximum")]
     TooManyGroups(count: usize) => "TOO_MANY_GROUPS", Limit("groups");
+    /// The command names a group that has not been created.
+    #[error("\"{0}\" does not exist: check its spelling and case, or create the group first")]
+    UnknownGroup(group: GroupName) => "UNKNOWN_GROUP", Field("group"), "group": group;
+    /// The name of a new group differs only in case from that of this group.
+    #[error("exists already as {0}: use that group, or choose another name")]
+    SimilarGroup(group: GroupName) => "SIMILAR_GROUP", Field("group"), "group": group;
     /// The maximum number of groups has been created.
     #[error("{0} groups have been created, the maximum: delete those that are not needed")]
     TooManyCreatedGroups(count: usize) => "TOO_MANY_CREATED_GROUPS", Limit("groups");
@@ -333,24 +335,20 @@ rejections! {
         "the cluster has no record of the certificate that this device uses; enrol the device again, or after a restore have an administrator place it"
     )]
     UnknownCertificate => "UNKNOWN_CERTIFICATE", Permission;
-    /// Several installations use the id of an unplaced device, and the command names none of them.
+    /// A registration does not fit the device id, or the record that the id has.
     #[error(
-        "several installations use this device id, and one may be an impostor: name the genuine one with `holdfast device group add --installation`; `holdfast report unknown-certificates` lists them"
+        "the device can't be registered in this way: an id that the servers assign needs --certificate, which is possible only after a restore, and a firmware UUID can't be changed. To add a machine, enrol it with a token"
     )]
-    InstallationRequired => "INSTALLATION_REQUIRED", Precondition("installation_id");
-    /// The certificate of the installation that is to be placed cannot be adopted.
+    NotRegistrable => "NOT_REGISTRABLE", Precondition("device_id");
+    /// Several enrolments of 0.1.0 have shared the device's record, so it accepts no agent.
     #[error(
-        "the certificate of this installation cannot be adopted, because the device has not used it, it is denied, a later certificate has replaced it, or the cluster was never restored: see `holdfast report unknown-certificates`"
-    )]
-    InstallationNotAdoptable => "INSTALLATION_NOT_ADOPTABLE", Precondition("installation_id");
-    /// Several machines share the device id, so no further certificate is issued for it.
-    #[error(
-        "several machines use this device id, because their firmware has the same UUID: this one needs an id of its own"
+        "this device id was enrolled more than once before the upgrade from 0.1.0, and its record is closed: install the current agent, and enrol with a new token (holdfast-agent enrol --again FILE)"
     )]
     DeviceIdShared => "DEVICE_ID_SHARED", Precondition("device_id");
-    /// The device id is already taken or is reserved for imported keys, or the machine has already
-    /// received another new id.
-    #[error("another machine uses that device id already, or it is reserved for imported keys")]
+    /// The device id has a record already, or is not available to the configured agent CA.
+    #[error(
+        "the device id is in use, or is reserved for enrolments and imports: enrol with a new private key, or have the configured agent CA certify another id"
+    )]
     DeviceIdTaken => "DEVICE_ID_TAKEN", Precondition("device_id");
     /// The disclosure approval cannot be used, or the approval request cannot be decided.
     #[error("{0}")]
@@ -370,9 +368,28 @@ rejections! {
     /// request, nor remove their own administrator access.
     #[error("a second person has to do this, not the requester with the same or another credential")]
     SecondPersonRequired => "SECOND_PERSON_REQUIRED", Permission;
-    /// One of the two people of an approval has a role that is too new to count for approvals.
-    #[error("the role of {0} is new, and does not count for approvals or restricted keys until its pending change is approved or 24 hours old (`holdfast approval change list`); if no such change is pending, grant the role again")]
-    GrantNotConfirmed(actor: Actor) => "GRANT_NOT_CONFIRMED", Permission;
+    /// Dual control and the approval of the root key exist only in two-person mode.
+    #[error("this needs two-person mode, which two administrators switch on (`holdfast cluster mode two-person`)")]
+    TwoPersonModeRequired => "TWO_PERSON_MODE_REQUIRED", Precondition("mode");
+    /// Two-person mode cannot end while a group has dual control.
+    #[error("a group has dual control, which needs two-person mode: end that first (`holdfast key controls set --no-dual-control`)")]
+    DualControlInUse => "DUAL_CONTROL_IN_USE", Precondition("mode");
+    /// Nobody could approve the switch to two-person mode.
+    #[error("two-person mode needs two administrators who can approve each other's changes: grant the role to a second person (`holdfast user grant`), and link certificates to their holders' logins (`holdfast user link`); a member of a group counts after their first login")]
+    TooFewAdministrators => "TOO_FEW_ADMINISTRATORS", Precondition("mode");
+    /// The root key approves nothing while two administrators remain.
+    #[error("two administrators remain, so the root key approves nothing: propose the grant (`holdfast user grant`), or revoke the role of an administrator who has left")]
+    AdministratorsRemain => "ADMINISTRATORS_REMAIN", Precondition("root_key");
+    /// The supplied key is not the current root key.
+    #[error("this is not the current root key, which `holdfast root-key status` names")]
+    WrongRootKey => "WRONG_ROOT_KEY", Permission;
+    /// An appointment would not add a new person, or would change another person's link.
+    #[error("{0} cannot be appointed: name a person who is not denied and not an administrator, and include all credentials that are linked to them")]
+    NotAppointable(credential: Actor) => "NOT_APPOINTABLE", Precondition("administrator");
+    /// No approval shortens the waiting time of a destructive change.
+    #[error("this change needs no further approval, and nothing shortens its waiting time (`holdfast approval change list`)")]
+    ChangeWaiting(until: Timestamp) => "CHANGE_WAITING", Precondition("change_id"),
+        "until_ms": until;
     /// A certificate and a login may belong to the same person.
     #[error("{0} and a login do not count as two people until the certificate is linked to its holder's login or marked as having none (`holdfast user link`); until then, use two certificates or two logins")]
     CertificateNotLinked(certificate: Actor) => "CERTIFICATE_NOT_LINKED", Permission;
@@ -393,15 +410,15 @@ rejections! {
     /// A group of settings no longer has the version that the command expects.
     #[error("these settings were changed at the same time; check them, and set them again")]
     SettingsChanged => "SETTINGS_CHANGED", Precondition("based_on");
-    /// No mass recovery with this number exists, or it can no longer be confirmed or ended.
-    #[error("there is no such mass recovery to confirm or end (`holdfast key controls show`)")]
+    /// No mass recovery with this number exists, or it can no longer be ended.
+    #[error("there is no such mass recovery to end (`holdfast key controls show`)")]
     NoMassRecovery => "NO_MASS_RECOVERY", Precondition("mass_recovery");
-    /// A mass recovery cannot be proposed, because an active one already suspends the quotas.
+    /// A mass recovery cannot start, because an active one already suspends the quotas.
     #[error("a mass recovery is active already; end it first")]
     MassRecoveryOn(until: Timestamp) => "MASS_RECOVERY_ON", Precondition("mass_recovery"),
         "until_ms": until;
     /// No pending change has this number.
-    #[error("there is no pending change {0}: it may have been applied or cancelled (`holdfast approval change list`)")]
+    #[error("there is no pending change {0}: it may have been applied or cancelled, or have expired (`holdfast approval change list`)")]
     UnknownChange(id: u64) => "UNKNOWN_CHANGE", NotFound;
     /// The command cannot be held as a pending change, because the maximum number of changes is
     /// pending.
@@ -422,17 +439,14 @@ rejections! {
     /// An exemption was requested for a user whom the device has not reported.
     #[error("user not found on any device in your scope: pass --device, or run `holdfast-agent report` on the user's device first")]
     UnknownUser => "UNKNOWN_USER", Field("user");
-    /// The device has no such installation, or the installation has not reported yet.
-    #[error("the device has no such installation that has reported: `holdfast device user list` shows its installations")]
-    UnknownInstallation => "UNKNOWN_INSTALLATION", NotFound;
-    /// The user to be removed is not a user of any installation of the device.
+    /// The user to be removed is not a user of the device.
     #[error("the device has no such user: `holdfast device user list` shows its users")]
-    UnknownInstallationUser => "UNKNOWN_INSTALLATION_USER", NotFound;
+    UnknownDeviceUser => "UNKNOWN_DEVICE_USER", NotFound;
     /// A user name has no domain, and the cluster has seen several domains.
     #[error("the user name is ambiguous, because several domains are in use: write it as name@domain, or set `user.domains`")]
     AmbiguousUser => "AMBIGUOUS_USER", Field("user");
-    /// Administrators have assigned as many users of an installation as they may.
-    #[error("{0} users of this installation have been assigned, which is the limit: enrol the device again to start a new installation")]
+    /// Administrators have assigned as many users of a device as they may.
+    #[error("{0} users of this device have been assigned, which is the limit: enrol the machine again as a new device")]
     TooManyUserDecisions(limit: usize) => "TOO_MANY_USER_DECISIONS", Limit("users");
     /// Administrators have removed as many users of a device as they may.
     #[error("{0} users have been removed from this device, which is the limit: erase users who have left (`holdfast user erase`)")]
@@ -506,13 +520,6 @@ rejections! {
     /// The maximum number of deletions is scheduled.
     #[error("{0} deletions are scheduled, the maximum: wait until some are done, or cancel some")]
     TooManyDeletions(count: u64) => "TOO_MANY_DELETIONS", Limit("deletions");
-    /// One of the two administrators of a change that only an approval applies may be a second identity of the other.
-    #[error("{0} has been an administrator for less than 7 days, and cannot take part in a change that needs an approval yet: ask another administrator")]
-    AdministratorTooNew(actor: Actor) => "ADMINISTRATOR_TOO_NEW", Permission;
-    /// One administrator may recently have gained a second identity that has an old grant.
-    #[error("a link, a change of the login settings or the end of a denial recently took effect without the approval of two established administrators, so changes that need an approval cannot be approved until 7 days after it")]
-    IdentitiesChanged(until: Timestamp) => "IDENTITIES_CHANGED", Permission,
-        "until_ms": until;
     /// The key was deleted deliberately, together with its device.
     #[error("the key was deleted deliberately with its retired device (audit record {0})")]
     KeyDeleted(record: u64) => "KEY_DELETED", NotFound;
@@ -601,6 +608,7 @@ mod samples {
         CipherSuite = Self::XWing;
         DeviceId = Self::from_bytes([7; 16]);
         Epoch = Self::new(9);
+        GroupName = "finance".parse().unwrap();
         KeyVersion = Self::new(1);
         QuotaScope = Self::ClusterHour;
         Timestamp = Self::from_millis(7);

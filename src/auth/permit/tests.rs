@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 84] = [
+const ADMINISTRATOR: [&str; 87] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "ListHostNameMatches",
@@ -43,7 +43,9 @@ const ADMINISTRATOR: [&str; 84] = [
     "PreviewErasure",
     "GetDevice",
     "ListDevices",
+    "ResolveDevice",
     "AddDeviceToGroup",
+    "RegisterDevice",
     "RemoveDeviceFromGroup",
     "CreateGroup",
     "DeleteGroup",
@@ -93,12 +95,13 @@ const ADMINISTRATOR: [&str; 84] = [
     "DecideApproval",
     "ListApprovals",
     "SetDisclosurePolicy",
-    "ProposeMassRecovery",
-    "ConfirmMassRecovery",
+    "StartMassRecovery",
     "EndMassRecovery",
     "ListChanges",
     "ApproveChange",
     "CancelChange",
+    "SetMode",
+    "AppointAdministrator",
     "EraseUser",
     "ListErasures",
     "SetSettings",
@@ -123,6 +126,7 @@ fn each_role_permits_exactly_its_operations() {
     let devices = [
         "GetDevice",
         "ListDevices",
+        "ResolveDevice",
         "ListDeviceGroups",
         "ListGroups",
         "ListDeviceUsers",

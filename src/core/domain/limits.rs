@@ -53,7 +53,7 @@ pub const MAX_RECORDS_ERASED_PER_STEP: usize = 100;
 pub const MAX_DEVICE_VOLUMES: usize = 64;
 /// Maximum number of added key slots, and of removed ones, in one change of unlock methods.
 pub const MAX_CHANGED_KEY_SLOTS: usize = 32;
-/// Maximum number of changes of unlock methods per installation and day (UTC) of which the users
+/// Maximum number of changes of unlock methods per device and day (UTC) of which the users
 /// are notified. A device chooses its users, and could otherwise flood any mailbox.
 pub const MAX_UNLOCK_NOTIFICATIONS_PER_DAY: u32 = 5;
 /// Maximum number of key versions that one escrow may skip in a cluster that was restored.
@@ -69,10 +69,10 @@ pub const DEFAULT_RECORDS_PER_DEVICE: u64 = 200;
 /// Number of compliance reports that a device may send for each record that its rate limit allows.
 /// Each report occupies one slot of [`MAX_REMEMBERED_REQUESTS`].
 pub const REPORTS_PER_RECORD: u64 = 20;
-/// Maximum number of installations that are examined for one imported key because they report its
+/// Maximum number of devices that are examined for one imported key because they report its
 /// id or its host name. With more than this, the key is treated as being under dual control.
 pub const MAX_IMPORT_CLAIMANTS: usize = 64;
-/// Maximum number of host names and imported key ids that still connect an installation to imported
+/// Maximum number of host names and imported key ids that still connect a device to imported
 /// keys although it no longer reports them. The earliest ones are kept.
 pub const MAX_FORMER_CLAIMS: usize = 64;
 /// Maximum number of other devices that are examined for the restrictions of one key or device.
@@ -90,15 +90,15 @@ pub const RECENT_LOGIN_DAYS: u32 = 90;
 pub const MIN_ACTIVE_MS_PER_DAY: u64 = 15 * 60_000;
 /// Length of the sliding window in which the active days of a user are counted, in days.
 pub const ACTIVITY_WINDOW_DAYS: u32 = 30;
-/// Minimum number of active days of an installation's first primary user.
+/// Minimum number of active days of a primary user who is the only user that a device knows.
 pub const MIN_FIRST_PRIMARY_USER_DAYS: u32 = 3;
-/// Minimum number of active days of a user who replaces the primary user.
+/// Minimum number of active days of any other primary user.
 pub const MIN_NEXT_PRIMARY_USER_DAYS: u32 = 10;
 /// Minimum ratio between the active days of a new primary user and those of every other user.
 pub const MIN_PRIMARY_USER_LEAD: u32 = 2;
-/// Delay between the announcement of an installation's first primary user and its effect, in days.
+/// Delay between the announcement of a device's only user as primary and its effect, in days.
 pub const FIRST_PRIMARY_USER_DELAY_DAYS: u32 = 1;
-/// Delay between the announcement that a primary user is replaced and its effect, in days.
+/// Delay between the announcement of any other primary user and its effect, in days.
 pub const NEXT_PRIMARY_USER_DELAY_DAYS: u32 = 7;
 /// Maximum number of items on a page or in a streamed message.
 pub const MAX_PAGE_ITEMS: usize = 1000;
@@ -154,7 +154,7 @@ pub const MAX_GROUP_NAME_BYTES: usize = 64;
 pub const MAX_DEVICE_GROUPS: usize = 16;
 /// Maximum number of groups in a grant's scope: as many as fit in an audit record.
 pub const MAX_GRANT_GROUPS: usize = 10;
-/// Maximum number of groups that are created explicitly, and not by their first use.
+/// Maximum number of groups.
 pub const MAX_CREATED_GROUPS: usize = 1000;
 /// Maximum number of enrolment tokens. At the limit, expired tokens are evicted for a new one.
 pub const MAX_TOKENS: u64 = 10_000;
@@ -175,10 +175,6 @@ pub const AGENT_CERTIFICATE_DAYS: u32 = 90;
 /// Maximum number of earlier certificates, besides the newest, that a device can use for renewal.
 /// The device renewed each of them in the last third of its lifetime, or to move to a newer CA.
 pub const MAX_EARLIER_CERTIFICATES: usize = 4;
-/// Maximum number of replaced enrolments that are remembered per device id. Until two machines with
-/// the same id have both reported, which takes a few hours at most, this many can enrol with that
-/// id and receive their own id without another token.
-pub const MAX_REPLACED_ENROLMENTS: usize = 256;
 /// Number of request ids retained to detect retries. The oldest is evicted first.
 pub const MAX_REMEMBERED_REQUESTS: u64 = 65_536;
 /// Maximum number of keys in one disclosure, which covers the volumes that a boot needs.
@@ -215,10 +211,13 @@ pub const MAX_REQUESTER_APPROVALS: usize = 20;
 pub const MAX_DUAL_CONTROL_GROUPS: usize = 12;
 /// Allowed duration of a mass recovery, in milliseconds: five minutes to 24 hours.
 pub const MASS_RECOVERY_MS: std::ops::RangeInclusive<u64> = 300_000..=24 * 3_600_000;
-/// How long a proposed mass recovery waits for a second administrator, in milliseconds.
-pub const MASS_RECOVERY_PROPOSAL_TTL_MS: u64 = 3_600_000;
-/// How long a pending change waits if no second administrator approves it, in milliseconds.
-pub const CHANGE_DELAY_MS: u64 = 24 * 3_600_000;
+/// Time after which a proposal expires without a second administrator's approval, in days.
+pub const PROPOSAL_TTL_DAYS: u32 = 7;
+/// Waiting time of an erasure and of a shorter retention period, in days.
+pub const DESTRUCTION_WAIT_DAYS: u32 = 7;
+/// Maximum number of volumes, and of imported keys, that are examined to decide whether a device
+/// has a restricted key. A device with more counts as restricted.
+pub const MAX_EXAMINED_KEYS: usize = 1000;
 /// Maximum number of pending changes. Every change of a role, a group or a denial scans them all.
 pub const MAX_PENDING_CHANGES: usize = 250;
 /// Maximum size of a file among the settings, such as a bundle of CA certificates, in bytes.
@@ -256,16 +255,13 @@ pub const DEFAULT_EXEMPTION_DAYS: u32 = 7;
 pub const MAX_EXEMPTION_DAYS: u32 = 3650;
 /// Minimum of the setting `retention.audit_days`.
 pub const MIN_AUDIT_RETENTION_DAYS: u32 = 90;
-/// Waiting period between the approval of a device's deletion and the deletion, in days.
+/// Waiting period between the scheduling of a device's deletion and the deletion, in days.
 pub const DELETION_WAIT_DAYS: u32 = 30;
 /// Maximum number of certificate names and logins that can be linked as one person.
 pub const MAX_PERSON_CREDENTIALS: usize = 8;
-/// Time for which an administrator must have held the role to take part in a change that only an
-/// approval applies, such as a deletion or an erasure, in days.
-pub const MIN_ADMINISTRATOR_DAYS: u32 = 7;
 /// Maximum number of scheduled deletions. A restore cancels them all in one Raft log entry.
 pub const MAX_SCHEDULED_DELETIONS: u64 = 10_000;
-/// Maximum number of keys and installations that one Raft log entry deletes.
+/// Maximum number of keys that one Raft log entry deletes.
 pub const MAX_DELETED_RECORDS: usize = 200;
 /// Maximum number of audit records in one archive, which one Raft log entry drops.
 pub const MAX_ARCHIVED_RECORDS: usize = 2000;

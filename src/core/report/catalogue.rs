@@ -26,7 +26,7 @@ named_enum! {
         Epoch = "Epoch",
         Exempt = "Exempt",
         Exemption = "Exemption",
-        Installation = "Installation",
+        Fingerprint = "Fingerprint",
         KeptUntil = "Kept Until",
         KeyStatus = "Key Status",
         LastContact = "Last Contact",
@@ -58,8 +58,10 @@ named_enum! {
         RecoveryKeyId = "Recovery Key ID",
         RecoveryKeyIds = "Recovery Key IDs",
         RenewableUntil = "Renewable Until",
+        ReplacedBy = "Replaced By",
+        ReplacedById = "Replaced By ID",
+        ReplacedOn = "Replaced",
         Replacement = "Replacement",
-        ReportedName = "Reported Name",
         Retired = "Retired",
         SerialNumber = "Serial Number",
         Unknown = "Unknown",
@@ -143,7 +145,7 @@ reports! {
     /// The report that lists the certificates that devices use and cannot renew, because a restore
     /// has lost their records.
     UnknownCertificates: "unknown-certificates" [
-        ComputerName, Installation, ReportedName, Problem, LastContact, DeviceId,
+        ComputerName, Fingerprint, Problem, LastContact, DeviceId,
     ];
     /// The report of how many devices complied with their policy on each day.
     OverTime: "compliance-over-time" [
@@ -153,6 +155,11 @@ reports! {
     /// The report that lists devices whose id several running machines use at the same time.
     IdConflicts: "id-conflicts" [
         ComputerName, SerialNumber, LastDetected, DeviceUsers, LastContact, DeviceId,
+    ];
+    /// The report that lists devices that have been silent since their machine enrolled again.
+    ReplacedDevices: "replaced-devices" [
+        ComputerName, SerialNumber, DeviceUsers, ReplacedBy, ReplacedById, ReplacedOn, LastContact,
+        DeviceId,
     ];
     /// The report that lists devices that have not checked in for a long time, with the longest
     /// silence last.

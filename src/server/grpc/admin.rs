@@ -7,8 +7,8 @@ use holdfast_core::domain::{
 };
 use holdfast_proto::v1;
 use holdfast_report::{GroupSummary, HostNameMatch};
-use holdfast_state::query::{self, DeviceEvaluation};
-use holdfast_state::{CommandBody, Denial, Identity, Volume};
+use holdfast_state::query::{self, DeviceEvaluation, NamePurpose};
+use holdfast_state::{CommandBody, Denial, Registration, Volume};
 
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
@@ -22,7 +22,9 @@ handlers! {
     ListDenials(ListDenialsRequest) => denials;
     GetDevice(GetDeviceRequest) => device;
     ListDevices(ListDevicesRequest) => devices;
+    ResolveDevice(ResolveDeviceRequest) => resolve_device;
     AddDeviceToGroup(AddDeviceToGroupRequest);
+    RegisterDevice(RegisterDeviceRequest);
     RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
     OrderRotation(OrderRotationRequest);
     ListHostNameMatches(ListHostNameMatchesRequest) => host_name_matches;
@@ -31,7 +33,7 @@ handlers! {
     ListDeviceGroups(ListDeviceGroupsRequest) => groups;
     ListGroups(ListGroupsRequest) => list_groups;
     CreateGroup(CreateGroupRequest);
-    DeleteGroup(DeleteGroupRequest);
+    DeleteGroup(DeleteGroupRequest) => delete_group;
 }
 
 impl Api {
@@ -99,6 +101,32 @@ impl Api {
         Ok(v1::ListGroupsResponse { groups, next_page_token })
     }
 
+    async fn delete_group(
+        &self,
+        permit: Permit,
+        (id, group): (RequestId, GroupName),
+    ) -> Result<v1::DeleteGroupResponse, ServiceError> {
+        let Changed { changed, position } = self.reports.delete_group(&permit, id, group).await?;
+        Ok(v1::DeleteGroupResponse { changed, position: Some(encode::position(position)) })
+    }
+
+    async fn resolve_device(
+        &self,
+        permit: Permit,
+        (name, purpose): (SearchTerm, NamePurpose),
+    ) -> Result<v1::ResolveDeviceResponse, ServiceError> {
+        let (selected, found) = self.context.resolve_device(&permit, name.clone(), purpose).await?;
+        let encode = |known: &KnownDevice| v1::Device {
+            matched_by: encode::match_kind(known.device.matched_by(&name)).into(),
+            volumes: Vec::new(),
+            ..encode_device(known)
+        };
+        Ok(v1::ResolveDeviceResponse {
+            device_id: selected.map(|id| id.to_string()).unwrap_or_default(),
+            matches: found.iter().map(encode).collect(),
+        })
+    }
+
     async fn host_name_matches(
         &self,
         permit: Permit,
@@ -124,9 +152,9 @@ impl Api {
         let (device, read) = self.context.device(&permit, device, stale).await?;
         let links = self.context.device_links(&permit, device.device.clone()).await?;
         let deletion = self.context.deletion_of(&device.device)?;
-        let changes = self.context.primary_user_changes(device.device.id).await?;
+        let change = self.context.primary_user_change(device.device.id).await?;
         Ok(v1::GetDeviceResponse {
-            primary_user_changes: changes.iter().map(super::users::encode_change).collect(),
+            primary_user_change: change.as_ref().map(super::users::encode_change),
             deletion: deletion.as_ref().map(super::deletion::encode_deletion),
             links: Some(super::links::encode_links(&links)),
             device: Some(encode_device(&device)),
@@ -204,8 +232,18 @@ impl ApiRequest for v1::ListDevicesRequest {
 
 parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
     let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
-    let installation = decode::optional_id("installation_id", &request.installation_id)?;
-    Ok((id, CommandBody::AddToGroup { device, group, installation }))
+    Ok((id, CommandBody::AddToGroup { device, group }))
+});
+
+parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let registration = Registration {
+        device: decode::id("device_id", &request.device_id)?,
+        group: decode::optional_id("group", &request.group)?,
+        certificate: decode::optional_id("certificate", &request.certificate)?,
+        firmware_uuid: decode::optional_id("firmware_uuid", &request.firmware_uuid)?,
+    };
+    Ok((id, CommandBody::RegisterDevice(registration)))
 });
 
 parser!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
@@ -222,9 +260,21 @@ parser!(v1::CreateGroupRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::CreateGroup(decode::id("group", &request.group)?)))
 });
 
-parser!(v1::DeleteGroupRequest, ChangeRequest, |request| {
+parser!(v1::ResolveDeviceRequest, (SearchTerm, NamePurpose), |request| {
+    let purpose = match request.purpose() {
+        v1::NamePurpose::Change => NamePurpose::Change,
+        v1::NamePurpose::Read => NamePurpose::Read,
+        v1::NamePurpose::Unmerge => NamePurpose::Unmerge,
+        v1::NamePurpose::Unspecified => {
+            return Err(FieldError::new("purpose", "must be one of the named values").into());
+        }
+    };
+    Ok((SearchTerm::new("name", &request.name)?, purpose))
+});
+
+parser!(v1::DeleteGroupRequest, (RequestId, GroupName), |request| {
     let id = decode::request_id(&request.request_id)?;
-    Ok((id, CommandBody::DeleteGroup(decode::id("group", &request.group)?)))
+    Ok((id, decode::id("group", &request.group)?))
 });
 
 fn membership(
@@ -296,7 +346,8 @@ fn encode_device(known: &KnownDevice) -> v1::Device {
         first_seen_ms: device.first_seen.as_millis(),
         last_contact_ms: device.last_contact.as_millis(),
         groups: encode::names(groups),
-        shared: device.identity == Identity::Shared,
+        shared: device.is_shared,
+        firmware_uuid: device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default(),
         compliance_status: encode::compliance_status(judged.verdict.status).into(),
         reasons: judged.verdict.codes.iter().collect(),
     }

@@ -18,7 +18,7 @@ handlers! {
     LiftHold(LiftHoldRequest);
     ListDeviceUsers(ListDeviceUsersRequest) => users;
     AssignUser(AssignUserRequest);
-    RemoveUser(RemoveUserRequest);
+    RemoveUser(RemoveUserRequest) => replacing;
     DeleteDevice(DeleteDeviceRequest);
     CancelDeletion(CancelDeletionRequest);
     ListDeletions(ListDeletionsRequest) => deletions;

@@ -15,8 +15,8 @@ use super::page::Page;
 use super::{decode, encode};
 
 handlers! {
-    GrantRole(GrantRoleRequest) => grant;
-    RevokeRole(RevokeRoleRequest);
+    GrantRole(GrantRoleRequest);
+    RevokeRole(RevokeRoleRequest) => replacing;
     ListGrants(ListGrantsRequest) => grants;
     ListCredentials(ListCredentialsRequest) => credentials;
     GetSetupProgress(GetSetupProgressRequest) => setup_progress;
@@ -31,20 +31,6 @@ pub(crate) enum CredentialSearch {
 }
 
 impl Api {
-    async fn grant(
-        &self,
-        permit: Permit,
-        (request_id, grant): ChangeRequest,
-    ) -> Result<v1::GrantRoleResponse, ServiceError> {
-        let (done, confirmation) = self.context.grant(&permit, request_id, grant).await?;
-        Ok(v1::GrantRoleResponse {
-            changed: done.changed,
-            position: Some(encode::position(done.position)),
-            change_id: confirmation.map_or(0, |pending| pending.change),
-            effective_at_ms: encode::millis(confirmation.map(|pending| pending.effective_at)),
-        })
-    }
-
     async fn grants(
         &self,
         permit: Permit,
@@ -103,7 +89,6 @@ impl Api {
         let step = |step: query::SetupStep| v1::SetupStep {
             configured: step.is_configured,
             done: step.is_done,
-            pending_until_ms: encode::millis(step.pending_until),
         };
         Ok(v1::GetSetupProgressResponse {
             certificate: Some(step(progress.certificate)),
@@ -170,7 +155,6 @@ fn encode_grant(grant: &Grant) -> v1::Grant {
         granted_by: grant.granted_by.to_string(),
         granted_at_ms: grant.granted_at.as_millis(),
         groups: encode::names(grant.reach.groups()),
-        confirmed: grant.is_confirmed(),
     }
 }
 

@@ -109,14 +109,15 @@ pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser
     show_mode(&mut page, &status);
     page.heading("Quotas and dual control", frame.action(Action::QUOTAS, []));
     page.facts(limit_facts(&status, &frame));
-    let is_active = |one: &v1::MassRecovery| one.ended_at_ms == 0 && now_ms < one.until_ms;
-    let Some(recovery) = status.mass_recovery.filter(is_active) else {
+    let is_current = |one: &v1::MassRecovery| now_ms < one.until_ms;
+    let Some(recovery) = status.mass_recovery.filter(is_current) else {
         page.heading("Mass recovery", frame.action(Action::MASS_RECOVERY, []));
-        page.text("The quotas apply. If many computers are locked at once, they can be lifted for up to 24 hours.");
+        page.text("The quotas apply. If many computers are locked at once, a mass recovery lifts them for up to 24 hours.");
         return Ok(page.into_response());
     };
     let number = recovery.number.to_string();
-    page.heading("Mass recovery", frame.action(Action::MASS_RECOVERY_END, [("number", &number)]));
+    let end = frame.action(Action::MASS_RECOVERY_END, [("number", &number)]);
+    page.heading("Mass recovery", end);
     let status = [("Status", Cell::badge("The quotas are lifted", Tone::Warning))];
     page.facts(status.into_iter().chain(mass_recovery_facts(&recovery, &frame)));
     Ok(page.into_response())

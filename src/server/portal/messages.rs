@@ -67,18 +67,6 @@ const MESSAGES: &[(&str, &str)] = &[
         "DUAL_CONTROL_IN_USE",
         "A group is under dual control. End that first, under Disclosure limits.",
     ),
-    ("EXEMPTION_REFUSED", "This exemption was denied. Only an administrator can grant it now."),
-    (
-        "INSTALLATION_NOT_ADOPTABLE",
-        "The certificate of this installation is unused, denied or replaced. See the report of \
-         unknown device certificates.",
-    ),
-    (
-        "INSTALLATION_REQUIRED",
-        "Several installations use this device ID since the restore, and one may be an \
-         impostor. The report of unknown device certificates lists them. The genuine one must \
-         be named on the command line.",
-    ),
     ("LINK_DENIED", "One of these credentials is denied. Allow it first, or deny the others too."),
     (
         "LOGIN_IN_USE",
@@ -142,10 +130,9 @@ const MESSAGES: &[(&str, &str)] = &[
     ),
     (
         "UNKNOWN_CHANGE",
-        "This change is no longer pending. It has taken effect or expired, or was discarded or replaced.",
+        "This change is no longer pending. It has taken effect or expired, or was discarded.",
     ),
-    ("UNKNOWN_INSTALLATION", "The device has no such installation. Open its page again."),
-    ("UNKNOWN_INSTALLATION_USER", "The device has no such user. Its page lists the users."),
+    ("UNKNOWN_DEVICE_USER", "The device has no such user. Its page lists the users."),
     ("UNKNOWN_LOGIN", "No audit record names the login that was to be erased."),
     ("UNKNOWN_USER", "None of your devices has reported this user."),
     ("WRONG_ROOT_KEY", "This is not the current root key."),

@@ -5,9 +5,8 @@
 use holdfast_client::setup_file::SetupFile;
 use holdfast_client::wire;
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
-use holdfast_core::domain::{DAY_MS, FieldError, User};
+use holdfast_core::domain::{DAY_MS, FieldError, SearchTerm, User};
 use holdfast_proto::v1;
-use holdfast_proto::v1::issue_token_request::Binding;
 
 use super::Portal;
 use super::params::Params;
@@ -77,8 +76,7 @@ impl Call<'_> {
 
     pub(super) async fn add_to_group(&self) -> Result<bool, Failure> {
         let (device_id, group) = (self.device_id(), self.form.text("group"));
-        let installation_id = String::new();
-        Ok(send!(self, AddDeviceToGroupRequest { device_id, group, installation_id }).changed)
+        Ok(send!(self, AddDeviceToGroupRequest { device_id, group }).changed)
     }
 
     pub(super) async fn remove_from_group(&self) -> Result<bool, Failure> {
@@ -87,14 +85,7 @@ impl Call<'_> {
     }
 
     pub(super) async fn create_group(&self) -> Result<bool, Failure> {
-        let (group, names) = (self.form.text("group"), self.portal.group_names(self.person).await?);
-        if names.contains(&group) {
-            return Ok(false);
-        }
-        if let Some(similar) = names.iter().find(|name| name.eq_ignore_ascii_case(&group)) {
-            return Err(FieldError::new("group", format!("exists already as {similar}")).into());
-        }
-        Ok(send!(self, CreateGroupRequest { group }).changed)
+        Ok(send!(self, CreateGroupRequest { group: self.form.text("group") }).changed)
     }
 
     pub(super) async fn delete_group(&self) -> Result<bool, Failure> {
@@ -149,22 +140,12 @@ impl Call<'_> {
 
     pub(super) async fn assign_user(&self) -> Result<bool, Failure> {
         let (device_id, user) = (self.device_id(), self.user()?);
-        let installation_id = self.installation_id().await?;
-        Ok(send!(self, AssignUserRequest { device_id, installation_id, user }).changed)
+        Ok(send!(self, AssignUserRequest { device_id, user }).changed)
     }
 
     pub(super) async fn remove_user(&self) -> Result<bool, Failure> {
         let (device_id, user) = (self.device_id(), self.user()?);
         Ok(send!(self, RemoveUserRequest { device_id, user }).changed)
-    }
-
-    pub(super) async fn issue_group_token(&self) -> Result<SetupFile, Failure> {
-        let (name, count) = (self.form.text("group"), self.form.number("count")?);
-        self.issue_token(Binding::Group(v1::TokenGroup { name, count })).await
-    }
-
-    pub(super) async fn issue_device_token(&self) -> Result<SetupFile, Failure> {
-        self.issue_token(Binding::DeviceId(self.form.text("device_id"))).await
     }
 
     pub(super) async fn revoke_token(&self) -> Result<bool, Failure> {
@@ -241,11 +222,10 @@ impl Call<'_> {
 
     /// Returns the devices besides `old` that the field `into` names.
     pub(super) async fn merge_candidates(&self, old: &str) -> Result<Vec<v1::Device>, Failure> {
-        let request =
-            v1::ListDevicesRequest { search: self.form.text("into"), ..Default::default() };
-        let mut found = self.portal.call(self.person, request).await?;
-        found.devices.retain(|device| device.device_id != old);
-        Ok(found.devices)
+        let name = SearchTerm::new("into", self.form.get("into"))?;
+        let mut found = self.portal.resolve_device(self.person, &name).await?.matches;
+        found.retain(|device| device.device_id != old);
+        Ok(found)
     }
 
     /// Returns the id of the device that was chosen in the field `into`. A name only leads to the
@@ -255,28 +235,11 @@ impl Call<'_> {
         if uuid::Uuid::try_parse(&search).is_ok() {
             return Ok(search);
         }
-        if search.is_empty() {
-            return Err(FieldError::new("into", "must not be empty").into());
-        }
         let problem = match self.merge_candidates(old).await?.as_slice() {
             [] => "no other device has this name or serial number",
             _ => "any device can report this name, so check the matches and choose one",
         };
         Err(FieldError::new("into", problem).into())
-    }
-
-    /// Returns the id of the chosen installation, or of the selected device's only one.
-    async fn installation_id(&self) -> Result<String, Failure> {
-        let chosen = self.form.text("installation_id");
-        if !chosen.is_empty() {
-            return Ok(chosen);
-        }
-        let error = match self.portal.installations(self.person, self.device).await?.as_slice() {
-            [only] => return Ok(only.installation_id.clone()),
-            [] => FieldError::new("user", "the device has not reported yet, so it has no users"),
-            _ => FieldError::new("installation_id", "the device has several, so choose one"),
-        };
-        Err(error.into())
     }
 
     async fn decide_exemption(
@@ -306,14 +269,15 @@ impl Call<'_> {
 
     /// Issues an enrolment token, and returns its set-up file. The token has the id of the form,
     /// so the servers refuse a second submission. The secret exists only in the first response.
-    async fn issue_token(&self, binding: Binding) -> Result<SetupFile, Failure> {
+    pub(super) async fn issue_token(&self) -> Result<SetupFile, Failure> {
+        let (name, count) = (self.form.text("group"), self.form.number("count")?);
         let token = EnrolmentToken::generate(&mut system_rng()).with_id(self.request_id.parse()?);
         let request = v1::IssueTokenRequest {
             request_id: holdfast_core::runtime::random_uuid().to_string(),
             token_id: token.id().to_string(),
             digest: token.digest().to_vec().into(),
             ttl_ms: self.form.number::<u64>("days")?.saturating_mul(DAY_MS),
-            binding: Some(binding),
+            group: Some(v1::TokenGroup { name, count }),
         };
         let issued = self.portal.call(self.person, request).await?;
         Ok(SetupFile::new(token, &self.portal.authorities.node(), &issued)?)

@@ -32,14 +32,15 @@ fn escrow_for(bench: &Bench, device: DeviceId) -> v1::EscrowRecoveryKeyRequest {
 /// returns a channel for Bea, who has the help desk and report reader roles for that group.
 async fn running() -> (TestServer, Channel) {
     let running = TestServer::start(100).await;
+    running.bench.create_groups(["berlin"]).await;
     let mut admin = AdminServiceClient::new(running.alice().await);
-    let add = v1::AddDeviceToGroupRequest {
+    let add = v1::RegisterDeviceRequest {
         request_id: new_id(),
         device_id: DEVICE.to_string(),
         group: "berlin".to_owned(),
-        installation_id: String::new(),
+        ..Default::default()
     };
-    assert!(admin.add_device_to_group(add).await.unwrap().into_inner().changed);
+    assert!(admin.register_device(add).await.unwrap().into_inner().changed);
     for device in [DEVICE, OTHER] {
         let channel = running.connect(&running.agents, &Actor::Agent(device)).await;
         let escrow = escrow_for(&running.bench, device);
@@ -203,13 +204,10 @@ async fn group_listing_pages_through_its_devices_among_many() {
         }
     }
     let mut admin = AdminServiceClient::new(running.alice().await);
+    running.bench.create_groups(["x"]).await;
     for device_id in members.clone() {
-        let add = v1::AddDeviceToGroupRequest {
-            request_id: new_id(),
-            device_id,
-            group: "x".into(),
-            installation_id: String::new(),
-        };
+        let add =
+            v1::AddDeviceToGroupRequest { request_id: new_id(), device_id, group: "x".into() };
         admin.add_device_to_group(add).await.unwrap();
     }
     let mut message =
@@ -233,6 +231,7 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
     use v1::policy_service_client::PolicyServiceClient;
     let (running, bea) = running().await;
     let alice = running.alice().await;
+    running.bench.create_groups(["munich", "berlin.lab", "board"]).await;
     let text = "[all]\ngrace_days = 7\n# The board is in Munich.\n[groups.munich]\ngrace_days = 1\n\
                 [groups.berlin]\ngrace_days = 2\n[groups.\"berlin.lab\"]\ngrace_days = 3\n";
     let set =
@@ -253,11 +252,10 @@ async fn policies_show_only_the_rules_of_the_callers_groups() {
         let status = client.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
         status.unwrap().into_inner().policy.unwrap()
     };
-    let dual_control_groups = vec!["berlin".to_owned(), "board".to_owned()];
-    let policy = Some(v1::DisclosurePolicy { dual_control_groups, ..policy_of(&alice).await });
+    let policy = Some(v1::DisclosurePolicy { requester_per_hour: 7, ..policy_of(&alice).await });
     let set = v1::SetDisclosurePolicyRequest { request_id: new_id(), revision: 0, policy };
     DisclosureControlServiceClient::new(alice.clone()).set_disclosure_policy(set).await.unwrap();
-    assert_eq!(policy_of(&alice).await.dual_control_groups, ["berlin", "board"]);
+    assert_eq!(policy_of(&alice).await.requester_per_hour, 7);
     let mut client = DisclosureControlServiceClient::new(bea);
     let refused = client.get_disclosure_status(v1::GetDisclosureStatusRequest {}).await;
     assert_eq!(refused.unwrap_err().code(), tonic::Code::PermissionDenied);

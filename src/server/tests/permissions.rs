@@ -31,6 +31,7 @@ const REFUSALS: [&str; 5] =
 const MATRIX: &str = "\
 AdminService/AcceptClock              . . . . X . . . .
 AdminService/AddDeviceToGroup         . . . . X . . . .
+AdminService/RegisterDevice           . . . . X . . . .
 AdminService/AllowCertificate         . . . . X . . . .
 AdminService/ConfirmRestore           . . . . X . . . .
 AdminService/CreateGroup              . . . . X . . . .
@@ -50,6 +51,7 @@ AdminService/ListGroups               H A R U X . . . .
 AdminService/ListHostNameMatches      . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
 AdminService/RemoveDeviceFromGroup    . . . . X . . . .
+AdminService/ResolveDevice            H A R . X . . . .
 AdminService/RevokeRole               . . . . X . . . .
 AdminService/UnlockLogin              . . . . X . . . .
 AuditService/GetHead                  . . . U . . . . .
@@ -67,9 +69,11 @@ CertificateService/ListAgentCas       . . . U X . . . .
 CertificateService/ListTokens         . . . U X . . . .
 CertificateService/RenewCertificate   . . . . . . . a o
 CertificateService/RevokeToken        . . . . X . . . .
+ChangeService/AppointAdministrator    . . . . X . . . .
 ChangeService/ApproveChange           . . . . X . . . .
 ChangeService/CancelChange            . . . . X . . . .
 ChangeService/ListChanges             . . . U X . . . .
+ChangeService/SetMode                 . . . . X . . . .
 ClusterService/AddLearner             . . . . X . . . .
 ClusterService/AdmitNode              . . . . X . . . .
 ClusterService/ForgetSync             . . . . X . . . .
@@ -97,14 +101,13 @@ DeviceService/PlaceHold               . . . . X . . . .
 DeviceService/RemoveUser              . . . . X . . . .
 DeviceService/RetireDevice            . . . . X . . . .
 DeviceService/UnmergeDevice           . . . . X . . . .
-DisclosureControlService/ConfirmMassRecovery . . . . X . . . .
 DisclosureControlService/DecideApproval . A . . X . . . .
 DisclosureControlService/EndMassRecovery . . . . X . . . .
 DisclosureControlService/GetDisclosureStatus . . . U X . . . .
 DisclosureControlService/ListApprovals H A . U X . . . .
-DisclosureControlService/ProposeMassRecovery . . . . X . . . .
 DisclosureControlService/RequestApproval H A . . . . . . .
 DisclosureControlService/SetDisclosurePolicy . . . . X . . . .
+DisclosureControlService/StartMassRecovery . . . . X . . . .
 EnrolmentService/Enrol                - - - - - - - - -
 EnrolmentService/RenewExpiredCertificate - - - - - - - - -
 ErasureService/EraseUser              . . . . X . . . .

@@ -83,6 +83,9 @@ impl Portal {
         let key = TestKey::ed("k1");
         let shown = TestProvider::start(&[&key]).await;
         let bench = Bench::ready().await;
+        if more.contains("'board'") {
+            bench.create_groups(["board"]).await;
+        }
         let own = format!(
             "self_service.claims.CORP = 'account'\n[portal]\nurl = {URL:?}\nclient_id = 'portal'\n\
              help_desk = '+49 30 1234'\ncolor = '#7a1fa2'"
@@ -307,11 +310,11 @@ async fn cross_site_forms_and_requests_for_another_host_are_rejected() {
 async fn dual_control_page_waits_for_approval_and_then_continues() {
     let portal = Portal::start_with_two_people().await;
     let mut admin = AdminServiceClient::new(portal.running.alice().await);
+    portal.running.bench.create_groups(["board"]).await;
     let add = v1::AddDeviceToGroupRequest {
         request_id: uuid::Uuid::new_v4().to_string(),
         device_id: DEVICE.to_string(),
         group: "board".to_owned(),
-        installation_id: String::new(),
     };
     admin.add_device_to_group(add).await.unwrap();
     let mut root = portal.logged_in("root", &["administrator"]).await;

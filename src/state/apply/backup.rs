@@ -1,7 +1,9 @@
 //! Scheduled backups and restore tracking. Only one node creates a backup at a time, and every node
 //! knows which files are expected at the backup location.
 
-use holdfast_core::domain::{AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits};
+use holdfast_core::domain::{
+    AuditCode, AuditOutcome, Detail, DeviceId, Right, Text, Timestamp, limits,
+};
 
 use super::{Batch, Context, RuleResult, generated_text, require_node};
 use crate::query::{backups_from, key_record};
@@ -140,8 +142,8 @@ impl<S: Store> Batch<'_, S> {
         Ok(Accepted::Recorded)
     }
 
-    /// Discards what may have been withdrawn since `state_time`, and prevents unsealing until an
-    /// administrator has confirmed that the lost changes were repeated.
+    /// Discards what may have been used or withdrawn since `state_time`, and prevents unsealing
+    /// until an administrator has confirmed that the lost changes were repeated.
     fn apply_restore_safeguards(
         &mut self,
         context: &Context<'_>,
@@ -159,8 +161,13 @@ impl<S: Store> Batch<'_, S> {
         if matches!(self.meta.clock_status(), crate::ClockStatus::Ahead(_)) {
             self.meta.accept_clock();
         }
-        self.void_all_changes(context)?;
+        // They may have been cancelled since the backup, and holds may have been placed.
+        self.void_changes(context, AuditCode::Restore, |_| true)?;
+        self.cancel_all_deletions(context, AuditCode::Restore)?;
         self.revoke_all_tokens(context)?;
+        self.end_approvals(context, AuditCode::Restore)?;
+        self.end_any_mass_recovery(context, AuditCode::Restore)?;
+        self.end_sessions(|_| true)?;
         // A scheduled backup records itself as running, on a node that no longer exists. The
         // original cluster may have deleted the earlier backups since, so they are not expected.
         if let Some(mut last) = backups_from(&self.txn)? {

@@ -56,7 +56,7 @@ impl<S: Store> Batch<'_, S> {
         let approval = approval.transpose()?;
         let others = match &approval {
             Some(approval) => approval.other_keys.clone(),
-            None => BootLayout::of(&self.txn, &key, &device)?.other_keys(&self.txn)?,
+            None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
         };
         let keys = self.with_disclosable_keys(&permitted, user, key, &others)?;
         let clearance = self.clearance(context, approval, &keys)?;
@@ -64,7 +64,14 @@ impl<S: Store> Batch<'_, S> {
             Clearance::Approval(used) => used.decision.as_ref().map(|decision| &decision.by),
             Clearance::MassRecovery | Clearance::Quota(_) => None,
         };
-        let keys = self.with_audit_fields(keys, disclose, approver);
+        let mut keys = self.with_audit_fields(keys, disclose, approver);
+        if let Clearance::Approval(used) = &clearance
+            && self.is_self_approved(used)?
+        {
+            for (_, AuditFields { details, .. }) in &mut keys {
+                *details = std::mem::take(details).with_flag(Detail::SelfApproved, true);
+            }
+        }
         match clearance {
             Clearance::Approval(used) => self.put_approval(&used)?,
             Clearance::MassRecovery => {}
@@ -98,7 +105,7 @@ impl<S: Store> Batch<'_, S> {
         for key in &disclosed {
             let device = self.device_of(key)?;
             if keys.is_empty() {
-                omitted = BootLayout::of(&self.txn, key, &device)?.omitted(&disclosed);
+                omitted = BootLayout::of(key, &device).omitted(&disclosed);
             }
             keys.push(summary_of(&self.txn, key, &device)?);
         }

@@ -26,12 +26,12 @@ pub fn decode_applied(bytes: &Bytes) -> Result<Applied, CodecError> {
 
 message! {
     Applied = Applied { position, audit, outcome };
-    Enrolled = Enrolled { certificate, agent_ca, again, repeated; not_after: not_after_ms };
+    Enrolled = Enrolled { certificate, agent_ca,  repeated; not_after: not_after_ms };
     DeviceMatch = DeviceMatch {
         host_name, kind;
         device: device_id, first_seen: first_seen_ms, last_contact: last_contact_ms,
     };
-    Held = Held { id, needs_approval; effective_at: effective_at_ms };
+    Held = Held { id, needs_approval, replaced; effective_at: effective_at_ms };
     ReceiptBody = Receipt {
         version, sealed_digest, position, audit;
         device: device_id, volume: volume_id, protector: protector_id, escrowed_at: escrowed_at_ms,
@@ -78,7 +78,7 @@ choice! { Accepted = accepted::Answer in Accepted.answer {
     Bootstrapped = Bootstrapped,
     Escrowed(receipt) = Escrowed,
     Reported {
-        rotation_due: rotation_due_volume_ids, newest: newest, shared: shared, exposed: exposed_ids,
+        rotation_due: rotation_due_volume_ids, newest: newest, exposed: exposed_ids,
         digest: digest, in_use: in_use_ids, replaceable: replaceable_ids, tpm_orders: tpm_orders
     } as Reported = Reported,
     CheckedIn(results) = CheckedIn,
@@ -89,7 +89,7 @@ choice! { Accepted = accepted::Answer in Accepted.answer {
     Enrolled(enrolled) = Enrolled,
     ApprovalRequested { id: approval, expires_at: expires_at_ms } as ApprovalRequested
         = ApprovalRequested,
-    MassRecoveryProposed[number] = MassRecoveryProposed,
+    Replaced { changed: changed, changes: changes } as ReplacedChanges = Replaced,
     Held(held) = Held,
     Recorded = Recorded,
     Nothing = Nothing,

@@ -1,14 +1,13 @@
 //! Queries of the disclosure controls.
 
-use holdfast_core::domain::{ApprovalId, Text};
+use holdfast_core::domain::ApprovalId;
 
-use super::links::malformed_key;
 use super::{
-    SCAN_RECORDS, Source, decode_records, installation_from, key_successor, keys, read_record,
+    SCAN_RECORDS, Source, claims_from, decode_records, key_successor, keys, read_record,
     user_domains_from,
 };
 use crate::records::{Approval, MassRecovery, PendingChange, PolicyRecord};
-use crate::{CommandBody, Store, StoreError, Table, UserChange};
+use crate::{Store, StoreError, Table, UserChange};
 
 /// Returns the current disclosure policy, or `None` before bootstrap.
 pub fn disclosure_policy(store: &impl Store) -> Result<Option<PolicyRecord>, StoreError> {
@@ -19,7 +18,7 @@ pub(crate) fn policy_from(source: &impl Source) -> Result<Option<PolicyRecord>, 
     read_record(source, Table::Controls, keys::POLICY)
 }
 
-/// Returns the most recently proposed mass recovery, whatever its status.
+/// Returns the most recent mass recovery, whatever its status.
 pub fn mass_recovery(store: &impl Store) -> Result<Option<MassRecovery>, StoreError> {
     mass_recovery_from(store)
 }
@@ -73,30 +72,18 @@ pub(crate) fn all_approvals(source: &impl Source) -> Result<Vec<Approval>, Store
 }
 
 /// Returns at most `limit` pending changes whose numbers are above `after_id`, in ascending order.
-/// That is also the order in which they become due. The summary of an assignment says if the
-/// installation has not reported the user so far, which may be a typing error.
 pub fn pending_changes(
     store: &impl Store,
     after_id: u64,
     limit: usize,
 ) -> Result<Vec<PendingChange>, StoreError> {
-    let mut changes = pending_changes_from(store, after_id, limit)?;
-    for change in &mut changes {
-        if let CommandBody::AssignUser(assignment) = &change.command.body
-            && !is_reported(store, assignment)?
-        {
-            let text = format!("{}, which has not reported this user", change.summary);
-            change.summary = Text::free("summary", text).map_err(malformed_key(Table::Controls))?;
-        }
-    }
-    Ok(changes)
+    pending_changes_from(store, after_id, limit)
 }
 
-/// Returns true if the installation has reported the user, in any spelling.
+/// Returns true if the device has reported the user, in any spelling.
 pub(super) fn is_reported(source: &impl Source, change: &UserChange) -> Result<bool, StoreError> {
     let domains = user_domains_from(source)?;
-    let installation = installation_from(source, change.device, change.installation)?;
-    let mut entries = installation.into_iter().flat_map(|one| one.users.entries);
+    let mut entries = claims_from(source, change.device)?.users.entries.into_iter();
     Ok(entries.any(|entry| {
         (entry.is_configured || entry.last_login.is_some())
             && (entry.user.is_same(&change.user)

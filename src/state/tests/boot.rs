@@ -2,7 +2,6 @@
 
 use holdfast_core::domain::*;
 
-use super::enrolment::issued_certificate;
 use super::oidc::{person, send_with_roles};
 use super::self_service::self_service_request;
 use crate::testing::*;
@@ -135,10 +134,7 @@ fn dual_control_of_one_key_applies_to_the_whole_disclosure() {
         |order| VolumeCompliance { kind: VolumeKind::RemovableData, ..mounted(2, "/s", order) };
     report(&mut rig, 2, vec![stick(0)]);
     rig.accept(operator(ROOT), add_to_group(2, "board"));
-    rig.accept(
-        operator(ROOT),
-        set_policy(0, |all| all.dual_control = [group_name("board")].into()),
-    );
+    rig.enact(set_policy(0, |all| all.dual_control = [group_name("board")].into()));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig.escrow(Escrow { volume_kind: VolumeKind::RemovableData, ..escrow_of(1, 2, 2, 0, 2) });
     report(&mut rig, 1, vec![mounted(1, "/", 1), stick(0)]);
@@ -153,20 +149,6 @@ fn dual_control_of_one_key_applies_to_the_whole_disclosure() {
     rig.accept(operator(HUGO), request_approval(1));
     rig.accept(operator(RUTH), decide_approval(1, true));
     assert_eq!(listed(rig.run(operator(HUGO), disclose_by(1, 1)).outcome), "/ v1, /s v1");
-}
-
-#[test]
-fn other_installation_neither_gains_nor_renames_nor_separates_the_keys() {
-    let mut rig = laptop();
-    let mut as_impostor = |id, body| {
-        rig.send_with(agent(1), issued_certificate(9), id, body).outcome.unwrap();
-    };
-    as_impostor(1, CommandBody::Escrow(escrow_of(1, 5, 5, 0, 5)));
-    as_impostor(2, CommandBody::Escrow(escrow_of(1, 2, 12, 1, 5)));
-    let claim = vec![mounted(5, "/mine", 1), mounted(3, "/theirs", 2), mounted(4, "/stick", 3)];
-    as_impostor(3, CommandBody::ReportCompliance(report_of(1, claim)));
-    assert_eq!(disclosed(&mut rig, 5), "/mine v1, not /theirs, not /stick");
-    assert_eq!(disclosed(&mut rig, 3), "/ v1, /home v1, /srv v1");
 }
 
 #[test]

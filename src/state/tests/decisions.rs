@@ -6,7 +6,7 @@ use crate::testing::*;
 use crate::*;
 
 #[test]
-fn key_request_is_decided_by_confirmed_approvers_in_scope_other_than_the_requester() {
+fn key_request_is_decided_by_approvers_in_scope_other_than_the_requester() {
     let mut rig = Rig::ready();
     for site in ["berlin", "lyon"] {
         let (grantee, reach) =
@@ -19,12 +19,8 @@ fn key_request_is_decided_by_confirmed_approvers_in_scope_other_than_the_request
     rig.accept(operator(ROOT), grant("gone", Role::AdvancedHelpDesk));
     rig.accept(operator(ROOT), deny("operator/gone"));
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
-    rig.accept(operator(ROOT), grant("new", Role::AdvancedHelpDesk));
     let group = "berlin".parse().unwrap();
-    rig.accept(
-        operator(ROOT),
-        CommandBody::AddToGroup { device: device(1), group, installation: None },
-    );
+    rig.accept(operator(ROOT), CommandBody::AddToGroup { device: device(1), group });
     rig.accept(operator(ADA), request_approval(1));
     let record = rig.last_audit();
     let waiting = |rig: &Rig| query::request_of_record(rig.store(), &record, at(rig.now)).unwrap();

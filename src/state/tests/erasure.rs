@@ -22,6 +22,11 @@ pub(super) fn step() -> CommandBody {
     CommandBody::ContinueErasure { feeds: BTreeSet::new() }
 }
 
+/// Returns how much later than the others a command is sent, so that an erasure is then due.
+pub(super) fn delay_ms(body: &CommandBody) -> u64 {
+    if *body == CommandBody::ApplyDueChanges { 8 * DAY_MS } else { 0 }
+}
+
 fn hold(d: u8) -> CommandBody {
     let (transition, reason) = (Transition::PlaceHold, name("case 5"));
     CommandBody::ChangeDeviceState(StateChange { device: device(d), transition, reason })
@@ -35,7 +40,6 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), grant(ADA, Role::AdvancedHelpDesk)),
         // The approver of the erasure of a login must be known not to have that login.
         (operator(SECOND), link(&[operator(SECOND)])),
-        (operator(ROOT), CommandBody::ApproveChange(1)),
     ];
     for d in [1, 2] {
         let report = report_of(d, vec![compliance(d, EncryptionState::Encrypted)]);
@@ -52,7 +56,7 @@ pub(super) fn history() -> Vec<(Actor, CommandBody)> {
         (operator(HUGO), disclose_of(1, 0, Some("eve"))),
         (person("s-1"), self_service_request(1, "eve", &[])),
         (operator(ROOT), erase("eve", &[person("s-1")])),
-        (operator(SECOND), CommandBody::ApproveChange(2)),
+        (node(1), CommandBody::ApplyDueChanges),
     ]);
     commands.extend(std::iter::repeat_n((node(1), step()), 20));
     commands
@@ -64,13 +68,12 @@ fn rig() -> Rig {
     rig
 }
 
-/// Requests and approves an erasure, with the logins that a server adds to the request.
+/// Requests an erasure and waits for it, with the logins that a server adds to the request.
 fn begin(rig: &mut Rig, body: CommandBody) {
     let CommandBody::EraseUser(EraseUser { person, reason }) = body else { panic!("{body:?}") };
     let person = query::with_known_logins(rig.store(), person).unwrap();
     let body = CommandBody::EraseUser(EraseUser { person, reason });
-    let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("not held") };
-    rig.accept(operator(SECOND), CommandBody::ApproveChange(held.id));
+    rig.enact(body);
 }
 
 /// Lets the minimum age of privileged actions pass.
@@ -171,9 +174,10 @@ fn erasing_an_approver_keeps_recent_approvals_and_the_disclosures_that_used_them
 #[test]
 fn an_erasure_and_a_shorter_minimum_age_never_take_effect_without_a_second_person() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     rig.accept(operator(ROOT), erase("eve", &[]));
     rig.accept(operator(ROOT), edit("retention.privileged_caller_days", "90"));
-    rig.now += limits::CHANGE_DELAY_MS;
+    rig.now += 7 * DAY_MS;
     rig.accept(node(1), CommandBody::ApplyDueChanges);
     assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
     assert_eq!(query::erasures(rig.store()).unwrap(), []);
@@ -186,6 +190,7 @@ fn an_erasure_and_a_shorter_minimum_age_never_take_effect_without_a_second_perso
 #[test]
 fn the_subject_of_an_erasure_cannot_approve_it() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     let mut approval = |requester, body, approver| {
         let Accepted::Held(held) = rig.accept(operator(requester), body) else {
             panic!("not held")
@@ -352,7 +357,6 @@ fn a_name_is_erased_from_every_personal_detail_and_the_other_details_stay() {
     let from = SettingEdit::new("portal.help_desk", "ivan@corp").unwrap();
     let mut rig = rig();
     rig.accept(operator(ROOT), grant("ivan", Role::AdvancedHelpDesk));
-    rig.accept(operator(SECOND), CommandBody::ApproveChange(2));
     for body in [
         CommandBody::EditSettings([from].into()),
         CommandBody::ChangeDeviceState(StateChange {
@@ -426,7 +430,7 @@ fn applied(commands: &[(Actor, CommandBody)], size: usize) -> Machine<MemoryStor
             address: None,
             claims: Default::default(),
             request_id: request(index),
-            time: at(1_700_000_000_000),
+            time: at(1_700_000_000_000 + delay_ms(&body)),
             salt: Salt([index as u8; 16]),
             body,
         };
@@ -465,7 +469,7 @@ proptest! {
         let before = log(&applied(&commands, 1));
         let has_hold = before.iter().any(|record| record.action == AuditAction::HoldPlace);
         commands.push((operator(ROOT), erase("eve", &[person("s-1")])));
-        commands.push((operator(SECOND), CommandBody::ApproveChange(2)));
+        commands.push((node(1), CommandBody::ApplyDueChanges));
         commands.extend(std::iter::repeat_n((node(1), step()), 20));
         let (single, batched) = (applied(&commands, 1), applied(&commands, size));
         prop_assert_eq!(single.store().records(), batched.store().records());

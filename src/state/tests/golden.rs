@@ -40,9 +40,6 @@ const SIGNER: &str = "store-v1-signer.txt";
 /// The golden file for users who authenticate with an access token.
 const OIDC: &str = "store-v1-oidc.txt";
 
-/// The golden file for shared device ids and failed disclosures.
-const IDENTITY: &str = "store-v1-identity.txt";
-
 /// The golden file for compliance policies and exemptions.
 const COMPLIANCE: &str = "store-v1-compliance.txt";
 
@@ -220,8 +217,8 @@ fn enrolment_history() -> Vec<Command> {
         (operator(ROOT), 0, 0, bootstrap()),
         (operator(ROOT), 0, 0, agent_ca(1, 0xca)),
         (operator(ROOT), 0, 0, agent_ca(1, 0xcb)),
-        (operator(ROOT), 0, 0, issue_for(1, TokenBinding::Device(device(1)))),
-        (operator(ROOT), 0, 0, issue_for(1, TokenBinding::Device(device(2)))),
+        (operator(ROOT), 0, 0, issue_for(1, group("berlin", 1))),
+        (operator(ROOT), 0, 0, issue_for(1, group("berlin", 1))),
         (operator(ROOT), 0, 0, issue_for(2, group("berlin", 2))),
         (node(1), 0, 0, enrol_of(1, 2, 1, 0x11)),
         (node(1), 0, 0, enrol_of(1, 1, 1, 0x11)),
@@ -251,8 +248,6 @@ fn enrolment_matches_the_golden_file() {
     assert_matches_golden(&mut rig, &enrolment_history(), ENROLMENT);
     assert_eq!(query::tokens(rig.store(), None, 9).unwrap().len(), 3);
     assert_eq!(rig.machine.meta().enrolled, 2);
-    // A second token, and a renewal with a certificate that the enrolment does not list.
-    assert_eq!(rig.machine.meta().enrolled_again, 2);
 }
 
 /// Returns a history with device groups, grants for them, and imports. Some commands are rejected.
@@ -342,7 +337,10 @@ fn controls_history() -> Vec<Command> {
         (agent(1), 0, CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
         (agent(2), 0, CommandBody::Escrow(escrow_of(2, 1, 4, 0, 0x22))),
         (operator(ROOT), 0, set_policy(1, small)),
+        (operator(ROOT), 0, CommandBody::SetMode(Mode::TwoPerson)),
+        (operator(RUTH), 0, CommandBody::ApproveChange(1)),
         (operator(ROOT), 0, set_policy(0, small)),
+        (operator(RUTH), 0, CommandBody::ApproveChange(2)),
         (operator(HUGO), 0, disclose_of(4, 0, Some("eve"))),
         (operator(HUGO), 0, quota()),
         (operator(HUGO), 0, quota()),
@@ -357,11 +355,11 @@ fn controls_history() -> Vec<Command> {
         (operator(ROOT), hour, decide_approval(3, true)),
         (operator(HUGO), 3 * hour, disclose_by(1, 3)),
         (operator(HUGO), 3 * hour, request_approval(1)),
-        (operator(ROOT), 3 * hour, propose_mass_recovery(60)),
-        (operator(ROOT), 3 * hour, CommandBody::ConfirmMassRecovery(1)),
-        (operator(RUTH), 3 * hour, CommandBody::ConfirmMassRecovery(1)),
+        (operator(ROOT), 3 * hour, start_mass_recovery(60)),
+        (operator(ROOT), 3 * hour, CommandBody::ApproveChange(3)),
+        (operator(RUTH), 3 * hour, CommandBody::ApproveChange(3)),
         (operator(HUGO), 3 * hour, quota()),
-        (operator(ROOT), 3 * hour, propose_mass_recovery(60)),
+        (operator(ROOT), 3 * hour, start_mass_recovery(60)),
         (operator(RUTH), 3 * hour, CommandBody::EndMassRecovery(1)),
         (operator(RUTH), 3 * hour, CommandBody::EndMassRecovery(1)),
         (operator(ADA), 3 * hour, quota()),
@@ -369,8 +367,8 @@ fn controls_history() -> Vec<Command> {
         (operator(ROOT), 3 * hour, grant(MIA, Role::HelpDesk)),
         (operator(ROOT), 3 * hour, remove_from_group(2, "berlin")),
         (operator(ROOT), 4 * hour, set_policy(1, |_| {})),
-        (operator(RUTH), 4 * hour, CommandBody::ApproveChange(1)),
-        (operator(RUTH), 4 * hour, CommandBody::CancelChange(2)),
+        (operator(RUTH), 4 * hour, CommandBody::ApproveChange(4)),
+        (operator(RUTH), 4 * hour, CommandBody::CancelChange(5)),
         (node(1), 27 * hour, CommandBody::ApplyDueChanges),
         (operator(ROOT), 27 * hour, change_state(1, Transition::Retire)),
         (operator(ROOT), 27 * hour, change_state(1, Transition::PlaceHold)),
@@ -439,9 +437,10 @@ fn policies_and_exemptions_match_the_golden_file() {
 fn an_erasure_matches_the_golden_file() {
     let mut rig = Rig::empty();
     let bodies = super::erasure::history().into_iter().zip(1..);
-    let history = bodies.map(|((actor, body), id)| Command {
-        salt: Salt([id as u8; 16]),
-        ..command(actor, id, body)
+    let history = bodies.map(|((actor, body), id)| {
+        let command = command(actor, id, body);
+        let time = at(command.time.as_millis() + super::erasure::delay_ms(&command.body));
+        Command { salt: Salt([id as u8; 16]), time, ..command }
     });
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), ERASURE);
     assert_eq!(query::erasures(rig.store()).unwrap()[0].stage, ErasureStage::Finished);
@@ -502,19 +501,6 @@ fn imports_match_the_golden_file() {
         let keys = query::key_history(rig.store(), id, None, None, 9, &DeviceScope::ALL).unwrap();
         assert_eq!(keys.len(), count);
     }
-}
-
-#[test]
-fn shared_device_ids_match_the_golden_file() {
-    let mut rig = Rig::empty();
-    let bodies = super::identity::history().into_iter().zip(1..);
-    let history = bodies.map(|((actor, certificate, body), id)| Command {
-        certificate,
-        ..command(actor, id, body)
-    });
-    assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), IDENTITY);
-    let known = query::enrolment(rig.store(), device(1)).unwrap().unwrap();
-    assert_eq!(known.replaced[0].became, Some(device(2)));
 }
 
 /// Returns the history's commands, responses and records, one per line.

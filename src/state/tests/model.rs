@@ -13,7 +13,6 @@ mod enrolment;
 mod groups;
 mod inheritance;
 mod keys;
-mod pending;
 mod reseal;
 mod seal;
 mod search;
@@ -26,7 +25,7 @@ pub(super) struct ModelKey {
     pub(super) escrow: Escrow,
     pub(super) version: u32,
     /// Whether the key is its volume's newest (`newest`), and then whether it has to be replaced
-    /// (`rotation_due`) and whether its installation has reported the volume without it (`missing`).
+    /// (`rotation_due`) and whether its device has reported the volume without it (`missing`).
     newest: bool,
     rotation_due: bool,
     missing: bool,
@@ -40,10 +39,7 @@ pub(super) struct ModelKey {
     pub(super) position: Position,
     pub(super) audit_sequence: u64,
     pub(super) importer: Option<holdfast_core::domain::Grantee>,
-    installation: Option<Fingerprint>,
-    /// The token's group that the key is in, until an administrator removes the device from that
-    /// group.
-    group: Option<GroupName>,
+    certificate: Option<Fingerprint>,
     /// The host name and the users at the time of the escrow.
     described: (String, Vec<User>),
 }
@@ -65,20 +61,10 @@ pub(super) struct ModelDevice {
     pub(super) gone: BTreeSet<VolumeId>,
     pub(super) first_seen: u64,
     pub(super) last_contact: u64,
-    /// Whether the device has enrolled more than once (`again`), and whether several machines share
-    /// its id (`shared`).
-    pub(super) again: bool,
-    pub(super) shared: bool,
     /// The volumes that another device has claimed since this one reported them.
     pub(super) moved: BTreeSet<VolumeId>,
-    /// The installation that wrote last.
-    writer: Option<Fingerprint>,
-    /// The host name and the users that each installation last reported.
-    reported: BTreeMap<Fingerprint, (String, Vec<User>)>,
-    /// The volumes that each installation last reported.
-    layouts: BTreeMap<Fingerprint, BTreeMap<VolumeId, VolumeCompliance>>,
-    /// The ids of the recovery keys that each installation last reported.
-    key_ids: BTreeMap<Fingerprint, Vec<ProtectorId>>,
+    /// The host name and the ids of the recovery keys in the last report.
+    reported: Option<(String, Vec<ProtectorId>)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,8 +87,6 @@ struct Request {
     time: u64,
     keys: Vec<(ProtectorId, u32)>,
     changed: bool,
-    /// The response if the request became a pending change.
-    held: Option<Held>,
 }
 
 #[derive(Debug, Default)]
@@ -110,11 +94,6 @@ pub(super) struct Model {
     bootstrapped: bool,
     time: u64,
     pub(super) grants: BTreeMap<(String, Role), DeviceScope>,
-    /// The part of each grant that counts for approvals.
-    confirmed: BTreeMap<(String, Role), DeviceScope>,
-    /// The pending changes with their responses, oldest first, and the number of the last one.
-    pending: Vec<(Command, Held)>,
-    changes: u64,
     pub(super) keys: Vec<ModelKey>,
     pub(super) devices: BTreeMap<DeviceId, ModelDevice>,
     pub(super) audit: Vec<ModelRecord>,
@@ -136,10 +115,7 @@ pub(super) struct Model {
     pub(super) agent_cas: Vec<AgentCa>,
     pub(super) tokens: Vec<ModelToken>,
     pub(super) enrolments: BTreeMap<DeviceId, ModelEnrolment>,
-    pub(super) enrolled_again: u64,
     pub(super) groups: BTreeMap<DeviceId, BTreeSet<GroupName>>,
-    /// The groups that tokens have added each device to, oldest first.
-    token_groups: BTreeMap<DeviceId, Vec<GroupName>>,
 }
 
 enum RequestMatch {
@@ -213,6 +189,7 @@ impl Model {
                 | CommandBody::ConfirmRestore => {
                     unreachable!("see tests/backups")
                 }
+                CommandBody::RegisterDevice(_) => unreachable!("see tests/placement"),
                 CommandBody::CreateGroup(_) | CommandBody::DeleteGroup(_) => {
                     unreachable!("see tests/groups")
                 }
@@ -275,8 +252,9 @@ impl Model {
                 CommandBody::SetDisclosurePolicy(_)
                 | CommandBody::RequestApproval(_)
                 | CommandBody::DecideApproval(_)
-                | CommandBody::ProposeMassRecovery(_)
-                | CommandBody::ConfirmMassRecovery(_)
+                | CommandBody::StartMassRecovery(_)
+                | CommandBody::SetMode(_)
+                | CommandBody::AppointAdministrator(_)
                 | CommandBody::LinkCredentials { .. }
                 | CommandBody::RecordLogin
                 | CommandBody::ApproveChange(_)
@@ -332,7 +310,6 @@ impl Model {
             time: self.time,
             keys: keys.into_iter().collect(),
             changed,
-            held: None,
         });
         if self.requests.len() > self.memory {
             self.requests.pop_front();
@@ -455,7 +432,6 @@ impl Model {
         self.bootstrapped = true;
         self.signer.clone_from(&b.signer.chain);
         let first = (b.administrator.as_str().to_owned(), Role::Administrator);
-        self.confirmed.insert(first.clone(), DeviceScope::ALL);
         self.grants.insert(first, DeviceScope::ALL);
         self.log(position, command, "bootstrap", "ok", None, None);
         self.remember(command, None, false);
@@ -539,11 +515,6 @@ impl Model {
         let what = if reach.is_some() { "grant" } else { "revoke" };
         self.log(position, command, what, "ok", None, None);
         self.remember(command, None, changed);
-        if self.confirm(grant, reach) {
-            self.void_changes(position, command);
-        } else {
-            self.propose(position, command);
-        }
         Ok(Accepted::Done { changed })
     }
 }

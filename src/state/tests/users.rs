@@ -1,4 +1,4 @@
-//! Tests of the users of an installation: who has self-service, who is notified, and erasure.
+//! Tests of the users of a device: who has self-service, who is notified, and erasure.
 
 mod model;
 mod primary_user;
@@ -12,13 +12,8 @@ use super::oidc::{person, send_with_roles};
 use crate::testing::*;
 use crate::*;
 
-/// Returns the id of the installation of an agent that presents no certificate.
-fn installation() -> InstallationId {
-    Fingerprint::of(&[])
-}
-
 fn change(account: &str) -> UserChange {
-    UserChange { device: device(1), installation: installation(), user: account.parse().unwrap() }
+    UserChange { device: device(1), user: account.parse().unwrap() }
 }
 
 pub(super) fn assign(account: &str) -> CommandBody {
@@ -71,10 +66,8 @@ fn become_primary(rig: &mut Rig, account: &str) {
     }
 }
 
-/// Proposes a change, which must wait, and has the second administrator approve it.
 fn approve(rig: &mut Rig, body: CommandBody) {
-    let Accepted::Held(held) = rig.accept(operator(ROOT), body) else { panic!("did not wait") };
-    rig.accept(operator(RUTH), CommandBody::ApproveChange(held.id));
+    rig.enact(body);
 }
 
 fn has_key(rig: &Rig, account: &str) -> bool {
@@ -111,14 +104,6 @@ fn run_erasure(rig: &mut Rig, account: &str) {
     };
     // A server adds the logins that it knows for the account.
     let person = query::with_known_logins(rig.store(), person).unwrap();
-    if !person.logins.is_empty() {
-        // The approver must be known not to have one of these logins.
-        approve(rig, link(&[operator(ROOT)]));
-        let Accepted::Held(held) = rig.accept(operator(RUTH), link(&[operator(RUTH)])) else {
-            panic!("did not wait")
-        };
-        rig.accept(operator(ROOT), CommandBody::ApproveChange(held.id));
-    }
     approve(rig, CommandBody::EraseUser(EraseUser { person, reason }));
     while rig.accept(node(1), step()) == (Accepted::Done { changed: true }) {}
 }
@@ -132,16 +117,22 @@ fn single_login_does_not_make_a_technician_or_colleague_the_primary_user() {
     assert!(!has_key(&rig, "CORP\\ivan") && !has_key(&rig, "CORP\\tech"));
     let found = query::device(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!(found.main_users(), [user("ivan")], "an exemption applies from the first login");
-    become_primary(&mut rig, "CORP\\ivan");
+    // The device knows the technician, so the longer rule applies, and the key is rotated.
+    for days in 1..=17 {
+        rig.now += DAY_MS;
+        rig.accept(agent(1), report_with(1, &[], vec![login("CORP\\ivan", 1, days)]));
+    }
+    rig.escrow(escrow_of(1, 1, 2, 1, 2));
     // A login in the future is clamped, and counts once however often it is reported.
     for _ in 0..3 {
         rig.now += DAY_MS;
         rig.accept(agent(1), report(1, &[], &[("CORP\\maria", u64::MAX)]));
     }
-    assert!(has_key(&rig, "ivan@corp.example") && !has_key(&rig, "CORP\\maria"));
+    let keys = ["ivan@corp.example", "CORP\\maria"].map(|who| own_keys(&rig, who, &["CORP"]));
+    assert_eq!(keys, [vec![protector(2)], vec![]]);
     assert_eq!(shown(&rig), ["CORP\\ivan", "CORP\\maria", "CORP\\tech"]);
     let routine = rig.changes(|rig| drop(rig.accept(agent(1), report(1, &[], &[]))));
-    assert!(routine.iter().all(|(table, _)| *table != Table::Installations), "{routine:?}");
+    assert!(routine.iter().all(|(table, _)| *table != Table::DeviceClaims), "{routine:?}");
 
     // Only the main user has to be exempt, under any spelling.
     let (user, reason) = ("ivan@corp.example".parse().unwrap(), name("travels"));
@@ -171,13 +162,13 @@ fn recent_logins_have_self_service_for_90_days_if_the_setting_allows_it() {
 #[test]
 fn assignment_waits_and_the_other_users_are_still_notified() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     log_in(&mut rig, "CORP\\ivan");
     rig.accept(operator(ROOT), remove("ivan"));
     assert!(matches!(rig.accept(operator(ROOT), assign("CORP\\root")), Accepted::Held(_)));
     assert_eq!(rig.last_audit().user, Some(user("root")));
     assert!(!has_key(&rig, "CORP\\root"));
-    rig.now += limits::CHANGE_DELAY_MS;
-    rig.accept(node(1), CommandBody::ApplyDueChanges);
+    rig.enact(assign("CORP\\root"));
     let own = DiscloseOwn {
         protector: protector(1),
         reason: Reason::new("LOST_PIN", "").unwrap(),
@@ -193,30 +184,37 @@ fn assignment_waits_and_the_other_users_are_still_notified() {
 #[test]
 fn pending_assignment_points_out_a_user_who_was_not_reported() {
     let mut rig = rig();
+    rig.enter_two_person_mode();
     log_in(&mut rig, "CORP\\ivan");
     for account in ["ivan@corp.example", "CORP\\iavn"] {
         rig.accept(operator(ROOT), assign(account));
     }
     let pending = query::pending_changes(rig.store(), 0, 9).unwrap();
-    let warned = pending.iter().map(|one| one.summary.as_str().contains("has not reported"));
+    let warned = pending.iter().map(|one| {
+        query::describe_change(rig.store(), one)
+            .unwrap()
+            .notes
+            .concat()
+            .contains("has not reported")
+    });
     assert_eq!(warned.collect::<Vec<_>>(), [false, true]);
 }
 
 #[test]
 fn bad_changes_are_refused_and_limits_hold() {
     let mut rig = rig();
-    assert_eq!(rig.refuse(operator(ROOT), remove("ivan")), Rejection::UnknownInstallationUser);
+    assert_eq!(rig.refuse(operator(ROOT), remove("ivan")), Rejection::UnknownDeviceUser);
     assert!(matches!(rig.refuse(operator(HUGO), assign("ivan")), Rejection::NotGranted { .. }));
-    let other = UserChange { installation: Fingerprint::of(b"other"), ..change("ivan") };
+    let other = UserChange { device: device(9), ..change("ivan") };
     let refused = rig.refuse(operator(ROOT), CommandBody::AssignUser(other));
-    assert_eq!(refused, Rejection::UnknownInstallation);
+    assert_eq!(refused, Rejection::UnknownDevice);
     become_primary(&mut rig, "ivan");
     for n in 0..2 * limits::MAX_DEVICE_USERS {
         log_in(&mut rig, &format!("guest{n}"));
     }
     let found =
-        query::installations(rig.store(), device(1), &[], &[], at(rig.now)).unwrap().unwrap();
-    assert_eq!(found[0].users.len(), limits::MAX_DEVICE_USERS);
+        query::device_users(rig.store(), device(1), &[], &[], at(rig.now)).unwrap().unwrap();
+    assert_eq!(found.len(), limits::MAX_DEVICE_USERS);
     assert!(has_key(&rig, "ivan"));
     for n in 0..limits::MAX_DEVICE_USERS {
         approve(&mut rig, assign(&format!("staff{n}")));
@@ -287,7 +285,7 @@ fn erasure_reaches_every_table_and_old_reports_do_not_undo_it() {
     let same = report(1, &["eve"], &[("CORP\\eve", old), ("CORP\\tech", old - 1)]);
     rig.accept(agent(1), same.clone());
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
-    // A replaced installation, and enough devices that the erasure takes several steps.
+    // A former user, and enough devices that the erasure takes several steps.
     rig.send_with(agent(2), issued_certificate(1), 1, report(2, &["eve@corp.example"], &[]));
     rig.send_with(agent(2), issued_certificate(2), 2, report(2, &[], &[]));
     for n in 0..600_u128 {

@@ -42,27 +42,14 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
 
     let list = ["device", "user", "list", "pc-7", "-o", "json"];
     let listed = harness.run(admin, &list).await.assert_code(0).json();
-    let users = &listed["installations"][0]["users"];
+    let users = &listed["users"];
     assert_eq!(users[0]["status"], serde_json::json!(["configured", "removed"]));
     assert_eq!(users[1]["user"], "CORP\\maria");
     assert_eq!(users[0]["self_service"], false);
     assert_eq!(users[1]["self_service"], true);
-    let installation = listed["installations"][0]["installation_id"].as_str().unwrap();
-    let list = ["device", "user", "list", "pc-7", "--installation", &installation[7..19]];
-    let text = harness.run(admin, &list).await.assert_code(0).stdout();
-    assert!(text.contains("(current) of pc-7") && text.contains("assigned"), "{text}");
-
-    // A second certificate is a second installation, which copies the host name and the users.
-    std::fs::remove_file(&agent.certificate).unwrap();
-    std::fs::remove_file(&agent.private_key).unwrap();
-    let decoy = harness.cluster.agent(device).unwrap();
-    harness.run(&decoy, &[&report[..], &["--user", "CORP\\maria"]].concat()).await.assert_code(0);
-    let asked = harness.run(admin, &["device", "user", "add", "pc-7", "olga"]).await;
-    let asked = asked.assert_code(2).stderr();
-    assert!(asked.contains("--installation") && asked.contains(&installation[7..19]), "{asked}");
     harness.run(admin, &["device", "user", "remove", "pc-7", "maria"]).await.assert_code(0);
     let text = harness.run(admin, &["device", "user", "list", "pc-7"]).await.stdout();
-    assert!(text.matches("removed").count() == 4 && !text.contains("yes"), "{text}");
+    assert!(text.matches("removed").count() == 2 && !text.contains("yes"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -92,7 +79,12 @@ async fn replaced_primary_user_is_mailed_before_the_change_and_the_key_is_rotate
             request_id: Uuid::new_v4().to_string(),
             device_id: device.to_string(),
             host_name: "pc-7".to_owned(),
-            logins: ["ivan", "eve"].into_iter().zip(counters).map(login).collect(),
+            logins: ["ivan", "eve"]
+                .into_iter()
+                .zip(counters)
+                .filter(|one| one.1 > 0)
+                .map(login)
+                .collect(),
             ..Default::default()
         };
         !agent.report_compliance(request).await.unwrap().rotation_due_volume_ids.is_empty()

@@ -42,7 +42,7 @@ esac
 def command(host, script):
     enter = [] if host == SWITCH else ["nsenter", f"--target={holders[host].pid}", "--mount", "--net"]
     variables = ["PATH=/usr/local/bin:/usr/bin:/usr/sbin", f"HOME={WORK}/{host}", f"LOG={WORK}/{host}.log"]
-    variables += ["HOLDFAST_AGENT_DEVICE_ID=11111111-2222-4333-8444-555555555555", "HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES=false"]
+    variables += ["HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES=false"]
     return [*enter, "env", "-i", *variables, "bash", "-ec", script]
 
 
@@ -125,6 +125,7 @@ def install(hosts=NAMES):
         run(host, f"holdfast setup server --host {hosts[host]} --join", input=invitation)
     inviter.communicate(timeout=120)
     assert inviter.returncode == 0
+    run(1, "holdfast device group create all")
     run(1, f"holdfast token create --group all --count 1 --out {WORK}/setup.toml; cp -a /etc/holdfast/pki {WORK}")
     return output
 

@@ -18,7 +18,8 @@ from_manual() {
 }
 property() { systemctl show --value --property="$1" holdfast; }
 wait_for() {
-    for _ in $(seq 600); do "$@" && return || sleep 0.1; done
+    local deadline=$((SECONDS + 180))
+    while ((SECONDS < deadline)); do "$@" && return || sleep 0.1; done
     echo "timed out: $*" && return 1
 }
 has_ended() { [ "$(property SubState)" != running ]; }
@@ -73,16 +74,20 @@ has_active_days() {
     grep -B 4 '"olga"' /var/lib/holdfast-agent/logins.json | grep "\"active_days\": $2,"
 }
 
-# An open session gains a day only while it is unlocked and in the foreground.
+# An open session gains a day only after input, and while it is unlocked and in the foreground.
 active_days() {
     systemd-run --quiet --property=PAMName=test --uid=olga --property="Environment=$1" sleep infinity
     wait_for has_logins ' olga corp.example ivan  anna'
     local session
     session=$(loginctl list-sessions --no-legend | awk '$3 == "olga" { print $1 }')
     loginctl activate "$session"
-    wait_for has_active_days 1 1
     set_locked_hint "$session" true
+    for _ in 1 2 3; do has_active_days 1 0; done
+    set_locked_hint "$session" false
+    wait_for has_active_days 1 1
     for _ in 1 2 3; do has_active_days 2 1; done
+    set_locked_hint "$session" true
+    for _ in 1 2 3; do has_active_days 3 1; done
     set_locked_hint "$session" false
     wait_for has_active_days 3 2
     systemd-run --quiet --property=PAMName=test --uid=anna --property="Environment=$1" sleep infinity
@@ -144,7 +149,7 @@ logins() {
     mkdir -p /etc/holdfast
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null -out /etc/holdfast/ca.pem -subj /CN=ca 2>/dev/null
     printf '%s\n' 'servers = ["127.0.0.1:1"]' 'node_ca = "/etc/holdfast/ca.pem"' \
-        'device_id = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
+        'firmware_uuid = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
     sed 's,/usr/bin/,/usr/local/bin/,' /test/holdfast-agent.service >/etc/systemd/system/holdfast-agent.service
     printf '%s\n' 'account required pam_permit.so' 'auth required pam_permit.so' 'session required pam_systemd.so' >/etc/pam.d/test
     printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 olga 4005 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd
@@ -181,6 +186,7 @@ shares() {
 dependencies() {
     . /test/dependencies.sh
     starts_without_dependencies
+    starts_with_a_wrong_clock
     echo PASSED
 }
 idle() { touch /run/idle && sleep infinity; }
@@ -214,7 +220,7 @@ contain() {
     logins) installed+=-agent ;;
     custody) cp "$(dirname "$0")"/{custody.sh,../../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
     shares | dependencies)
-        limit=600
+        limit=900
         cp "$(dirname "$0")"/{dependencies.sh,../dependencies/services.py} "$root/test/"
         ;;
     idle)

@@ -19,7 +19,7 @@ pub enum AuditAction {
     Disclose,
     /// A role was granted.
     Grant,
-    /// A new grant was confirmed, so that it counts for approvals.
+    /// A new grant was confirmed, which only 0.1.0 records.
     GrantConfirm,
     /// Credentials were linked as one person, or a certificate was marked as having no login.
     UserLink,
@@ -62,8 +62,10 @@ pub enum AuditAction {
     TokenRevoke,
     /// A device enrolled.
     Enrol,
-    /// A previously enrolled device enrolled again.
+    /// A device enrolled into an existing record. Only 0.1.0 wrote this action.
     EnrolAgain,
+    /// A device was registered without a token, or its certificate was adopted after a restore.
+    DeviceRegister,
     /// A device renewed its certificate.
     Renew,
     /// A device renewed a certificate that had already expired.
@@ -80,11 +82,11 @@ pub enum AuditAction {
     GroupCreate,
     /// The record of a group was deleted.
     GroupDelete,
-    /// A user was assigned to an installation.
+    /// A user was assigned to a device.
     UserAssign,
     /// A user was removed from a device.
     UserRemove,
-    /// A change of an installation's primary user was announced, was withdrawn or took effect.
+    /// A change of a device's primary user was announced, was withdrawn or took effect.
     PrimaryUser,
     /// A user requested approval to disclose a key.
     ApprovalRequest,
@@ -94,13 +96,17 @@ pub enum AuditAction {
     ApprovalDeny,
     /// The disclosure quotas or the groups under dual control were set.
     DisclosurePolicy,
-    /// An administrator proposed a mass recovery, which lifts the quotas temporarily.
+    /// An administrator proposed a mass recovery, which only 0.1.0 records.
     MassRecoveryPropose,
-    /// A second administrator confirmed the mass recovery: the quotas are lifted.
+    /// A second administrator confirmed the mass recovery, which only 0.1.0 records.
     MassRecoveryConfirm,
-    /// An administrator ended the mass recovery or withdrew the proposal.
+    /// A mass recovery began, which lifts the quotas temporarily.
+    MassRecoveryStart,
+    /// Two administrators switched between standard mode and two-person mode.
+    ModeChange,
+    /// An administrator ended the mass recovery.
     MassRecoveryEnd,
-    /// A command that loosens a control was stored as a pending change.
+    /// A command was stored as a pending change.
     ChangePropose,
     /// A second administrator approved a pending change.
     ChangeApprove,
@@ -179,7 +185,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 82] = [
+    pub const ALL: [Self; 85] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -207,6 +213,7 @@ impl AuditAction {
         Self::TokenRevoke,
         Self::Enrol,
         Self::EnrolAgain,
+        Self::DeviceRegister,
         Self::Renew,
         Self::RenewExpired,
         Self::IdConflict,
@@ -224,6 +231,8 @@ impl AuditAction {
         Self::DisclosurePolicy,
         Self::MassRecoveryPropose,
         Self::MassRecoveryConfirm,
+        Self::MassRecoveryStart,
+        Self::ModeChange,
         Self::MassRecoveryEnd,
         Self::ChangePropose,
         Self::ChangeApprove,
@@ -295,6 +304,7 @@ impl AuditAction {
             Self::TokenRevoke => "token-revoke",
             Self::Enrol => "enrol",
             Self::EnrolAgain => "enrol-again",
+            Self::DeviceRegister => "device-register",
             Self::Renew => "renew",
             Self::RenewExpired => "renew-expired",
             Self::IdConflict => "id-conflict",
@@ -312,6 +322,8 @@ impl AuditAction {
             Self::DisclosurePolicy => "disclosure-policy",
             Self::MassRecoveryPropose => "mass-recovery-propose",
             Self::MassRecoveryConfirm => "mass-recovery-confirm",
+            Self::MassRecoveryStart => "mass-recovery-start",
+            Self::ModeChange => "mode-change",
             Self::MassRecoveryEnd => "mass-recovery-end",
             Self::ChangePropose => "change-propose",
             Self::ChangeApprove => "change-approve",

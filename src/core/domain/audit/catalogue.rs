@@ -76,7 +76,8 @@ macro_rules! details {
                 match self { $(Self::$detail => details!(@is_list $($list)?)),+ }
             }
 
-            /// Returns the English phrase, in which `{}` is replaced by the values.
+            /// Returns the English phrase, in which `{}` is replaced by the values. It is empty for
+            /// a detail that only programs read.
             pub const fn phrase(self) -> &'static str {
                 match self { $(Self::$detail => $phrase),+ }
             }
@@ -103,6 +104,12 @@ details! {
     Requester = "requester", Login, " for {}";
     /// The user who gave the approval.
     Approver = "approver", Login, " by {}";
+    /// Set if an administrator approved their own request, which standard mode permits.
+    SelfApproved = "self_approved", Flag, "approved by the requester";
+    /// The new mode: `standard` or `two-person`.
+    Mode = "mode", Name, "{} mode";
+    /// Set if one administrator made a change in standard mode that needs two in two-person mode.
+    Sensitive = "sensitive", Flag, "";
     /// The number of a mass recovery.
     MassRecovery = "mass_recovery", Number, "mass recovery {}";
     /// Set if the key package was disclosed with the key.
@@ -126,6 +133,8 @@ details! {
     OldGroups = "old_groups", Name list, "previously for devices of {}";
     /// Set if the replaced or revoked grant applied to all devices.
     OldAllDevices = "old_all_devices", Flag, "previously for all devices";
+    /// Set if the root key approved the change in place of a second administrator.
+    RootKey = "root_key", Flag, "approved with the root key";
     /// The roles of a login, each as `ROLE` or `ROLE:GROUP`.
     Roles = "roles", Name list, "as {}";
     /// The identity that was denied, allowed or revoked.
@@ -158,7 +167,9 @@ details! {
     Devices = "devices", Number, "{} devices";
     /// A device group.
     Group = "group", Name, "group {}";
-    /// The id of an installation.
+    /// The firmware UUID that a machine stated at its enrolment.
+    FirmwareUuid = "firmware_uuid", Name, "firmware UUID {}";
+    /// The first certificate of one of the enrolments of a device. Only 0.1.0 wrote this detail.
     Installation = "installation", Name, "installation {}";
     /// The id of the second device of a merge, an inheritance or a shared id.
     OtherDevice = "other_device", Name, "other device {}";
@@ -174,7 +185,7 @@ details! {
     Automatic = "automatic", Flag, "by the agent itself";
     /// The time at which the agent detected the change, by the device's clock.
     DetectedMs = "detected_ms", Number, "detected at Unix time {} ms";
-    /// The number of this notification of the users among the installation's on that day.
+    /// The number of this notification of the users among the device's on that day.
     Notification = "notification", Number, "notification {} of the day";
     /// Set if a merge rests only on what the device reports about itself.
     NameMatch = "name_match", Flag, "automatic match";
@@ -361,6 +372,8 @@ codes! {
     ReportExport = "report-export", "all records, for an export of reports";
     Superseded = "superseded", "superseded by a later command";
     AdministratorRevoked = "administrator-revoked", "the administrator was revoked or denied";
+    ModeChanged = "mode-changed", "the mode was switched";
+    ReviewOutdated = "review-outdated", "a grant, a link, a denial or a reviewed setting was changed";
     ProviderChanged = "provider-changed", "the identity provider was changed";
     UserErased = "user-erased", "the change named a user who was erased";
     DeviceMerged = "device-merged", "the device was merged with another record";
@@ -375,6 +388,8 @@ codes! {
     RetentionEnded = "retention-ended", "the device has been retired";
     NoContact = "no-contact", "no contact";
     PrimaryUserAnnounced = "primary-user-announced", "the user is due to become the primary user";
+    PrimaryUserNotice = "primary-user-notice",
+        "another user is due to become the first primary user";
     PrimaryUserEnding = "primary-user-ending",
         "the user is due to be replaced as the primary user";
     PrimaryUserWithdrawn = "primary-user-withdrawn",

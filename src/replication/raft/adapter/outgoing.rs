@@ -1,7 +1,6 @@
 //! Tracks the replication requests in flight to a follower and detects when one is overdue.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -10,7 +9,6 @@ use std::time::Duration;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use prost::Message;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::raft::confirm::LogicalTime;
@@ -24,6 +22,10 @@ const MIN_BYTES_PER_SECOND: usize = 16 * 1024;
 /// How long a commit notification waits for entries to piggyback on. A disclosure on a follower of
 /// an idle cluster takes this much longer.
 const COMMIT_PIGGYBACK_DELAY: Duration = Duration::from_millis(1);
+
+/// How long a leader's first request to a member is retried.
+const PROBE_RETRY_WINDOW: Duration = Duration::from_secs(5);
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Shared tracker of the unanswered requests on one replication stream to a follower.
 #[derive(Debug, Clone)]
@@ -123,21 +125,23 @@ pub(super) fn piggyback_commits<S: Stream + Unpin>(
     })
 }
 
-/// Guard that keeps a request stream open. The stream ends when the guard is dropped.
-pub(super) struct StreamGuard {
-    _sender: oneshot::Sender<Infallible>,
-}
-
-/// Wraps a request stream so that it ends when the returned guard is dropped.
+/// Repeats a leader's first request to a member until it is answered, for at most five seconds.
 ///
-/// The connection keeps polling for requests even after the responses have been abandoned.
-/// Openraft's request stream holds a lock while it waits for entries, and shares those entries with
-/// openraft's next stream to the same follower.
-pub(super) fn with_stream_guard<S: Stream>(
-    requests: S,
-) -> (StreamGuard, impl Stream<Item = S::Item>) {
-    let (sender, given_up) = oneshot::channel();
-    (StreamGuard { _sender: sender }, requests.take_until(given_up))
+/// Only that request starts at the end of the log. If it fails, openraft bisects the whole log, in
+/// one exchange after another (findings/openraft-failed-first-probe.sh). Across sites, one
+/// lost packet of a new connection would then delay the first commit by ten seconds.
+pub(super) async fn retry_probe<T, E, F>(send: impl Fn() -> F) -> Result<T, E>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let deadline = Instant::now() + PROBE_RETRY_WINDOW;
+    loop {
+        match send().await {
+            Err(_) if Instant::now() < deadline => {}
+            ended => return ended,
+        }
+        tokio::time::sleep(PROBE_RETRY_DELAY).await;
+    }
 }
 
 #[cfg(test)]
@@ -146,14 +150,16 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn request_stream_ends_when_its_guard_is_dropped() {
-        let (guard, requests) = with_stream_guard(stream::iter([1]).chain(stream::pending()));
-        let mut requests = Box::pin(requests);
-        assert_eq!(requests.next().now_or_never(), Some(Some(1)));
-        assert_eq!(requests.next().now_or_never(), None);
-        drop(guard);
-        assert_eq!(requests.next().now_or_never(), Some(None));
+    #[tokio::test(start_paused = true)]
+    async fn first_request_is_retried_for_five_seconds() {
+        for (outage_s, expected) in [(0, Ok(0)), (3, Ok(3)), (60, Err(5))] {
+            let started = Instant::now();
+            let send = || async {
+                let now = started.elapsed().as_secs();
+                if now >= outage_s { Ok(now) } else { Err(now) }
+            };
+            assert_eq!(retry_probe(send).await, expected);
+        }
     }
 
     #[tokio::test(start_paused = true)]

@@ -79,14 +79,14 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Name of a group of devices", size(MAX_GROUP_NAME_BYTES)),
         ("Groups of a device", MAX_DEVICE_GROUPS.to_string()),
         ("Groups of a grant", MAX_GRANT_GROUPS.to_string()),
-        ("Groups created in the console", MAX_CREATED_GROUPS.to_string()),
+        ("Device groups", MAX_CREATED_GROUPS.to_string()),
         (
             "Volumes in a report, and present volumes of a device that have keys",
             MAX_DEVICE_VOLUMES.to_string(),
         ),
         ("Reported but missing keys in a search result", MAX_MISSING_KEYS.to_string()),
         (
-            "Installations that report the id or host name of an imported key before it needs an approval, if any group does",
+            "Devices that report the id or host name of an imported key before it needs an approval, if any group does",
             MAX_IMPORT_CLAIMANTS.to_string(),
         ),
         (
@@ -114,7 +114,7 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ("Key versions that a search shows", MAX_REPLY_KEYS.to_string()),
         ("Devices that a search shows", MAX_REPLY_DEVICES.to_string()),
         ("Former host names of a device", MAX_FORMER_HOST_NAMES.to_string()),
-        ("Withdrawn host names and key ids of an installation", MAX_FORMER_CLAIMS.to_string()),
+        ("Withdrawn host names and key ids of a device", MAX_FORMER_CLAIMS.to_string()),
         ("Serial number", size(MAX_SERIAL_NUMBER_BYTES)),
         ("Items on a page", MAX_PAGE_ITEMS.to_string()),
         ("Open streams on a connection", MAX_CONNECTION_STREAMS.to_string()),
@@ -159,7 +159,6 @@ fn of_identities() -> Vec<(&'static str, String)> {
             "Certificates with which a device can renew",
             format!("the newest, and {MAX_EARLIER_CERTIFICATES} before it"),
         ),
-        ("Enrolments of one device id that are remembered", MAX_REPLACED_ENROLMENTS.to_string()),
         (
             "Agent CAs created by the cluster",
             format!(
@@ -219,9 +218,12 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
         ("Lifetime of an approval", span(&APPROVAL_TTL_MS)),
         ("Groups under dual control", MAX_DUAL_CONTROL_GROUPS.to_string()),
         ("Mass recovery", span(&MASS_RECOVERY_MS)),
-        ("Lifetime of a mass recovery proposal", time(MASS_RECOVERY_PROPOSAL_TTL_MS)),
+        (
+            "Volumes or imported keys of a device that counts as unrestricted",
+            MAX_EXAMINED_KEYS.to_string(),
+        ),
         ("Pending changes", MAX_PENDING_CHANGES.to_string()),
-        ("Delay of a pending change", time(CHANGE_DELAY_MS)),
+        ("Lifetime of a proposal, in days", count(PROPOSAL_TTL_DAYS)),
         ("Credentials of one person", MAX_PERSON_CREDENTIALS.to_string()),
         ("Logins of one erasure", MAX_ERASURE_LOGINS.to_string()),
         ("User, logins and reason of an erasure", size(MAX_ERASURE_REQUEST_BYTES)),
@@ -238,7 +240,7 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
 fn of_users() -> Vec<(&'static str, String)> {
     vec![
         ("Users of a device", MAX_DEVICE_USERS.to_string()),
-        ("Assigned users of an installation", MAX_DEVICE_USERS.to_string()),
+        ("Assigned users of a device", MAX_DEVICE_USERS.to_string()),
         ("Removed users of a device", MAX_REMOVED_USERS.to_string()),
         ("Days for which an active day is recent", RECENT_LOGIN_DAYS.to_string()),
         (
@@ -246,11 +248,14 @@ fn of_users() -> Vec<(&'static str, String)> {
             (MIN_ACTIVE_MS_PER_DAY / 60_000).to_string(),
         ),
         ("Days in which active days are counted", ACTIVITY_WINDOW_DAYS.to_string()),
-        ("Active days of the first primary user", MIN_FIRST_PRIMARY_USER_DAYS.to_string()),
-        ("Active days of a later primary user", MIN_NEXT_PRIMARY_USER_DAYS.to_string()),
+        (
+            "Active days of a primary user who is the only user",
+            MIN_FIRST_PRIMARY_USER_DAYS.to_string(),
+        ),
+        ("Active days of any other primary user", MIN_NEXT_PRIMARY_USER_DAYS.to_string()),
         ("Factor by which a new primary user must lead", MIN_PRIMARY_USER_LEAD.to_string()),
-        ("Days for which the first primary user waits", FIRST_PRIMARY_USER_DELAY_DAYS.to_string()),
-        ("Days for which a later primary user waits", NEXT_PRIMARY_USER_DELAY_DAYS.to_string()),
+        ("Days for which the only user waits", FIRST_PRIMARY_USER_DELAY_DAYS.to_string()),
+        ("Days for which any other primary user waits", NEXT_PRIMARY_USER_DELAY_DAYS.to_string()),
     ]
 }
 
@@ -259,11 +264,11 @@ fn of_retention() -> Vec<(&'static str, String)> {
         ("Shortest retention of audit records, in days", count(MIN_AUDIT_RETENTION_DAYS)),
         ("Waiting period of a deletion, in days", count(DELETION_WAIT_DAYS)),
         (
-            "Days as an administrator before taking part in a deletion",
-            count(MIN_ADMINISTRATOR_DAYS),
+            "Waiting time of an erasure or a shorter retention, in days",
+            count(DESTRUCTION_WAIT_DAYS),
         ),
         ("Scheduled deletions", count(MAX_SCHEDULED_DELETIONS)),
-        ("Keys and installations deleted in one step", MAX_DELETED_RECORDS.to_string()),
+        ("Keys deleted in one step", MAX_DELETED_RECORDS.to_string()),
         ("Audit records in one archive", MAX_ARCHIVED_RECORDS.to_string()),
         ("Scheduled backups whose files are checked", MAX_RECORDED_BACKUPS.to_string()),
     ]
@@ -287,7 +292,7 @@ fn of_compliance() -> Vec<(&'static str, String)> {
         ("Grace period of the compliance policy, in days", MAX_GRACE_DAYS.to_string()),
         ("Added or removed key slots in one change", MAX_CHANGED_KEY_SLOTS.to_string()),
         (
-            "Changes of unlock methods that are mailed, per installation and day",
+            "Changes of unlock methods that are mailed, per device and day",
             MAX_UNLOCK_NOTIFICATIONS_PER_DAY.to_string(),
         ),
         ("Exemptions", count(MAX_EXEMPTIONS)),

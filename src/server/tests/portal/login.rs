@@ -131,7 +131,7 @@ async fn logout_ends_and_audits_a_session_whose_roles_have_expired() {
 #[tokio::test]
 async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
     use holdfast_auth::Operation;
-    use holdfast_state::{CommandBody, ProposeMassRecovery};
+    use holdfast_state::{CommandBody, StartMassRecovery};
 
     use holdfast_core::crypto::testing::days_from_now;
     use holdfast_core::domain::Actor;
@@ -139,7 +139,7 @@ async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
 
     let portal = Portal::start().await;
     let bench = &portal.running.bench;
-    let [root, ada] = ["root", "ada"].map(|name| {
+    let [root] = ["root"].map(|name| {
         let Ok(Actor::Oidc(login)) = format!("oidc/https://idp.example#{name}").parse() else {
             panic!("{name}")
         };
@@ -147,13 +147,10 @@ async fn mass_recovery_banner_is_shown_only_to_users_with_a_role() {
         holdfast_auth::Caller::from_token(login, days_from_now(1), claims, None)
     });
     let reason = holdfast_core::domain::Text::name("reason", "INC-9000".to_owned()).unwrap();
-    let propose = ProposeMassRecovery { duration_ms: 3_600_000, reason };
-    let permit = bench.permit(&root, Operation::ProposeMassRecovery).unwrap();
-    let body = CommandBody::ProposeMassRecovery(propose);
+    let propose = StartMassRecovery { duration_ms: 3_600_000, reason };
+    let permit = bench.permit(&root, Operation::StartMassRecovery).unwrap();
+    let body = CommandBody::StartMassRecovery(propose);
     bench.context.propose(&permit, harness::request(61), body).await.unwrap();
-    let permit = bench.permit(&ada, Operation::ConfirmMassRecovery).unwrap();
-    let body = CommandBody::ConfirmMassRecovery(1);
-    bench.context.propose(&permit, harness::request(62), body).await.unwrap();
     for (who, groups) in [("hugo", DESK), ("eve", &[])] {
         let page = portal.logged_in(who, groups).await.get("/audit").await;
         assert!(page.status == 403 && page.body.contains("Log out"), "{}", page.body);

@@ -41,7 +41,7 @@ fn a_merge_moves_no_self_service_and_undoing_it_always_waits() {
     assert_eq!(offered.iter().map(|key| key.protector).collect::<Vec<_>>(), [protector(2)]);
     assert_pending(&mut rig, unmerge(1));
     assert!(record(&rig, 1).is_replaced_by_merge());
-    wait_for_the_delay(&mut rig);
+    approve_last(&mut rig);
     assert_eq!([record(&rig, 1), record(&rig, 2)], before);
 }
 
@@ -51,10 +51,7 @@ fn a_merge_that_adds_a_lost_device_to_a_group_waits() {
     let old = DeviceId::of_name("pc-1");
     let key = crate::testing::imported(old, 7, 7);
     rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
-    rig.accept(
-        operator(ROOT),
-        CommandBody::AddToGroup { device: old, group: group_name("paris"), installation: None },
-    );
+    rig.accept(operator(ROOT), CommandBody::AddToGroup { device: old, group: group_name("paris") });
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     rig.accept(operator(ROOT), mark(1, Transition::MarkLost));
     assert_pending(&mut rig, CommandBody::MergeDevice { old, new: device(1), automatic: false });

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use AuditCode::{
-    PrimaryUserAnnounced, PrimaryUserBegan, PrimaryUserEnded, PrimaryUserEnding,
+    PrimaryUserAnnounced, PrimaryUserBegan, PrimaryUserEnded, PrimaryUserEnding, PrimaryUserNotice,
     PrimaryUserWithdrawn,
 };
 
@@ -75,13 +75,13 @@ impl Laptop {
     }
 
     fn days(&self, account: &str) -> u32 {
-        let all = query::installations(self.rig.store(), device(1), &[], &[], at(self.rig.now));
-        let mut users = all.unwrap().unwrap().remove(0).users.into_iter();
+        let all = query::device_users(self.rig.store(), device(1), &[], &[], at(self.rig.now));
+        let mut users = all.unwrap().unwrap().into_iter();
         users.find(|one| one.entry.user.to_string() == account).unwrap().active_days
     }
 
     fn pending(&self) -> Vec<query::PrimaryUserChange> {
-        query::primary_user_changes(self.rig.store(), device(1)).unwrap()
+        Vec::from_iter(query::primary_user_change(self.rig.store(), device(1)).unwrap())
     }
 
     fn is_rotation_due(&self) -> bool {
@@ -94,9 +94,8 @@ impl Laptop {
 }
 
 #[test]
-fn first_user_needs_three_days_and_one_of_delay_and_gets_the_existing_key() {
+fn only_user_needs_three_days_and_one_of_delay_and_gets_the_existing_key() {
     let mut laptop = Laptop::new();
-    laptop.work(1, &["CORP\\tech"]);
     laptop.work(2, &[IVAN]);
     laptop.expect(&[]);
     laptop.work(1, &[IVAN]);
@@ -119,7 +118,33 @@ fn shared_device_without_a_clear_lead_has_no_primary_user() {
     laptop.work(9, &[EVE]);
     laptop.expect(&[]);
     laptop.work(1, &[EVE]);
-    laptop.expect(&[(PrimaryUserAnnounced, EVE)]);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
+}
+
+#[test]
+fn first_primary_user_gets_the_longer_rule_if_the_device_knows_another_user() {
+    let mut laptop = Laptop::new();
+    laptop.claim(IVAN, 0);
+    laptop.work(9, &[EVE]);
+    laptop.expect(&[]);
+    laptop.work(7, &[EVE]);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
+    laptop.work(1, &[EVE]);
+    laptop.expect(&[(PrimaryUserBegan, EVE)]);
+    assert!(laptop.is_rotation_due() && laptop.keys(EVE).is_empty());
+    laptop.rig.escrow(escrow_of(1, 1, 2, 1, 2));
+    assert_eq!(laptop.keys(EVE), [protector(2)]);
+}
+
+#[test]
+fn login_of_another_user_withdraws_an_announcement_under_the_shorter_rule() {
+    let mut laptop = Laptop::new();
+    laptop.pass(12 * DAY_MS);
+    laptop.claim(EVE, 12);
+    laptop.claim(IVAN, 0);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserWithdrawn, EVE)]);
+    laptop.work(7, &[EVE]);
+    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserNotice, IVAN)]);
 }
 
 #[test]
@@ -142,11 +167,8 @@ fn replacement_is_announced_and_delayed_and_gives_only_the_rotated_key() {
     laptop.work(1, &[EVE]);
     laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserEnding, IVAN)]);
     let (user, replaced) = (user("eve"), Some(user("ivan")));
-    let (installation, due_at) = (installation(), at(laptop.rig.now + 7 * DAY_MS));
-    assert_eq!(
-        laptop.pending(),
-        [query::PrimaryUserChange { installation, user, replaced, due_at }]
-    );
+    let due_at = at(laptop.rig.now + 7 * DAY_MS);
+    assert_eq!(laptop.pending(), [query::PrimaryUserChange { user, replaced, due_at }]);
     laptop.work(6, &[EVE]);
     assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![protector(1)], vec![]]);
     assert!(!laptop.is_rotation_due());
@@ -205,24 +227,6 @@ fn wrong_clock_of_the_servers_adds_no_day_and_shortens_no_delay() {
     }
     laptop.expect(&[(PrimaryUserAnnounced, IVAN)]);
     assert_eq!((laptop.days(IVAN), laptop.keys(IVAN)), (3, vec![]));
-}
-
-#[test]
-fn another_installation_changes_neither_the_primary_user_nor_the_key() {
-    let mut laptop = Laptop::of_ivan();
-    for day in 1..=30 {
-        laptop.pass(DAY_MS);
-        let configured = if day == 30 { vec!["CORP\\olga"] } else { vec![] };
-        let body = report_with(1, &configured, vec![login(EVE, 1, day)]);
-        laptop.rig.send_with(agent(1), issued_certificate(9), day.into(), body).outcome.unwrap();
-        // The first report of an installation on the same disk rotates the key.
-        if day == 1 {
-            laptop.rig.escrow(escrow_of(1, 1, 2, 1, 2));
-        }
-    }
-    laptop.expect(&[(PrimaryUserAnnounced, EVE), (PrimaryUserBegan, EVE)]);
-    assert!(!laptop.is_rotation_due());
-    assert_eq!([laptop.keys(IVAN), laptop.keys(EVE)], [vec![protector(2), protector(1)], vec![]]);
 }
 
 #[test]

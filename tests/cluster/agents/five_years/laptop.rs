@@ -18,7 +18,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 use uuid::Uuid;
 
-use crate::agents::shared_id::FAKE_IDS_SCRIPT;
+use crate::agents::firmware::FAKE_IDS_SCRIPT;
 use crate::certificates::enrolment::Fleet;
 use crate::support::harness::{
     CommandOutput, FAKETIME, Harness, WAIT_TIMEOUT, operator, set_clock, write_file,
@@ -44,7 +44,7 @@ const SELF_SERVICE_NODE: u64 = 1;
 
 pub(super) struct Laptop {
     pub(super) machine: Machine,
-    /// The device id, which is the UUID of the current mainboard.
+    /// The device id of the last enrolment.
     pub(super) id: String,
     second_administrator: IssuedPaths,
     provider: TestProvider,
@@ -112,17 +112,28 @@ impl Laptop {
         set_clock(&self.machine.dir.join("date"), &self.offset());
     }
 
-    /// Lets days pass while the laptop runs with its open session, and reports on each of them.
+    /// Lets days pass while the laptop runs. On each, its user logs in and works for 20 minutes.
     pub(super) async fn work(&mut self, days: u64) {
         for _ in 0..days {
             self.set_day(self.day + 1);
-            self.machine.run(&["report"], "").await.assert_code(0);
+            // The session must not span midnight.
+            let earlier_s = if (self.now_s() + 600) % 86_400 < 2400 { 3600 } else { 0 };
+            let file = self.machine.dir.join("sessions/2");
+            let session = std::fs::read_to_string(&file).unwrap();
+            let (fields, _) = session.split_once("REALTIME=").unwrap();
+            let started = (self.now_s() - earlier_s - 1200) * 1_000_000;
+            for ago_s in [earlier_s + 1200, earlier_s] {
+                let offset = format!("+{}", self.day * 86_400 - ago_s);
+                set_clock(&self.machine.dir.join("date"), &offset);
+                write_file(&file, format!("{fields}REALTIME={started}\n").as_bytes());
+                self.machine.run(&["report"], "").await.assert_code(0);
+            }
         }
+        self.set_day(self.day);
     }
 
-    pub(super) fn install_mainboard(&mut self, serial_number: &str) {
-        self.id = Uuid::new_v4().to_string();
-        write_file(&self.machine.dir.join("product_uuid"), self.id.as_bytes());
+    pub(super) fn install_mainboard(&self, serial_number: &str) {
+        write_file(&self.machine.dir.join("product_uuid"), Uuid::new_v4().to_string().as_bytes());
         write_file(&self.machine.dir.join("product_serial"), serial_number.as_bytes());
     }
 
@@ -159,12 +170,14 @@ impl Laptop {
         command
     }
 
-    pub(super) async fn enrol(&self, group: &str) {
+    pub(super) async fn enrol(&mut self, group: &str) {
         let token = self.file(&format!("token-{}", self.day));
+        self.admin(&format!("device group create {group}")).await.assert_code(0);
         let create = format!("token create --group {group} --count 1 --out {token}");
         self.admin(&create).await.assert_code(0);
         let (harness, enrol) = (self.harness(), ["enrol", &token]);
         harness.run_as(&mut self.agent_command(), &harness.agent, &enrol, "").await.assert_code(0);
+        self.id = self.machine.device().to_string();
     }
 
     pub(super) async fn boot(&mut self) {
