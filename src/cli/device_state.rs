@@ -132,6 +132,9 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
         _ => (client.lift_hold(id, reason).await, Change::HoldLifted),
     };
     changed?;
+    if matches!(change, Change::Lost | Change::HoldPlaced) {
+        named::warn_of_earlier_records(context, &client, id).await;
+    }
     context.printer.print(&ChangeView { device_id: id.to_string(), change })?;
     Ok(Exit::Ok)
 }

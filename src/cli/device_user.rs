@@ -55,6 +55,7 @@ pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> Comman
                 true => client.assign_user(device, &args.user).await?,
                 false => {
                     let done = client.remove_user(device, &args.user).await?;
+                    named::warn_of_earlier_records(context, &client, device).await;
                     replaced_changes = done.replaced_changes;
                     done.changed
                 }

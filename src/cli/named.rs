@@ -5,7 +5,7 @@ use std::str::FromStr as _;
 
 use holdfast_client::console::{CliError, Exit};
 use holdfast_client::people::PersonName;
-use holdfast_client::views::DeviceMatchView;
+use holdfast_client::views::{DeviceMatchView, earlier_records_warning};
 use holdfast_client::{Client, ClientError};
 use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm};
 use holdfast_proto::v1;
@@ -72,6 +72,19 @@ impl NamedDevice {
         }
         let id = found.device_id.parse::<DeviceId>();
         Ok((id.map_err(|error| ClientError::BadResponse(error.to_string()))?, found.matches))
+    }
+}
+
+/// Names on standard error the earlier records that a new restriction of a device does not cover.
+pub(crate) async fn warn_of_earlier_records(context: &Context, client: &Client, device: DeviceId) {
+    let warning = match client.device(device, false).await {
+        Ok(found) => found.links.as_ref().and_then(earlier_records_warning),
+        Err(error) => Some(format!(
+            "the change was applied, but the machine's earlier records could not be read: {error}"
+        )),
+    };
+    if let Some(warning) = warning {
+        context.printer.progress(warning);
     }
 }
 

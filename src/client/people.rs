@@ -76,14 +76,6 @@ pub fn named_identity(name: &str, identity: &str) -> String {
     if name.is_empty() { identity.to_owned() } else { format!("{name} <{identity}>") }
 }
 
-/// Returns the grantees under which the person of `credential` has `role`: first the person's own
-/// credentials, and then the groups.
-pub fn sources_of_role(credential: &v1::Credential, role: v1::Role) -> (Vec<&str>, Vec<&str>) {
-    let of_role = credential.grants.iter().filter(|grant| grant.role() == role);
-    let grantees = of_role.map(|grant| grant.grantee.as_str());
-    grantees.partition(|grantee| !matches!(grantee.parse(), Ok(Grantee::Group(_))))
-}
-
 impl Client {
     /// Grants the holder of a certificate a role for all devices. Returns whether the grant changed.
     pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {

@@ -35,6 +35,7 @@ pub use dry_run::{DryRunView, dry_run};
 pub use key_status::MissingKeyView;
 use key_status::status_in_words;
 pub use links::LinksView;
+pub use links::earlier_records_warning;
 pub use mark::MarkView;
 pub use people::{CredentialView, GrantView, PeopleView};
 pub use report::{ReportView, cell_text, compliance_counts, describe_freshness, report_heading};

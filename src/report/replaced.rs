@@ -13,6 +13,7 @@ use super::fleet::{Fleet, is_in};
 use super::idle::{at_idle_priority, yield_periodically};
 use super::kinds::line;
 use super::row::{Entry, hash_of};
+use super::search::contains;
 use super::selection::Filter;
 
 /// The id of each probably replaced device, with that of the newest device of the same machine.
@@ -26,7 +27,10 @@ fn identifiers(row: Entry<'_>) -> impl Iterator<Item = NonZeroU64> {
         [None, None] => [of_text(row.host_name()), None],
         hardware => hardware,
     };
-    hashes.into_iter().flatten()
+    // Windows beside Linux is more probably dual boot than a reinstallation.
+    let is_windows =
+        row.attributes().is_some_and(|own| contains(own.operating_system.as_str(), "windows"));
+    hashes.into_iter().flatten().map(move |hash| hash_of(&(hash, is_windows)))
 }
 
 impl Fleet {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
-use holdfast_client::people::{PersonName, credential_text, sources_of_role};
+use holdfast_client::people::{PersonName, credential_text};
 use holdfast_client::views::{ChangedView, PeopleView};
 use holdfast_client::{Client, wire};
 use holdfast_core::domain::{Actor, DeviceScope, Grantee, GroupName, Role};
@@ -120,12 +120,11 @@ impl Show for RoleChangeView {
     }
 }
 
-/// The grantees that a name stands for with respect to one role.
+/// The grantee that a name stands for with respect to one role.
 struct Target {
     /// How the output names the person or the group.
     shown: String,
-    /// The person's credentials that have the role or, if none has, the named one; or the group.
-    grantees: Vec<Grantee>,
+    grantee: Grantee,
     /// What the person also has the role through, as notes for the output.
     notes: Vec<String>,
 }
@@ -133,22 +132,22 @@ struct Target {
 impl GrantArgs {
     async fn target(&self, client: &Client) -> Result<Target, CliError> {
         if self.name.starts_with(Grantee::GROUP_PREFIX) {
-            let grantees = vec![self.name.parse()?];
-            return Ok(Target { shown: self.name.clone(), grantees, notes: Vec::new() });
+            let grantee = self.name.parse()?;
+            return Ok(Target { shown: self.name.clone(), grantee, notes: Vec::new() });
         }
         let credential = client.credential(PersonName(&self.name)).await?;
-        let (mut own, groups) = sources_of_role(&credential, wire::role(self.role));
-        if own.is_empty() {
-            own.push(&credential.identity);
-        }
+        let of_role = credential.grants.iter().filter(|one| one.role() == wire::role(self.role));
+        let groups = of_role
+            .map(|one| &one.grantee)
+            .filter(|grantee| matches!(grantee.parse(), Ok(Grantee::Group(_))));
         let shown = match credential.identity.parse() {
             Ok(Actor::Operator(name)) => name.to_string(),
             _ => credential_text(&credential),
         };
         let note = |group| format!("BUT at the last login, {shown} had this role through {group}");
         Ok(Target {
-            grantees: own.into_iter().map(str::parse).collect::<Result<_, _>>()?,
-            notes: groups.into_iter().map(note).collect(),
+            grantee: credential.identity.parse()?,
+            notes: groups.map(note).collect(),
             shown,
         })
     }
@@ -159,19 +158,12 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
     match command {
         GrantCommand::Grant(args) => context.printer.print(&grant(&client, args).await?)?,
         GrantCommand::Revoke(args) => {
-            let Target { shown, grantees, mut notes } = args.target(&client).await?;
+            let Target { shown, grantee, mut notes } = args.target(&client).await?;
             // A script that removes a person must not see success while the role remains.
             let keeps_role = !notes.is_empty();
-            let mut changed = false;
-            for grantee in &grantees {
-                let done = client.revoke(grantee, args.role).await?;
-                changed |= done.changed;
-                notes.extend(
-                    done.replaced_changes
-                        .iter()
-                        .map(|id| format!("this replaces pending change {id}")),
-                );
-            }
+            let done = client.revoke(&grantee, args.role).await?;
+            let (changed, replaced) = (done.changed, done.replaced_changes.iter());
+            notes.extend(replaced.map(|id| format!("this replaces pending change {id}")));
             let what = format!("role {} revoked from {shown}", args.role);
             let changed = ChangedView { what, changed };
             context.printer.print(&RoleChangeView { changed, notes })?;
@@ -201,11 +193,8 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
 async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliError> {
     let (role, reach) = (args.grant.role, DeviceScope::of(args.groups)?);
     reach.check(role)?;
-    let Target { shown, grantees, notes } = args.grant.target(client).await?;
-    let mut changed = false;
-    for grantee in &grantees {
-        changed |= client.grant_for(grantee, role, &reach).await?.changed;
-    }
+    let Target { shown, grantee, notes } = args.grant.target(client).await?;
+    let changed = client.grant_for(&grantee, role, &reach).await?.changed;
     let what = format!("{shown} has the role {role} for {reach}");
     Ok(RoleChangeView { changed: ChangedView { what, changed }, notes })
 }

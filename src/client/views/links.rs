@@ -5,6 +5,20 @@ use std::fmt;
 use holdfast_proto::v1;
 use serde::Serialize;
 
+/// Returns a warning if a device has earlier records that are not merged with it. Restrictions pass
+/// only from earlier to later records, so a mark or a removal does not cover their keys.
+pub fn earlier_records_warning(links: &v1::DeviceLinks) -> Option<String> {
+    let earlier =
+        links.restricted_by.iter().filter(|one| !one.volume_id.is_empty() && !one.volume_only);
+    let named =
+        earlier.filter_map(|one| one.device.as_ref()).filter(|one| !one.device_id.is_empty());
+    let names: Vec<_> = named.map(|one| format!("{} ({})", one.host_name, one.device_id)).collect();
+    (!names.is_empty()).then(|| format!(
+        "This does not cover the keys of the machine's earlier records, which may still open its drives: {}. Repeat it for each, or merge them into this device.",
+        names.join(", ")
+    ))
+}
+
 /// Another device. Both fields are empty if it is outside the caller's scope or was deleted.
 #[derive(Debug, Clone, Default, Serialize)]
 struct LinkedDeviceView {

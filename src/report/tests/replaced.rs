@@ -8,7 +8,12 @@ use crate::Fleet;
 fn report(rig: &mut Rig, d: u8, serial_number: &str) {
     rig.now += 1;
     let (host_name, serial_number) = (name("debian"), name(serial_number));
-    let report = ReportCompliance { host_name, serial_number, ..report_of(d, Vec::new()) };
+    let report = ReportCompliance {
+        host_name,
+        serial_number,
+        operating_system: name("Debian"),
+        ..report_of(d, Vec::new())
+    };
     rig.accept(agent(d), CommandBody::ReportCompliance(report));
 }
 
@@ -24,6 +29,10 @@ fn device_is_listed_while_it_is_silent_and_its_successor_is_in_scope() {
     for (d, serial_number) in [(1, "A"), (2, "A"), (3, "B"), (4, "a")] {
         report(&mut rig, d, serial_number);
     }
+    rig.now += 1;
+    let (serial_number, operating_system) = (name("B"), name("Microsoft Windows 11"));
+    let windows = ReportCompliance { serial_number, operating_system, ..report_of(5, Vec::new()) };
+    rig.accept(agent(5), CommandBody::ReportCompliance(windows));
     assert_replaced(&rig, &[], &[(1, 4), (2, 4)]);
     rig.accept(operator(ROOT), add_to_group(1, "lab"));
     assert_replaced(&rig, &["lab"], &[]);

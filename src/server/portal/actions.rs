@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use holdfast_auth::Operation;
 use holdfast_client::ErrorReason;
 use holdfast_client::setup_file::SetupFile;
-use holdfast_client::views::DeviceView;
+use holdfast_client::views::{DeviceView, earlier_records_warning};
 use holdfast_core::domain::FieldError;
 use holdfast_proto::v1;
 use http::StatusCode;
@@ -110,13 +110,23 @@ impl<'a> Request<'a> {
         page: &mut Page,
         errors: &[(String, Failure)],
     ) -> Result<(), Failure> {
+        let is_restriction = matches!(
+            self.action.operation,
+            Operation::MarkDeviceLost | Operation::PlaceHold | Operation::RemoveUser
+        );
         let named = Some(self.values.text("device_id")).filter(|id| !id.is_empty());
         let mut rows = Vec::new();
         for device_id in self.devices.iter().cloned().chain(named) {
             // The names only inform the user, and the action itself is checked by a quorum.
             let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: true };
             let device = match self.portal.call(self.person, request).await {
-                Ok(found) => DeviceView::from(found.device.unwrap_or_default()),
+                Ok(found) => {
+                    let links = found.links.as_ref().filter(|_| is_restriction);
+                    if let Some(warning) = links.and_then(earlier_records_warning) {
+                        page.notice(Tone::Warning, warning);
+                    }
+                    DeviceView::from(found.device.unwrap_or_default())
+                }
                 Err(status) if status.code() == tonic::Code::NotFound => {
                     rows.push(Row::new([
                         Cell::code(device_id),

@@ -46,7 +46,7 @@ const TITLES: [(Report, &str, &str); 10] = [
     (
         Report::ReplacedDevices,
         "Probably replaced devices",
-        "Devices that have been silent since the same machine enrolled again, as after a reinstallation. The other system of a dual-boot machine is listed until it next reports.",
+        "Devices that have been silent since the same machine enrolled again, as after a reinstallation. The match rests on what the devices report, so check the list.",
     ),
     (Report::SilentDevices, "Silent devices", "How long each device has not reported."),
     (

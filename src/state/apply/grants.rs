@@ -2,20 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, Detail, DeviceScope, Grantee, Right, Role};
+use holdfast_core::domain::{
+    Actor, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Right, Role,
+};
 
-use super::audit_fields::AuditFields;
+use super::audit_fields::{self, AuditFields};
 use super::{Batch, Context, RuleResult};
 use crate::query::{credentials_from, grants_from};
 use crate::records::Grant;
 use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
 
-/// Returns the audit fields of a grant or a revocation, with the scope of the grant that it ends.
-fn audit_fields(context: &Context<'_>, old: Option<&Grant>) -> AuditFields {
-    let fields = context.command.body.audit_fields();
-    let Some(Grant { reach, .. }) = old else { return fields };
-    let details = fields.details.with_all(Detail::OldGroups, reach.groups());
-    details.with_flag(Detail::OldAllDevices, !reach.is_limited()).into()
+/// Returns the audit details of the scope that a grant or a revocation ends.
+fn with_old_scope(details: AuditDetails, old: &DeviceScope) -> AuditDetails {
+    details
+        .with_all(Detail::OldGroups, old.groups())
+        .with_flag(Detail::OldAllDevices, !old.is_limited())
 }
 
 impl<S: Store> Batch<'_, S> {
@@ -30,16 +31,68 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
-        let key = codec::grant_key(grantee, role);
-        let known: Option<Grant> = self.txn.record(Table::Grants, &key)?;
-        let changed = known.as_ref().is_none_or(|known| known.reach != *scope);
+        let known = self.grants_of_person(grantee, role)?;
+        let changed = known.is_empty() || known.iter().any(|one| one.reach != *scope);
         if changed {
             if let Some(held) = self.hold_if_required(context)? {
                 return Ok(held);
             }
-            self.put_grant(context, grantee, role, scope)?;
+            for own in
+                known.iter().map(|one| &one.grantee).chain(known.is_empty().then_some(grantee))
+            {
+                self.put_grant(context, own, role, scope)?;
+            }
         }
-        self.finish_change_with(context, changed, audit_fields(context, known.as_ref()))
+        self.finish_grants(context, changed, &known, scope)
+    }
+
+    /// Returns a provider's group, or all credentials of the grantee's person.
+    pub(super) fn grantees_of_person(&self, grantee: &Grantee) -> Result<Vec<Grantee>, StoreError> {
+        let Some(credential) = grantee.credential() else { return Ok(vec![grantee.clone()]) };
+        Ok(credentials_from(&self.txn, &credential)?.iter().filter_map(Grantee::of).collect())
+    }
+
+    /// Returns the grants of a role to any credential of a person. The person has their union, so
+    /// a command must change them all.
+    fn grants_of_person(
+        &mut self,
+        grantee: &Grantee,
+        role: Role,
+    ) -> Result<Vec<Grant>, StoreError> {
+        let mut found = Vec::new();
+        for own in self.grantees_of_person(grantee)? {
+            found.extend(self.txn.record::<Grant>(Table::Grants, &codec::grant_key(&own, role))?);
+        }
+        Ok(found)
+    }
+
+    /// Finishes a grant or a revocation, with an audit record for each of the `old` grants.
+    fn finish_grants(
+        &mut self,
+        context: &Context<'_>,
+        changed: bool,
+        old: &[Grant],
+        scope: &DeviceScope,
+    ) -> RuleResult<Accepted> {
+        let Some((last, others)) = old.split_last() else {
+            return self.finish_change(context, changed);
+        };
+        let fields = |old: &Grant| {
+            let details = audit_fields::grant(&old.grantee, old.role);
+            AuditFields::from(with_old_scope(
+                details.with_all(Detail::Groups, scope.groups()),
+                &old.reach,
+            ))
+        };
+        for one in others {
+            self.record(
+                context,
+                context.command.body.audit_action(),
+                AuditOutcome::Ok,
+                fields(one),
+            );
+        }
+        self.finish_change_with(context, changed, fields(last))
     }
 
     /// Writes a grant in the name of the command's actor, without any check.
@@ -71,16 +124,17 @@ impl<S: Store> Batch<'_, S> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
-        let key = codec::grant_key(grantee, role);
-        let known: Option<Grant> = self.txn.record(Table::Grants, &key)?;
-        let changed = known.is_some();
-        if changed {
-            if let (Grantee::Operator(name), Role::Administrator) = (grantee, role) {
-                self.check_lockout(context, &[Actor::Operator(name.clone())].into())?;
-            }
-            self.txn.remove(Table::Grants, &key)?;
+        let known = self.grants_of_person(grantee, role)?;
+        let credentials = known.iter().filter_map(|one| one.grantee.credential());
+        let certificates: BTreeSet<_> =
+            credentials.filter(|one| matches!(one, Actor::Operator(_))).collect();
+        if role == Role::Administrator && !certificates.is_empty() {
+            self.check_lockout(context, &certificates)?;
         }
-        self.finish_change_with(context, changed, audit_fields(context, known.as_ref()))
+        for one in &known {
+            self.txn.remove(Table::Grants, &codec::grant_key(&one.grantee, role))?;
+        }
+        self.finish_grants(context, !known.is_empty(), &known, &DeviceScope::ALL)
     }
 
     /// Checks that an administrator with a certificate remains if the credentials `removed` lose

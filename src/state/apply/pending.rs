@@ -185,6 +185,15 @@ impl<S: Store> Batch<'_, S> {
 
     fn void_replaced_changes(&mut self, context: &Context<'_>) -> Result<Vec<u64>, StoreError> {
         let new = &context.command.body;
+        if let CommandBody::Grant { grantee, role, .. } | CommandBody::Revoke { grantee, role } =
+            new
+        {
+            let person = self.grantees_of_person(grantee)?;
+            return self.void_changes(context, AuditCode::Superseded, |old| {
+                matches!(&old.body, CommandBody::Grant { grantee, role: proposed, .. }
+                    if proposed == role && person.contains(grantee))
+            });
+        }
         self.void_changes(context, AuditCode::Superseded, |old| replaces(new, &old.body))
     }
 
@@ -296,10 +305,6 @@ fn replaces(new: &CommandBody, old: &CommandBody) -> bool {
         (LinkCredentials { credentials: new }, LinkCredentials { credentials: old }) => {
             !new.is_disjoint(old)
         }
-        (
-            Grant { grantee, role, .. } | Revoke { grantee, role },
-            Grant { grantee: old_grantee, role: old_role, .. },
-        ) => (grantee, role) == (old_grantee, old_role),
         (ChangeDeviceState(new), ChangeDeviceState(old)) => {
             (new.device, new.transition) == (old.device, old.transition)
         }

@@ -47,10 +47,10 @@ impl ActiveDays {
 /// A step in a change of the primary user, and the user whom it concerns.
 pub(crate) type PrimaryUserEvent = (AuditCode, User);
 
-/// Returns the delay of a change of the primary user, in milliseconds. `is_shared` is true if the
+/// Returns the delay of a change of the primary user, in milliseconds. `has_others` is true if the
 /// device knows another user.
-pub(super) fn delay_ms(is_shared: bool) -> u64 {
-    let days = match is_shared {
+pub(super) fn delay_ms(has_others: bool) -> u64 {
+    let days = match has_others {
         true => limits::NEXT_PRIMARY_USER_DELAY_DAYS,
         false => limits::FIRST_PRIMARY_USER_DELAY_DAYS,
     };
@@ -59,8 +59,8 @@ pub(super) fn delay_ms(is_shared: bool) -> u64 {
 
 /// Returns true if a user with `days` active days qualifies as the primary user, when the most
 /// active other user has `other_days`.
-pub(super) const fn qualifies(days: u32, other_days: u32, is_shared: bool) -> bool {
-    let minimum = match is_shared {
+pub(super) const fn qualifies(days: u32, other_days: u32, has_others: bool) -> bool {
+    let minimum = match has_others {
         true => limits::MIN_NEXT_PRIMARY_USER_DAYS,
         false => limits::MIN_FIRST_PRIMARY_USER_DAYS,
     };

@@ -162,22 +162,22 @@ impl DeviceUsers {
             users.with_self_service(input.who, input.now).map(|one| one.user.clone()).collect()
         };
         let before = entitled(self);
-        let was_shared = self.is_shared(input);
+        let had_others = self.has_others(input);
         let active = self.merge(input);
-        let is_shared = self.is_shared(input);
+        let has_others = self.has_others(input);
         self.mark_removed(input.removals, input.domains);
         let mut events = Vec::new();
         // An announcement under the shorter rule has notified nobody.
-        for entry in self.entries.iter_mut().filter(|_| is_shared && !was_shared) {
+        for entry in self.entries.iter_mut().filter(|_| has_others && !had_others) {
             if entry.primary_due_ms.take().is_some() {
                 events.push((AuditCode::PrimaryUserWithdrawn, entry.user.clone()));
             }
         }
-        events.extend(self.advance_primary_user(&active, is_shared, input));
+        events.extend(self.advance_primary_user(&active, has_others, input));
         self.evict(input.today());
         let has_event = |code: AuditCode| events.iter().any(|(event, _)| *event == code);
         let gets_existing_keys =
-            is_first_report || !is_shared && has_event(AuditCode::PrimaryUserBegan);
+            is_first_report || !has_others && has_event(AuditCode::PrimaryUserBegan);
         let mut needs_rotation = has_event(AuditCode::PrimaryUserEnded);
         for user in entitled(self) {
             self.has_had_self_service = true;
@@ -191,7 +191,7 @@ impl DeviceUsers {
 
     /// Returns true if a new primary user would not be the only person that the device knows. A
     /// user who was removed or erased, or who has had self-service, still counts.
-    fn is_shared(&self, input: &ReportInput<'_>) -> bool {
+    fn has_others(&self, input: &ReportInput<'_>) -> bool {
         let mut entries = self.entries.iter();
         let first = entries.next().map(|entry| &entry.user);
         first.is_some_and(|first| entries.any(|entry| !entry.is_named(first, input.domains)))
@@ -241,17 +241,17 @@ impl DeviceUsers {
     fn advance_primary_user(
         &mut self,
         active: &[User],
-        is_shared: bool,
+        has_others: bool,
         input: &ReportInput<'_>,
     ) -> Vec<PrimaryUserEvent> {
-        let successor = self.successor(input.today(), is_shared).map(|entry| entry.user.clone());
+        let successor = self.successor(input.today(), has_others).map(|entry| entry.user.clone());
         let primary = self.primary().map(|entry| entry.user.clone());
         let mut events = Vec::new();
         for entry in &mut self.entries {
             let is_successor = successor.as_ref() == Some(&entry.user);
             let (own, replaced) = match entry.primary_due_ms {
                 None if is_successor && active.contains(&entry.user) => {
-                    let delay_ms = delay_ms(is_shared);
+                    let delay_ms = delay_ms(has_others);
                     entry.primary_due_ms = Some(input.verified_ms.saturating_add(delay_ms));
                     (AuditCode::PrimaryUserAnnounced, Some(AuditCode::PrimaryUserEnding))
                 }
@@ -281,12 +281,12 @@ impl DeviceUsers {
 
     /// Returns the user who qualifies as the next primary user. The days of removed users count
     /// against the others, so that an administrator cannot gain the lead by a removal.
-    fn successor(&self, today: u64, is_shared: bool) -> Option<&DeviceUser> {
+    fn successor(&self, today: u64, has_others: bool) -> Option<&DeviceUser> {
         let days = |entry: &DeviceUser| entry.active_days.count(today);
         let leader = self.entries.iter().max_by_key(|entry| days(entry))?;
         let others = self.entries.iter().filter(|entry| entry.user != leader.user);
         let other_days = others.map(days).max().unwrap_or(0);
-        let is_qualified = qualifies(days(leader), other_days, is_shared);
+        let is_qualified = qualifies(days(leader), other_days, has_others);
         (is_qualified && self.may_become_primary(leader)).then_some(leader)
     }
 

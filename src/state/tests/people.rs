@@ -259,3 +259,19 @@ fn the_second_administrator_of_the_set_up_is_another_person_who_has_logged_in() 
     rig.enact(edit("oidc.issuer=https://other.example"));
     assert!(!is_done(&rig) && !progress(&rig).login.is_done, "logins of the former provider");
 }
+
+#[test]
+fn grant_and_revocation_cover_all_credentials_of_a_person() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), grant("twin", Role::HelpDesk));
+    rig.accept(operator(ROOT), link(&[HUGO, "twin", "third"].map(operator)));
+    let scope = |rig: &Rig| {
+        let grants = query::granted(rig.store(), &operator(HUGO), &Default::default()).unwrap();
+        grants.scope_of(Role::HelpDesk).cloned()
+    };
+    let before = rig.last_audit().sequence;
+    rig.accept(operator(ROOT), grant_for("third", Role::HelpDesk, &["lab"]));
+    assert_eq!(scope(&rig), Some(reach(&["lab"])));
+    rig.accept(operator(ROOT), revoke("third", Role::HelpDesk));
+    assert_eq!((scope(&rig), rig.last_audit().sequence), (None, before + 4));
+}

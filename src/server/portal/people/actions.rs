@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 
 use holdfast_auth::Operation;
-use holdfast_client::ErrorReason;
 use holdfast_client::views::role;
 use holdfast_core::domain::{Actor, FieldError, Grantee};
-use holdfast_core::runtime::random_uuid;
 use holdfast_proto::v1;
 
 use super::names::{Candidate, is_identity};
@@ -21,44 +19,22 @@ fn is_ambiguous(found: &[Candidate]) -> bool {
 
 impl Call<'_> {
     pub(in crate::portal) async fn grant_role(&self) -> Result<bool, Failure> {
-        let (chosen, role) = (self.chosen("grantee").await?, self.role()?);
-        // The new scope replaces that of each earlier grant, under whichever credential.
-        let earlier = self.own_grants(&chosen).await?.into_iter().filter(|one| one.role == role);
-        let mut grantees: Vec<_> = earlier.map(|one| one.grantee).collect();
-        grantees.extend(grantees.is_empty().then_some(chosen.identity));
-        let (mut request_id, mut changed, mut pending) = (self.request_id.clone(), false, None);
-        for grantee in grantees {
-            let groups = self.form.list("groups");
-            let request = v1::GrantRoleRequest { request_id, grantee, role, groups };
-            match self.portal.call(self.person, request).await.map_err(Failure::from) {
-                Err(held) if held.has_reason(ErrorReason::ChangePending) => pending = Some(held),
-                result => changed |= result?.changed,
-            }
-            request_id = random_uuid().to_string();
-        }
-        pending.map_or(Ok(changed), Err)
+        let (grantee, role) = (self.chosen("grantee").await?.identity, self.role()?);
+        let (request_id, groups) = (self.request_id.clone(), self.form.list("groups"));
+        let request = v1::GrantRoleRequest { request_id, grantee, role, groups };
+        Ok(self.portal.call(self.person, request).await?.changed)
     }
 
-    /// Revokes a role from each credential of the person that has it.
     pub(in crate::portal) async fn revoke_role(&self) -> Result<Outcome, Failure> {
-        let (chosen, role) = (self.chosen("grantee").await?, self.role()?);
-        let mut grants = self.own_grants(&chosen).await?;
-        grants.retain(|grant| grant.role == role);
-        if grants.is_empty() {
+        let (grantee, role) = (self.chosen("grantee").await?.identity, self.role()?);
+        let request = v1::RevokeRoleRequest { request_id: self.request_id.clone(), grantee, role };
+        let done = self.portal.call(self.person, request).await?;
+        if !done.changed && done.replaced_changes.is_empty() {
             let what = "is not granted under this name; a role that comes from a group ends when \
                         the person leaves the group or is denied";
             return Err(FieldError::new("role", what).into());
         }
-        let mut outcome = Outcome::Changed(true);
-        for v1::Grant { grantee, .. } in grants {
-            // One request id cannot serve several calls, and a revocation is idempotent.
-            let request_id = random_uuid().to_string();
-            let request = v1::RevokeRoleRequest { request_id, grantee, role };
-            if !self.portal.call(self.person, request).await?.replaced_changes.is_empty() {
-                outcome = Outcome::Replaced;
-            }
-        }
-        Ok(outcome)
+        Ok(if done.replaced_changes.is_empty() { true.into() } else { Outcome::Replaced })
     }
 
     pub(in crate::portal) async fn link_credentials(&self) -> Result<bool, Failure> {
