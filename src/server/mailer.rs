@@ -149,6 +149,13 @@ impl Mailer {
     ) -> Result<Vec<Mail>, ServiceError> {
         let addresses = people.iter().map(|person| self.addresses.of_person(context, person));
         let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
+        if !people.is_empty() && addresses.iter().all(Option::is_none) {
+            tracing::warn!(
+                subject,
+                event = "mail.no_address",
+                "no recipient of a mail has a known address: nobody is notified; see \"Who gets mail\" in the inbox"
+            );
+        }
         Ok(Mail::for_each(subject, body, addresses.into_iter().flatten()))
     }
 
@@ -210,7 +217,9 @@ fn is_disclosure(record: &AuditRecord) -> bool {
 /// the mount points, because a device could put a link into them.
 fn body(subject: &str, record: &AuditRecord, all: &[AuditRecord]) -> String {
     let who = match &record.actor {
-        Some(_) if !record.actor_name.is_empty() => record.actor_name.to_string(),
+        Some(Actor::Oidc(person)) if !record.actor_name.is_empty() => {
+            format!("{}, with the ID {}", record.actor_name, person.subject())
+        }
         Some(Actor::Oidc(person)) => person.subject().to_owned(),
         Some(actor) => actor.to_string(),
         None => "an unknown user".to_owned(),

@@ -12,6 +12,7 @@ use holdfast_core::domain::{
     AuditAction, AuditOutcome, AuditRecord, Detail, SettingDefinition, SettingGroup,
 };
 use holdfast_service::ServiceError;
+use holdfast_state::{Forwarded, query};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,6 +39,8 @@ impl Forwarder {
         let fault = holdfast_core::faults::Faults::default().reporter(self.transport.fault_kind());
         let (context, transport) = (Arc::clone(&self.context), self.transport.clone());
         let old = Self { context, transport, fault };
+        // The new forwarder has not started yet, so this is how far the old one has come.
+        let progress = query::forwarded(self.context.consensus().state_store());
         while tasks.try_join_next().is_some() {}
         if tasks.len() >= MAX_ANNOUNCEMENTS {
             return log_failure(group, "too many earlier changes are still being announced");
@@ -53,7 +56,8 @@ impl Forwarder {
             let mut last_error = "it has not responded".to_owned();
             let sending = async {
                 let records = old.changes(group, sequences).await?;
-                old.deliver(&tls, &records, &mut last_error).await
+                let progress = progress.map_err(ServiceError::from)?;
+                old.deliver(&tls, &records, &progress, &mut last_error).await
             };
             match timeout(ANNOUNCEMENT_TIMEOUT, sending).await {
                 Ok(Ok(())) => {}
@@ -89,6 +93,7 @@ impl Forwarder {
         &self,
         tls: &TlsReloader,
         records: &[AuditRecord],
+        progress: &Forwarded,
         last_error: &mut String,
     ) -> Result<(), ForwardError> {
         let mut backoff = DELIVERY_BACKOFF;
@@ -97,7 +102,7 @@ impl Forwarder {
             sleep(backoff.next_with_equal_jitter(holdfast_core::runtime::random_u64()))
         };
         if let ForwardTransport::Mail(mailer) = &self.transport {
-            let mut announcement = mailer.announcement(&self.context, records).await?;
+            let mut announcement = mailer.announcement(&self.context, records, progress).await?;
             while let Some(error) = announcement.send().await.map_err(Arc::new)? {
                 pause(Arc::new(error).into()).await;
             }

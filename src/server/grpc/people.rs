@@ -93,7 +93,6 @@ impl Api {
         Ok(v1::GetSetupProgressResponse {
             certificate: Some(step(progress.certificate)),
             login: Some(step(progress.login)),
-            second_administrator: Some(step(progress.second_administrator)),
             auditor: Some(step(progress.auditor)),
             backups: Some(step(progress.backups)),
             has_stored_key: progress.has_stored_key,

@@ -3,8 +3,10 @@
 use holdfast_client::console::time;
 use holdfast_core::domain::AuditRecord;
 use holdfast_service::{Context, ServiceError};
+use holdfast_state::{Forwarded, StateMeta};
 
-use super::{Mail, MailError, Mailer, SendError, author};
+use super::digest::{self, Digest};
+use super::{Mail, MailError, Mailer, SendError, access, author};
 
 const SUBJECT: &str = "The mail settings of Holdfast were changed";
 
@@ -17,23 +19,48 @@ pub(crate) struct Announcement<'a> {
 }
 
 impl Mailer {
-    /// Composes the mail to the administrators about these `setting-change` records.
+    /// Composes the mail to the administrators about these `setting-change` records. It is
+    /// followed by the mail about sensitive changes and removals that is unsent according to
+    /// `progress`, so that switching mail off does not hide what was done just before.
     pub(crate) async fn announcement(
         &self,
         context: &Context,
         records: &[AuditRecord],
+        progress: &Forwarded,
     ) -> Result<Announcement<'_>, ServiceError> {
         let describe = |record: &AuditRecord| {
             let who = author(record);
             format!("{}\n  by {who}, {}\n", record.details, time(record.time.as_millis()))
         };
         let body = format!(
-            "{SUBJECT}.\nThis is the last mail with the old settings.\n\n{}\n\
+            "{SUBJECT}.\nThis mail has the old settings. Later ones may not reach you.\n\n{}\n\
              If you did not expect this, check `holdfast settings history`.\n",
             records.iter().map(describe).collect::<String>()
         );
         let people = context.administrators().await?;
-        let unsent = self.address_to_people(context, SUBJECT, &body, &people)?;
+        let mut unsent = self.address_to_people(context, SUBJECT, &body, &people)?;
+        // The log is read after the administrators, so that one who is removed meanwhile gets mail.
+        let end = StateMeta::load(context.consensus().state_store())?.audit.sequence;
+        let mut read =
+            progress.mail_pending.first().map_or(progress.mail, |first| first.saturating_sub(1));
+        let mut changes = None;
+        // The position is 0 until the delivery has begun, and earlier records get no mail.
+        while (1..end).contains(&read) {
+            let page = context.records_after(read).await?;
+            read = page.last().map_or(end, |last| last.sequence);
+            for record in &page {
+                let is_unsent = record.sequence > progress.mail
+                    || progress.mail_pending.contains(&record.sequence);
+                if digest::is_notified(record) && !records.contains(record) {
+                    changes.get_or_insert_with(|| Digest::new(record)).add(record);
+                } else if is_unsent && access::is_notified(record) {
+                    unsent.extend(access::compose(self, context, record).await?);
+                }
+            }
+        }
+        if let Some(changes) = changes {
+            unsent.extend(changes.compose(self, context).await?);
+        }
         Ok(Announcement { mailer: self, unsent, refusal: None })
     }
 }

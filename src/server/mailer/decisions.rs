@@ -8,7 +8,7 @@ use holdfast_core::domain::{Actor, AuditRecord, SettingGroup, Timestamp};
 use holdfast_service::{Context, ServiceError};
 use holdfast_state::query::{self, Request, RequestKind};
 
-use super::{Mail, Mailer};
+use super::{Mail, Mailer, author};
 
 /// Maximum number of requests of all devices together that are mailed in an hour.
 const MAX_DEVICE_REQUESTS_PER_HOUR: u32 = 5;
@@ -60,16 +60,7 @@ pub(super) async fn compose(
         );
     }
     let deciders = context.deciders(Some(request)).await?;
-    let mails = mailer.address_to_people(context, subject, &body, &deciders)?;
-    if mails.is_empty() && !deciders.is_empty() {
-        tracing::warn!(
-            sequence = record.sequence,
-            without_address = deciders.len(),
-            event = "mail.no_decider_address",
-            "no person who can decide a request has a known address: nobody is notified; see \"Who gets mail\" in the inbox"
-        );
-    }
-    Ok(mails)
+    mailer.address_to_people(context, subject, &body, &deciders)
 }
 
 /// Returns the subject and the body. `portal` is the portal's URL, if it has one.
@@ -87,12 +78,7 @@ fn text(request: &Request, record: &AuditRecord, portal: Option<&str>) -> (&'sta
             ("A change waits for your decision", "The proposal expires after 7 days.")
         }
     };
-    let who = match &request.requester {
-        Actor::Operator(name) => name.as_str(),
-        Actor::Oidc(login) if record.actor_name.is_empty() => login.subject(),
-        Actor::Oidc(_) => record.actor_name.as_str(),
-        Actor::Agent(_) | Actor::Node(_) => "a device",
-    };
+    let who = if request.requester.is_operator() { author(record) } else { "a device".to_owned() };
     let link =
         portal.map(|url| format!("{}/inbox\n", url.trim_end_matches('/'))).unwrap_or_default();
     let when = time(record.time.as_millis());

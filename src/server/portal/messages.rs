@@ -67,6 +67,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "DUAL_CONTROL_IN_USE",
         "A group is under dual control. End that first, under Disclosure limits.",
     ),
+    ("EXEMPTION_REFUSED", "This exemption was denied. Only an administrator can grant it now."),
     ("LINK_DENIED", "One of these credentials is denied. Allow it first, or deny the others too."),
     (
         "LOGIN_IN_USE",

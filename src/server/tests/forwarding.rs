@@ -186,7 +186,7 @@ async fn change_of_a_destination_is_announced_to_the_old_one_without_waiting_for
         line["details"]["old_value"].as_str().is_some_and(|old| old.starts_with("https://"))
     };
     let is_mailed = |(to, text): &(String, String)| {
-        to.contains("<ruth@corp.example>") && text.contains("last mail with the old settings")
+        to.contains("<ruth@corp.example>") && text.contains("has the old settings")
     };
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !(receiver.received.lock().lines.iter().any(is_posted)

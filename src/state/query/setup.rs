@@ -3,12 +3,12 @@
 use holdfast_core::domain::{Actor, Role, SettingGroup, Timestamp};
 
 use super::backups::backups_from;
-use super::credentials::{CredentialFilter, CredentialStatus, credentials};
+use super::credentials::{CredentialFilter, credentials};
 use super::denials::denied_by;
 use super::grants::grants_from;
-use super::people::{is_current_login, two_people_refusal};
+use super::people::is_current_login;
 use super::settings_from;
-use crate::{StateMeta, Store, StoreError, Table};
+use crate::{Grant, StateMeta, Store, StoreError, Table};
 
 /// The progress of one step of the set-up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -26,8 +26,6 @@ pub struct SetupProgress {
     pub certificate: SetupStep,
     /// Done once a person with a role has logged in with the provider that is configured now.
     pub login: SetupStep,
-    /// Done once two administrators have logged in who can approve each other's changes.
-    pub second_administrator: SetupStep,
     /// Done once an auditor has logged in.
     pub auditor: SetupStep,
     /// Done while backups are scheduled and one is stored.
@@ -51,8 +49,7 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         }
     }
     let grants = grants_from(store, &[])?;
-    let granted = |role| grants.iter().filter(|grant| grant.role == role).count();
-    let administrators = holders(&active, Role::Administrator);
+    let has_auditor = |grants: &[Grant]| grants.iter().any(|grant| grant.role == Role::Auditor);
     let is_scheduled = settings.get("backup.to").is_some();
     Ok(SetupProgress {
         certificate: SetupStep {
@@ -63,13 +60,9 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
             is_configured: settings.has_login(),
             is_done: active.iter().any(|one| matches!(one.identity, Actor::Oidc(_))),
         },
-        second_administrator: SetupStep {
-            is_configured: granted(Role::Administrator) > 1,
-            is_done: has_two_people(store, &administrators)?,
-        },
         auditor: SetupStep {
-            is_configured: granted(Role::Auditor) > 0,
-            is_done: !holders(&active, Role::Auditor).is_empty(),
+            is_configured: has_auditor(&grants),
+            is_done: active.iter().any(|one| has_auditor(&one.grants)),
         },
         backups: SetupStep {
             is_configured: is_scheduled,
@@ -80,21 +73,4 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         has_stored_key: meta.keys_deleted > 0 || !store.scan(Table::Keys, &[], &[], 1)?.is_empty(),
         is_rehearsed: meta.rehearsed_at != Timestamp::default(),
     })
-}
-
-/// Returns the credentials that have a grant of `role`.
-fn holders(active: &[CredentialStatus], role: Role) -> Vec<&Actor> {
-    let has_role = |one: &&CredentialStatus| one.grants.iter().any(|grant| grant.role == role);
-    active.iter().filter(has_role).map(|one| &one.identity).collect()
-}
-
-fn has_two_people(store: &impl Store, all: &[&Actor]) -> Result<bool, StoreError> {
-    for (index, first) in all.iter().enumerate() {
-        for second in all.iter().take(index) {
-            if two_people_refusal(store, first, second)?.is_none() {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
 }

@@ -230,25 +230,11 @@ fn a_person_has_one_to_eight_credentials_of_users() {
 }
 
 #[test]
-fn the_second_administrator_of_the_set_up_is_another_person_who_has_logged_in() {
-    let mut rig = rig();
-    let progress = |rig: &Rig| query::setup_progress(rig.store(), 0).unwrap();
-    let is_done = |rig: &Rig| progress(rig).second_administrator.is_done;
-    let (root, claims) = (operator(ROOT), LoginClaims::default());
-    super::login_link::send_with_claims(
-        &mut rig,
-        root.clone(),
-        &claims,
-        super::login_link::create(1),
-    );
-    let number = rig.machine.meta().position.unwrap().index;
-    rig.accept(root.clone(), super::login_link::use_link(number, 1));
-    assert!(!is_done(&rig) && !progress(&rig).login.is_done, "a grant is no evidence");
+fn the_login_of_the_set_up_is_done_while_a_person_with_a_role_has_used_it() {
+    let (mut rig, root) = (rig(), operator(ROOT));
+    let is_done = |rig: &Rig| query::setup_progress(rig.store(), 0).unwrap().login.is_done;
+    assert!(!is_done(&rig), "a grant is no evidence");
     run(&mut rig, &person("bea"), CommandBody::RecordLogin).unwrap();
-    assert!(!is_done(&rig) && progress(&rig).login.is_done, "the certificate is not linked");
-    rig.enact(link(&[root.clone(), person("bea")]));
-    assert!(!is_done(&rig), "one person");
-    rig.enact(link(std::slice::from_ref(&root)));
     assert!(is_done(&rig));
     rig.accept(person("bea"), CommandBody::RecordLogin);
     assert!(!is_done(&rig), "she has left the group");
@@ -257,7 +243,7 @@ fn the_second_administrator_of_the_set_up_is_another_person_who_has_logged_in() 
     assert!(!is_done(&rig), "he is denied");
     run(&mut rig, &person("dan"), CommandBody::RecordLogin).unwrap();
     rig.enact(edit("oidc.issuer=https://other.example"));
-    assert!(!is_done(&rig) && !progress(&rig).login.is_done, "logins of the former provider");
+    assert!(!is_done(&rig), "logins of the former provider");
 }
 
 #[test]

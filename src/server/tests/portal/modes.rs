@@ -142,3 +142,20 @@ async fn bulk_action_is_one_mail_and_a_removal_is_mailed_to_its_subject() {
         assert_eq!(query::recent_administrators(store, &last).unwrap().len(), count, "{days} days");
     }
 }
+
+#[tokio::test]
+async fn turning_mail_off_does_not_hide_what_was_done_just_before() {
+    let (portal, taken) = Portal::start_with_mail().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    portal.logged_in("rita", ADMINISTRATOR).await;
+    root.act("grant", &[("grantee", "operator/puppet"), ("role", "help-desk")]).await;
+    root.act("deny", &[("subject", "rita"), ("reason", "x")]).await;
+    assert_eq!(root.save("mail", &[("off", "mail.server")]).await.status, 303);
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    for part in ["has the old settings", "puppet", "was denied"] {
+        while !taken.lock().iter().any(|(_, text)| text.contains(part)) {
+            assert!(Instant::now() < deadline, "no mail has {part:?}");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+}
