@@ -1,10 +1,13 @@
 //! Notifies a device's users by email of every disclosure of its keys, regardless of who requested
-//! the key, deciders of the requests that wait for them, and administrators of faults.
+//! the key, deciders of the requests that wait for them, people of their removal, and
+//! administrators of faults and of sensitive changes.
 
+mod access;
 mod addresses;
 mod announcement;
 mod decisions;
 mod delivery;
+mod digest;
 mod faults;
 mod outbox;
 mod primary_user;
@@ -146,6 +149,13 @@ impl Mailer {
     ) -> Result<Vec<Mail>, ServiceError> {
         let addresses = people.iter().map(|person| self.addresses.of_person(context, person));
         let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
+        if !people.is_empty() && addresses.iter().all(Option::is_none) {
+            tracing::warn!(
+                subject,
+                event = "mail.no_address",
+                "no recipient of a mail has a known address: nobody is notified; see \"Who gets mail\" in the inbox"
+            );
+        }
         Ok(Mail::for_each(subject, body, addresses.into_iter().flatten()))
     }
 
@@ -176,12 +186,25 @@ impl Mailer {
 
 /// Returns how a mail refers to the computer with this host name.
 fn computer(host_name: &Text) -> String {
-    // Only the first label, because mail clients turn a name with dots into a link. Imported
-    // names were never checked as host names.
-    let host_name = Text::host_name_lossy(host_name.as_str());
-    match host_name.as_str().split('.').next().unwrap_or_default() {
+    match host_label(host_name).as_str() {
         "" => "your computer".to_owned(),
         label => format!("your computer \"{label}\""),
+    }
+}
+
+/// Returns the first label of a host name, because mail clients turn a name with dots into a link.
+fn host_label(host_name: &Text) -> String {
+    // Imported names were never checked as host names.
+    let host_name = Text::host_name_lossy(host_name.as_str());
+    host_name.as_str().split('.').next().unwrap_or_default().to_owned()
+}
+
+/// Names the caller of a record by identity, and then by the name that they may have chosen.
+fn author(record: &AuditRecord) -> String {
+    match &record.actor {
+        Some(actor) if record.actor_name.is_empty() => actor.to_string(),
+        Some(actor) => format!("{actor} ({:?})", record.actor_name.as_str()),
+        None => "an erased user".to_owned(),
     }
 }
 
@@ -194,7 +217,9 @@ fn is_disclosure(record: &AuditRecord) -> bool {
 /// the mount points, because a device could put a link into them.
 fn body(subject: &str, record: &AuditRecord, all: &[AuditRecord]) -> String {
     let who = match &record.actor {
-        Some(_) if !record.actor_name.is_empty() => record.actor_name.to_string(),
+        Some(Actor::Oidc(person)) if !record.actor_name.is_empty() => {
+            format!("{}, with the ID {}", record.actor_name, person.subject())
+        }
         Some(Actor::Oidc(person)) => person.subject().to_owned(),
         Some(actor) => actor.to_string(),
         None => "an unknown user".to_owned(),

@@ -32,6 +32,7 @@ mod ownership;
 mod people;
 mod person_names;
 mod placement;
+mod removals;
 mod renewal;
 mod restrictions;
 mod sealed;
@@ -133,6 +134,7 @@ pub(super) use placement::{
     unknown_certificates_from,
 };
 pub use placement::{adopted_certificate, is_device_unplaced, unknown_certificates};
+pub use removals::{recent_administrators, removed_grantee, removed_people};
 pub(super) use renewal::expired_renewal_refusal_from;
 pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub use restrictions::{

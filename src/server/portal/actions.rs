@@ -9,7 +9,7 @@ use axum::response::{IntoResponse as _, Redirect, Response};
 use holdfast_auth::Operation;
 use holdfast_client::ErrorReason;
 use holdfast_client::setup_file::SetupFile;
-use holdfast_client::views::DeviceView;
+use holdfast_client::views::{DeviceView, earlier_records_warning};
 use holdfast_core::domain::FieldError;
 use holdfast_proto::v1;
 use http::StatusCode;
@@ -110,13 +110,23 @@ impl<'a> Request<'a> {
         page: &mut Page,
         errors: &[(String, Failure)],
     ) -> Result<(), Failure> {
+        let is_restriction = matches!(
+            self.action.operation,
+            Operation::MarkDeviceLost | Operation::PlaceHold | Operation::RemoveUser
+        );
         let named = Some(self.values.text("device_id")).filter(|id| !id.is_empty());
         let mut rows = Vec::new();
         for device_id in self.devices.iter().cloned().chain(named) {
             // The names only inform the user, and the action itself is checked by a quorum.
             let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: true };
             let device = match self.portal.call(self.person, request).await {
-                Ok(found) => DeviceView::from(found.device.unwrap_or_default()),
+                Ok(found) => {
+                    let links = found.links.as_ref().filter(|_| is_restriction);
+                    if let Some(warning) = links.and_then(earlier_records_warning) {
+                        page.notice(Tone::Warning, warning);
+                    }
+                    DeviceView::from(found.device.unwrap_or_default())
+                }
                 Err(status) if status.code() == tonic::Code::NotFound => {
                     rows.push(Row::new([
                         Cell::code(device_id),
@@ -161,7 +171,7 @@ impl<'a> Request<'a> {
         let change = changes.into_iter().find(|change| change.change_id.to_string() == number);
         let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
         super::changes::describe(page, &change);
-        if change.is_erasure && self.action.operation == Operation::ApproveChange {
+        if change.is_erasure {
             let request = v1::PreviewErasureRequest { change_id: change.change_id };
             let counts = self.portal.call(self.person, request).await?.counts;
             let row = |one: v1::ErasureCount| {
@@ -278,6 +288,11 @@ pub(super) fn redirect(page: &str, done: &str) -> Response {
     Redirect::to(&format!("{page}{separator}done={done}")).into_response()
 }
 
+/// Redirects to a page that lists a new pending change, and states whether it `replaces` another.
+pub(super) fn redirect_pending(page: &str, replaces: bool) -> Response {
+    redirect(page, if replaces { "pending-replaced" } else { "pending" })
+}
+
 /// Shows the form of an action. The query string can fill in its values.
 pub(super) async fn form(
     State(portal): State<Arc<Portal>>,
@@ -321,15 +336,18 @@ pub(super) async fn submit(
     }
     let mut request = Request::new(&portal, &person, &name, values)?;
     portal.require(&person, request.action.operation)?;
-    let (mut changed, mut pending, mut errors) = (false, false, Vec::new());
+    let (mut changed, mut pending, mut errors) = (false, None, Vec::new());
     for (device, result) in request.perform().await {
         match result {
             Ok(Outcome::Changed(own)) => changed |= own,
+            Ok(Outcome::Replaced) => return Ok(redirect(&request.back(), "replaced")),
             Ok(Outcome::SetupFile(file)) => {
                 let text = file.expose_text().to_string();
                 return Ok(download(SetupFile::FILE_NAME, "application/toml", text.into()));
             }
-            Err(failure) if failure.has_reason(ErrorReason::ChangePending) => pending = true,
+            Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
+                pending = pending.max(Some(failure.replaces_change()));
+            }
             Err(failure) if failure.has_reason(ErrorReason::TokenExists) => {
                 return Ok(redirect(request.action.back, "token-exists"));
             }
@@ -339,9 +357,9 @@ pub(super) async fn submit(
     }
     if errors.is_empty() {
         return Ok(match (pending, changed) {
-            (true, _) => redirect("/inbox", "pending"),
-            (false, true) => redirect(&request.back(), request.action.name),
-            (false, false) => redirect(&request.back(), "unchanged"),
+            (Some(replaces), _) => redirect_pending("/inbox", replaces),
+            (None, true) => redirect(&request.back(), request.action.name),
+            (None, false) => redirect(&request.back(), "unchanged"),
         });
     }
     for (_, failure) in

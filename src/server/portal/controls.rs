@@ -65,23 +65,48 @@ pub(super) fn mass_recovery_facts(
     recovery: &v1::MassRecovery,
     frame: &Frame,
 ) -> Vec<(&'static str, Cell)> {
+    let person = |identity: &str| Cell::person(&frame.name(identity), identity);
     let mut facts = vec![
         ("Reason", Cell::text(&recovery.reason)),
-        ("Started by", Cell::person(&frame.name(&recovery.started_by), &recovery.started_by)),
         ("Ends", frame.ago(recovery.until_ms)),
+        ("Started by", person(&recovery.started_by)),
     ];
     if !recovery.approved_by.is_empty() {
-        facts.push(("Approved by", Cell::text(frame.name(&recovery.approved_by))));
+        facts.push(("Approved by", person(&recovery.approved_by)));
     }
     facts
 }
 
-/// Shows the quotas, dual control and the mass recovery.
+fn show_mode(page: &mut Page, status: &v1::GetDisclosureStatusResponse) {
+    let (title, switch, text) = match status.two_person_mode {
+        true => (
+            "Two-person mode",
+            Action::STANDARD_MODE,
+            "Sensitive changes need a second administrator, and a proposal expires after 7 days. \
+             The mode does not bind the holders of the root key or of the CA keys.",
+        ),
+        false => (
+            "Standard mode",
+            Action::TWO_PERSON_MODE,
+            "Changes apply at once, and only destruction waits. This mode protects against mistakes \
+             and records what happens, but does not stop an administrator.",
+        ),
+    };
+    page.heading(title, page.frame.action(switch, []));
+    page.text(text);
+    if status.two_person_mode && !status.has_two_administrators {
+        let text = "Fewer than two administrators remain, so no change can be approved. See “The two modes” in the manual.";
+        page.notice(Tone::Bad, text);
+    }
+}
+
+/// Shows the mode, the quotas, dual control and the mass recovery.
 pub(super) async fn limits(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
     let intro = "How many keys can be disclosed, and when a second person has to approve.";
     let mut page = Page::new(portal.frame(&person)?, "Disclosure limits", intro);
     let status = portal.named_disclosure_status(&person, &mut page.frame).await?;
     let (frame, now_ms) = (page.frame.clone(), status.time_ms);
+    show_mode(&mut page, &status);
     page.heading("Quotas and dual control", frame.action(Action::QUOTAS, []));
     page.facts(limit_facts(&status, &frame));
     let is_current = |one: &v1::MassRecovery| now_ms < one.until_ms;

@@ -16,11 +16,13 @@ use super::cell::{Cell, Link, Tone, reason_title, sentence};
 use super::frame::Frame;
 use super::params::Params;
 use super::person::PortalUser;
-use super::response::{Failure, HandlerResult, page};
+use super::response::{HandlerResult, page};
 use super::table::PAGE_ROWS;
 use super::{Portal, changes, exemptions};
 
 const PATH: &str = "/inbox";
+/// Maximum number of details of a change that an administrator reads in the inbox itself.
+const MAX_ITEM_LINES: usize = 12;
 
 /// A request on the page.
 #[derive(Default)]
@@ -35,6 +37,8 @@ struct Item {
     actions: Vec<Link>,
     /// Whether the user can decide the request.
     is_decidable: bool,
+    /// Whether the user has proposed the change.
+    is_own: bool,
 }
 
 #[derive(Template)]
@@ -42,7 +46,7 @@ struct Item {
 struct InboxPage {
     frame: Frame,
     /// The English headings of the sections, each with its requests.
-    sections: [(&'static str, Vec<Item>); 2],
+    sections: [(&'static str, Vec<Item>); 3],
     /// The links to the requests that do not fit on the page.
     more: Vec<Link>,
     /// The warning about people who decide requests and get no mail.
@@ -75,11 +79,17 @@ fn change_item(one: &v1::PendingChange, frame: &Frame) -> Item {
     let number = one.change_id.to_string();
     let values = [("number", number.as_str())];
     let is_decidable = frame.decidable.contains(RequestKind::Change, one.change_id);
+    let mut lines = changes::lines(one);
+    if lines.len() > MAX_ITEM_LINES && frame.may(Operation::ApproveChange) {
+        // A part of a change must not be mistaken for all of it.
+        lines = vec![format!("The next page lists all {} details before you decide.", lines.len())];
+    }
     let approve = frame.action(Action::CHANGE_APPROVE, values).filter(|_| is_decidable);
     Item {
-        kind: "Pending change",
+        kind: if one.needs_approval { "Proposal" } else { "Waiting destruction" },
+        is_own: one.own,
         title: Cell::text(sentence(&one.title)),
-        lines: changes::lines(one),
+        lines,
         facts: vec![
             ("Proposed by", Cell::person(&one.proposer_name, &one.proposed_by)),
             (changes::deadline_label(one), frame.ago(one.effective_at_ms)),
@@ -140,15 +150,18 @@ pub(super) async fn show(
             more.push(Link::new(frame.t("All requests for exemptions"), "/exemptions?q=waiting"));
         }
     }
-    items.sort_by_key(|item| !item.is_decidable);
+    items.sort_by_key(|item| (!item.is_decidable, !item.is_own));
     let skip =
         Some(params.number::<usize>("skip")?).filter(|skip| *skip < items.len()).unwrap_or(0);
     let end = skip + PAGE_ROWS as usize;
     more.extend(
         (end < items.len()).then(|| Link::new(frame.t("Next"), format!("{PATH}?skip={end}"))),
     );
-    let (own, others) = items.into_iter().take(end).skip(skip).partition(|item| item.is_decidable);
-    let sections = [("For you to decide", own), ("Other open requests", others)];
+    let (decidable, rest): (_, Vec<_>) =
+        items.into_iter().take(end).skip(skip).partition(|item| item.is_decidable);
+    let (own, others) = rest.into_iter().partition(|item| item.is_own);
+    let sections =
+        [("For you to decide", decidable), ("Your changes", own), ("Other open requests", others)];
     let mail_notice = portal.mail_notice(&person, &frame).await?;
     Ok(page(&InboxPage { frame, sections, more, mail_notice }))
 }

@@ -15,6 +15,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "The CA for devices has expired. An administrator must create the next one on the \
          command line.",
     ),
+    ("ADMINISTRATORS_REMAIN", "Two administrators remain, so the root key approves nothing."),
     ("ALREADY_LOST", "The device is already marked as lost. Its page shows when and why."),
     (
         "ALREADY_MERGED",
@@ -28,10 +29,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "Several domains are in use. Write the user with the domain, such as CORP\\alice.",
     ),
     ("APPROVAL_DECIDED", "Another person has already decided this request. Nothing was changed."),
-    (
-        "APPROVAL_REQUIRED",
-        "This key needs a second person's approval. Open the key again to request one.",
-    ),
+    ("APPROVAL_REQUIRED", "This key needs an approval. Open the key again to request one."),
     (
         "APPROVER_REVOKED",
         "The person who approved this request may no longer approve. Request another approval.",
@@ -47,6 +45,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "CLUSTER_SEALED",
         "An administrator has sealed the servers. No key can be shown until they are unsealed.",
     ),
+    ("CHANGE_WAITING", "This change needs no approval, and nothing shortens its waiting time."),
     ("DELETION_HELD", "A legal hold covers the device, so it cannot be deleted."),
     (
         "DELETION_INHERITED",
@@ -64,13 +63,11 @@ const MESSAGES: &[(&str, &str)] = &[
         "EXEMPTION_DECIDED",
         "This exemption has a decision that the form did not show, so it was not changed.",
     ),
-    ("EXEMPTION_REFUSED", "This exemption was denied. Only an administrator can grant it now."),
     (
-        "GRANT_NOT_CONFIRMED",
-        "A new role does not count for approvals or restricted keys until a second \
-         administrator has approved it in the Inbox, or 24 hours have passed. If the Inbox has \
-         no such change, the role must be granted again.",
+        "DUAL_CONTROL_IN_USE",
+        "A group is under dual control. End that first, under Disclosure limits.",
     ),
+    ("EXEMPTION_REFUSED", "This exemption was denied. Only an administrator can grant it now."),
     ("LINK_DENIED", "One of these credentials is denied. Allow it first, or deny the others too."),
     (
         "LOGIN_IN_USE",
@@ -80,6 +77,7 @@ const MESSAGES: &[(&str, &str)] = &[
     ("MERGE_CYCLE", "The other device is merged into this one. Undo that merge first."),
     ("NOTHING_INHERITED", "The device no longer inherits a restriction through this drive."),
     ("NOTHING_TO_ERASE", "No device and no audit record names this user."),
+    ("NOT_APPOINTABLE", "This person is denied, or is an administrator already."),
     ("NOT_GRANTED", "The roles of the person who asked for this do not permit it."),
     ("NOT_LOST", "The device is not marked as lost."),
     ("NOT_MERGED", "The device is not merged into another one."),
@@ -89,7 +87,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "The cluster has no CA for devices yet. An administrator must create it on the command \
          line.",
     ),
-    ("NO_MASS_RECOVERY", "This mass recovery has ended, or was withdrawn."),
+    ("NO_MASS_RECOVERY", "This mass recovery has ended."),
     (
         "NO_RECOVERY_KEY",
         "The device has no recovery key to rotate. Its page shows what the agent needs to add \
@@ -114,6 +112,16 @@ const MESSAGES: &[(&str, &str)] = &[
         "TOO_MANY_CHANGES",
         "Too many changes are pending. Approve or discard some in the Inbox first.",
     ),
+    (
+        "TOO_FEW_ADMINISTRATORS",
+        "Two-person mode needs two administrators. Under People, grant the role to a second \
+         person, and link each certificate to its holder's login. A member of a group counts \
+         after their first login.",
+    ),
+    (
+        "TWO_PERSON_MODE_REQUIRED",
+        "Dual control needs two-person mode. Switch to it first, under Disclosure limits.",
+    ),
     ("TOO_MANY_ERASURES", "Too many erasures are in progress. Try again when they have finished."),
     ("TOO_MANY_MERGED", "The merge would combine too many records. Undo an earlier merge first."),
     (
@@ -121,10 +129,14 @@ const MESSAGES: &[(&str, &str)] = &[
         "Too many users have been removed from this device. Users who have left must be erased \
          first.",
     ),
-    ("UNKNOWN_CHANGE", "This change is no longer pending. It has taken effect, or was discarded."),
+    (
+        "UNKNOWN_CHANGE",
+        "This change is no longer pending. It has taken effect or expired, or was discarded.",
+    ),
     ("UNKNOWN_DEVICE_USER", "The device has no such user. Its page lists the users."),
     ("UNKNOWN_LOGIN", "No audit record names the login that was to be erased."),
     ("UNKNOWN_USER", "None of your devices has reported this user."),
+    ("WRONG_ROOT_KEY", "This is not the current root key."),
 ];
 
 /// Returns the browser's text for a reason code; `None` if the API's own message is suitable.

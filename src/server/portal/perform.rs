@@ -29,6 +29,8 @@ pub(super) struct Call<'a> {
 pub(super) enum Outcome {
     /// Whether the action has changed anything.
     Changed(bool),
+    /// The action has also discarded a pending change.
+    Replaced,
     /// The file that the user downloads.
     SetupFile(Box<SetupFile>),
 }
@@ -175,6 +177,18 @@ impl Call<'_> {
         let duration_ms = self.form.number::<u64>("hours")?.saturating_mul(60 * MINUTE_MS);
         send!(self, StartMassRecoveryRequest { duration_ms, reason: self.form.text("reason") });
         Ok(true)
+    }
+
+    pub(super) async fn enter_two_person_mode(&self) -> Result<bool, Failure> {
+        Ok(send!(self, SetModeRequest { two_person: true }).changed)
+    }
+
+    pub(super) async fn enter_standard_mode(&self) -> Result<bool, Failure> {
+        Ok(send!(self, SetModeRequest { two_person: false }).changed)
+    }
+
+    pub(super) async fn cancel_deletion(&self) -> Result<bool, Failure> {
+        Ok(send!(self, CancelDeletionRequest { device_id: self.device_id() }).changed)
     }
 
     pub(super) async fn end_mass_recovery(&self) -> Result<bool, Failure> {
