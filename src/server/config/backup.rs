@@ -224,7 +224,7 @@ mod tests {
             assert!(error.starts_with("backup.to: "), "{to}: {error}");
         }
         assert_eq!(read(&[("backup.at", "03:00")]).err().unwrap(), "backup.to: is missing");
-        assert!(read(&[("backup.keep_days", "3")]).is_ok());
+        assert!(read(&[("backup.keep_days", "x")]).err().unwrap().starts_with("backup.keep_days"));
         let error = read(&[("backup.to", "s3://keys")]).err().unwrap();
         assert_eq!(error, "backup.access_key_id: is missing");
     }
