@@ -132,7 +132,7 @@ fn check_approvals(records: &[&Audit], result: &mut CheckResult) {
     for (released, approval) in records.iter().zip(records.iter().skip(1)) {
         if approval.action == "change-approve"
             && approval.outcome == "ok"
-            && approval.device.is_some()
+            && !approval.device.is_empty()
         {
             let is_applied = released.outcome == "ok"
                 && (APPROVED_ACTIONS.contains(&released.action.as_str())
