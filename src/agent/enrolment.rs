@@ -192,7 +192,7 @@ pub async fn enrol(
     Spool::create(&StateFs.into(), &config.state_dir.join(spool::DIRECTORY))?;
     VolumeStateStore::create(&StateFs.into(), &config.state_dir.join(volume_store::DIRECTORY))?;
     // A key that was saved in a disk image would give all its copies one device id.
-    let key_path = config.state_dir.join(format!("identity.{}.key", machine.local_id()));
+    let key_path = config.state_dir.join(format!("identity.{}.key", machine.hardware_id()));
     let key = next_key(&key_path)?;
     let client = anonymous_client(config)?;
     let got = client.enrol(token, machine.firmware_uuid, &key).await?;

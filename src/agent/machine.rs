@@ -41,7 +41,7 @@ pub struct MachineInfo {
 }
 
 /// The ids by which a copy of the disk is detected, where available.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct MachineIds {
     /// The firmware UUID; `None` if that is missing or a known placeholder.
     firmware: Option<FirmwareUuid>,
@@ -90,8 +90,7 @@ pub struct Machine {
     pub is_copy: bool,
     /// The firmware UUID to state at enrolment.
     pub firmware_uuid: Option<FirmwareUuid>,
-    /// The firmware UUID, or else the hash of the machine id.
-    local: Uuid,
+    ids: MachineIds,
 }
 
 impl From<DeviceId> for Machine {
@@ -127,18 +126,23 @@ impl Machine {
                 tracing::warn!(path = %file.path().display(), %error, event = "agent.device_identity_unsaved", "the identity of this device can't be saved: until it is, a copy of the disk is not detected");
             }
         }
-        let firmware_uuid = config.firmware_uuid.or(ids.firmware);
         Self {
             enrolled: known.as_ref().map(|known| known.device),
             is_copy: known.is_some_and(|known| known.is_other_than(ids)),
-            firmware_uuid,
-            local: firmware_uuid.map(|uuid| uuid.uuid()).or(ids.system).unwrap_or_default(),
+            firmware_uuid: config.firmware_uuid.or(ids.firmware),
+            ids,
         }
     }
 
     /// Returns the id for local records that belong to the machine, and outlast its enrolments.
-    pub(crate) const fn local_id(&self) -> DeviceId {
-        DeviceId::new(self.local)
+    pub(crate) fn local_id(&self) -> DeviceId {
+        let firmware = self.firmware_uuid.map(|uuid| uuid.uuid());
+        DeviceId::new(firmware.or(self.ids.system).unwrap_or_default())
+    }
+
+    /// Returns an id that differs on a copy of the disk, whatever the configuration states.
+    pub(crate) fn hardware_id(&self) -> Uuid {
+        self.ids.firmware.map(|uuid| uuid.uuid()).or(self.ids.system).unwrap_or_default()
     }
 
     /// Returns the device id for requests. Before the first enrolment, no request can be sent.

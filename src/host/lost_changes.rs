@@ -123,6 +123,12 @@ impl LostChanges {
         let mut devices = BTreeSet::new();
         while let Some(record) = changes.next() {
             let Some(mut remedy) = Remedy::of(record) else { continue };
+            if let (AuditAction::Enrol, Some(id)) = (record.action, record.device)
+                && !id.is_assigned()
+                && query::device(state, id)?.is_some()
+            {
+                remedy = Remedy::register_unplaced(record, id);
+            }
             let cancels =
                 |later: &AuditRecord| cancels_deletion(later) && later.device == record.device;
             if record.action == AuditAction::DeletionSchedule && changes.clone().any(cancels) {

@@ -319,8 +319,8 @@ impl Sources {
         )?;
         out.gauge(
             "unplaced_devices",
-            "Devices whose enrolment a restore has lost, and whose keys need an approval until they are added to a group",
-            meta.restored.map_or(0, |restored| restored.unplaced),
+            "Devices whose enrolment is lost or deleted, and whose keys need an approval until they are added to a group",
+            meta.unplaced,
         )?;
         let status = crate::backups::backup_status(
             self.context.consensus().state_store(),

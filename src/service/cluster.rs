@@ -80,6 +80,8 @@ pub struct Status {
     pub mass_recovery_until: Option<Timestamp>,
     /// The cluster's most recent restore from a backup; `None` if it was never restored.
     pub restored: Option<holdfast_state::RestoreStatus>,
+    /// The number of devices that wait for a group.
+    pub unplaced: u64,
     /// The statuses of the sync services.
     pub syncs: Vec<holdfast_state::SyncStatus>,
     pub mode: holdfast_core::domain::Mode,
@@ -345,6 +347,7 @@ impl ClusterService {
             unused_node,
             mass_recovery_until: lifted,
             restored,
+            unplaced: meta.unplaced,
             syncs,
             mode: meta.mode,
             root_key_split: keyring.is_some_and(|keyring| keyring.shares.is_some()),

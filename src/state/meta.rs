@@ -56,6 +56,8 @@ pub struct StateMeta {
     /// automatically.
     pub sealed: bool,
     pub tokens: u64,
+    /// The number of devices whose enrolment is lost or deleted, and which wait for a group.
+    pub unplaced: u64,
     /// Number of devices that have enrolled.
     pub enrolled: u64,
     /// Number of times that several machines were found to use one device id.
@@ -149,9 +151,6 @@ pub struct RestoreStatus {
     /// Whether an administrator has confirmed that denials, revoked roles and seals since the
     /// backup were repeated.
     pub confirmed: bool,
-    /// The number of devices whose enrolment a restore has lost, and which no administrator has
-    /// added to a group since.
-    pub unplaced: u64,
 }
 
 impl StateMeta {

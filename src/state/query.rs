@@ -119,6 +119,7 @@ pub use merged::{devices_named, key_history};
 pub use mode::has_two_administrators;
 pub(super) use mode::{approval_refusal, has_two_administrators_from, is_restricted};
 pub use named_groups::groups_of_rules;
+pub(super) use named_groups::groups_without_self_service;
 pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;
 pub(super) use ownership::{

@@ -278,7 +278,9 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use holdfast_client::console::Show as _;
+    use holdfast_client::setup_file::SetupFile;
     use holdfast_core::crypto::testing::{CertificateSpec, DEVICE, TestCa};
+    use holdfast_core::crypto::{EnrolmentToken, system_rng};
     use holdfast_core::domain::Actor;
 
     use super::*;
@@ -325,6 +327,27 @@ mod tests {
         *agent.status.lock() = Status::default();
         let text = shown(&agent);
         assert!(text.contains("not known yet") && !text.contains("enrol "), "{text}");
+    }
+
+    #[tokio::test]
+    async fn agent_does_not_enrol_again_while_a_volume_is_being_encrypted() {
+        let (_dir, mut config) = config();
+        let agent = agent_since(&mut config, 999);
+        let file = SetupFile {
+            servers: vec!["keys.example.org:443".parse().unwrap()],
+            node_ca: TestCa::new("node").authority(),
+            token: EnrolmentToken::generate(&mut system_rng()),
+        };
+        let path = enrolment::pending_setup_path(&config.state_dir);
+        write(&path, &file.expose_text());
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        let volume = serde_json::json!({
+            "path": "/dev/sda2", "status": ProtectionStatus::Encrypting, "since_ms": 0,
+            "summary": "", "finished": false, "opened_by": [], "findings": [], "version": 1,
+        });
+        agent.status.lock().volumes.push(serde_json::from_value(volume).unwrap());
+        let refusal = agent.enrol_by_file(&Machine::from(DEVICE)).await.err();
+        assert!(matches!(refusal, Some(EnrolmentError::Encrypting)), "{refusal:?}");
     }
 
     #[tokio::test]

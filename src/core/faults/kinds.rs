@@ -179,7 +179,7 @@ kinds! {
         "The check of the stored backups and audit archives fails on {servers}.",
         "Find out who has changed or locked the files; see \"Back up the cluster\" in the manual.";
     UnplacedDevices = "unplaced_devices", Warning, Cluster, Allows,
-        "A restore has lost the groups of some devices, so their new keys need an approval.",
+        "The groups of some devices are lost or deleted, so their new keys need an approval.",
         "Add each of these devices to a group.", "holdfast device list --state unplaced";
     TooFewAdministrators = "too_few_administrators", Warning, Cluster, Allows,
         "Two-person mode lacks two administrators who can approve each other's changes.",

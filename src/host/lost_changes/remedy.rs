@@ -29,7 +29,9 @@ impl<'a> Remedy<'a> {
         use AuditAction::*;
         let is_automatic = matches!(record.caller_kind, CallerKind::Node | CallerKind::Agent);
         // Servers and agents do their own work again, but an enrolment is lost.
-        if record.outcome != AuditOutcome::Ok || is_automatic && record.action != Enrol {
+        if record.outcome != AuditOutcome::Ok
+            || is_automatic && !matches!(record.action, Enrol | EnrolAgain)
+        {
             return None;
         }
         let (details, run) = (&record.details, |subcommand| Self::new(record, subcommand));
@@ -68,9 +70,12 @@ impl<'a> Remedy<'a> {
             }
             AgentCa => run("cert agent-ca create")
                 .flag("--replace", details.number(Detail::AgentCa) > Some(1)),
-            // In 0.1.0, these concerned one of several enrolments under an id. Repeating them for
-            // the whole device would give access to the keys of the others.
-            EnrolAgain => return None,
+            // In 0.1.0, this was a second machine under the id. It must not write to the record.
+            EnrolAgain => run("cert deny")
+                .detail(Detail::Certificate)
+                .options("--reason", ["enrolled under the id of another device"]),
+            // This concerned one of several enrolments under an id. Repeating it for the whole
+            // device would give access to the keys of the others.
             GroupAdd if details.has(Detail::Installation) => return None,
             TokenIssue if record.device.is_some() => return None,
             TokenIssue => run("token create")
@@ -161,6 +166,13 @@ impl<'a> Remedy<'a> {
     /// the command for `record` needs.
     pub(super) fn register(record: &'a AuditRecord, device: DeviceId) -> Self {
         Self::new(record, "device register").argument(device)
+    }
+
+    /// Returns the command for an enrolment of 0.1.0 into an existing record. It leaves the device
+    /// unplaced, because the token's group did not cover the keys that the record already had.
+    pub(super) fn register_unplaced(record: &'a AuditRecord, device: DeviceId) -> Self {
+        Self::register(record, device)
+            .options("--certificate", record.details.get(Detail::Certificate))
     }
 
     /// Returns true if one command changed the setting of `next` together with this remedy's. They

@@ -143,7 +143,17 @@ fn repeated_enrolments_and_automatic_merges_give_no_more_access_than_the_origina
     assert_eq!(command_of(&record_of(merge)), "holdfast device merge --imported --yes");
     let records = accepted_records();
     let enrol = records.into_iter().find(|record| record.action == AuditAction::Enrol).unwrap();
-    assert!(Remedy::of(&AuditRecord { action: AuditAction::EnrolAgain, ..enrol }).is_none());
+    let again = command_of(&AuditRecord { action: AuditAction::EnrolAgain, ..enrol });
+    assert!(again.starts_with("holdfast cert deny sha256:"), "{again}");
+    let mut with_keys = backup();
+    with_keys.escrow(escrow_of(1, 1, 1, 0, 1));
+    let lines = feed(|rig| {
+        rig.now = with_keys.now;
+        rig.accept(node(1), enrol_of(1, 1, 1, 1));
+    });
+    let certificate = Fingerprint::of(&[1; 10]);
+    let expected = format!("holdfast device register {} --certificate {certificate}", device(1));
+    assert_eq!(commands(&find(&with_keys, &[&lines])), [expected]);
 }
 
 const HOSTILE: &str = "-it's $(false) \"for\" `x`; of group \\";

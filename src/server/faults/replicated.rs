@@ -46,7 +46,7 @@ impl FaultList {
             let detail = format!("the changes after {since} may be lost");
             self.add_for_cluster(FaultKind::RestoreUnconfirmed, &detail);
         }
-        if let Some(count @ 1..) = meta.restored.map(|restored| restored.unplaced) {
+        if let count @ 1.. = meta.unplaced {
             self.add_for_cluster(FaultKind::UnplacedDevices, &format!("devices: {count}"));
         }
         Ok(())

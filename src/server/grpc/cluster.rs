@@ -272,7 +272,7 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
             called: last.called,
             newer: last.newer,
             confirmed: last.confirmed,
-            unplaced: last.unplaced,
+            unplaced: status.unplaced,
         }),
         ..Default::default()
     }

@@ -185,7 +185,6 @@ impl<S: Store> Batch<'_, S> {
                 called: 0,
                 newer: 0,
                 confirmed: false,
-                unplaced: self.meta.restored.map_or(0, |earlier| earlier.unplaced),
             },
         });
         Ok(())

@@ -3,6 +3,7 @@
 //! Such a device has a valid certificate that the state does not list, and cannot renew it until an
 //! administrator *adopts* it. If its enrolment is lost, so is its group, which may have been under
 //! dual control. Its keys then need an approval until an administrator *places* it in a group.
+//! The same applies to a device that returns after its record was deleted.
 
 use bytes::Bytes;
 use holdfast_core::domain::{
@@ -43,9 +44,10 @@ impl<S: Store> Batch<'_, S> {
         let firmware = firmware.filter(|uuid| device.firmware_uuid != Some(*uuid));
         // Only a record that a restore has left incomplete can still get its firmware UUID.
         let is_fixed = device.firmware().is_some() || self.has_enrolled(id)?;
+        let may_adopt = self.meta.restored.is_some() || is_unplaced(&self.txn, id)?;
         if id == DeviceId::SETUP_CHECK
             || id.is_name_derived()
-            || new.certificate.map_or(id.is_assigned(), |_| self.meta.restored.is_none())
+            || new.certificate.map_or(id.is_assigned(), |_| !may_adopt)
             || firmware.is_some() && known.is_some() && is_fixed
         {
             return Err(Rejection::NotRegistrable.into());
@@ -103,19 +105,17 @@ impl<S: Store> Batch<'_, S> {
             || adopted_certificate_from(&self.txn, device)? == Some(certificate))
     }
 
-    /// Records the certificate of a device's command if the cluster issued it and a restore has
-    /// lost it. Marks the device as unplaced if its group may be lost too.
-    /// A rule calls this after its checks.
+    /// Records the certificate of a device's command if the cluster issued it, and a restore or a
+    /// deletion has removed it. Marks the device as unplaced if its group may be lost too.
+    /// A rule calls this after its checks, and before it writes the device.
     pub(super) fn mark_if_unknown(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
     ) -> Result<(), StoreError> {
-        let (Some(_), Some(shown)) = (self.meta.restored, cluster_issued_certificate(context))
-        else {
-            return Ok(());
-        };
-        if self.is_known_certificate(device, shown)? {
+        let Some(shown) = cluster_issued_certificate(context) else { return Ok(()) };
+        let may_be_lost = self.meta.restored.is_some() || self.device(device)?.is_none();
+        if !may_be_lost || self.is_known_certificate(device, shown)? {
             return Ok(());
         }
         let unknown = unknown_certificates_from(&self.txn, device)?;
@@ -143,10 +143,9 @@ impl<S: Store> Batch<'_, S> {
         }
         let since = keys::sequence(context.position.index);
         self.txn.put(Table::MarkedDevices, &keys::unplaced_device(device), since)?;
-        if let Some(restored) = &mut self.meta.restored {
-            restored.unplaced = restored.unplaced.saturating_add(1);
-        }
-        let fields = (device, cause(AuditCode::Restore)).into();
+        self.meta.unplaced = self.meta.unplaced.saturating_add(1);
+        let details = self.meta.restored.map(|_| cause(AuditCode::Restore));
+        let fields = (device, details.unwrap_or_default()).into();
         self.record(context, AuditAction::DeviceUnplaced, AuditOutcome::Ok, fields);
         Ok(())
     }
@@ -183,9 +182,6 @@ impl<S: Store> Batch<'_, S> {
 
     /// Removes a device's adoption, because an enrolment has taken its place.
     pub(super) fn end_adoption(&mut self, device: DeviceId) -> Result<(), StoreError> {
-        if self.meta.restored.is_none() {
-            return Ok(());
-        }
         self.txn.remove(Table::MarkedDevices, &keys::adopted_certificate(device))
     }
 
@@ -212,10 +208,8 @@ impl<S: Store> Batch<'_, S> {
 
     /// Removes the mark of an unplaced device.
     fn remove_unplaced_mark(&mut self, device: DeviceId) -> Result<(), StoreError> {
-        if is_unplaced(&self.txn, device)?
-            && let Some(restored) = &mut self.meta.restored
-        {
-            restored.unplaced = restored.unplaced.saturating_sub(1);
+        if is_unplaced(&self.txn, device)? {
+            self.meta.unplaced = self.meta.unplaced.saturating_sub(1);
             self.txn.remove(Table::MarkedDevices, &keys::unplaced_device(device))?;
         }
         Ok(())

@@ -88,8 +88,8 @@ impl<S: Store> Batch<'_, S> {
         device.model = report.model.clone();
         (device.has_tpm, device.is_portable) = (report.has_tpm, report.is_portable);
         device.last_contact = self.meta.time;
-        let device = self.put_device(device);
         self.mark_if_unknown(context, report.device)?;
+        let device = self.put_device(device);
         let device = self.end_retirement(context, device);
         // Only a full report completes a change of the primary user, and without a digest the
         // agent sends no check-in.

@@ -7,8 +7,8 @@ use holdfast_core::domain::{
 use super::audit_fields::{AuditFields, event};
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    claims_from, heirs, merge_family, observed_domains_from, removed_users_from, setting_from,
-    user_domains_from, users_and_removals,
+    claims_from, device_restrictions, groups_without_self_service, heirs, merge_family,
+    observed_domains_from, removed_users_from, setting_from, user_domains_from, users_and_removals,
 };
 use crate::records::{Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys};
 use crate::{
@@ -110,11 +110,15 @@ impl<S: Store> Batch<'_, S> {
         Ok(records.iter().map(|record| record.id).chain(heirs).collect())
     }
 
-    /// Copies the removals and the need for an assignment of a device that is about to be deleted
-    /// to the devices that inherit them. The retention period would otherwise end them.
+    /// Copies the removals, the need for an assignment and the exclusion from self-service of a
+    /// device that is about to be deleted to its heirs. Retention would otherwise end them.
     pub(super) fn bequeath_user_restrictions(&mut self, id: DeviceId) -> Result<(), StoreError> {
         let (own, removed) = users_and_removals(&self.txn, id)?;
+        let restricting = device_restrictions(&self.txn, id)?.groups;
+        let excluded =
+            &restricting & &groups_without_self_service(&self.txn)?.into_iter().collect();
         for heir in heirs(&self.txn, &merge_family(&self.txn, id)?, &[Extent::Device])? {
+            self.edit_groups(heir, |own| own.restricting.extend(&excluded - &own.groups))?;
             let mut claims = claims_from(&self.txn, heir)?;
             claims.users.requires_assignment |= own.users.needs_assignment();
             self.put_claims(heir, &claims)?;

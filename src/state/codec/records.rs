@@ -107,7 +107,8 @@ message! {
     StateMeta = StateMeta {
         clock, deletions, keys_deleted, waiting_days, archived, rollbacks, needs_epoch,
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
-        sealed, tokens, enrolled, id_conflicts, approvals, approvals_kept, mass_recoveries,
+        sealed, tokens, enrolled, unplaced, id_conflicts, approvals, approvals_kept,
+        mass_recoveries,
         version, restored, compliance_policy, exemptions, exemption_writes, changes_proposed;
         waiting_day_began: waiting_day_began_ms, rehearsed_at: rehearsed_at_ms,
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
@@ -122,7 +123,7 @@ message! {
     ClockReading = ClockReading { elapsed_ms; wall: wall_ms };
     ClockStep = ClockStep { elapsed_ms, size_ms };
     RestoreStatus = Restored {
-        index, devices, called, newer, confirmed, unplaced;
+        index, devices, called, newer, confirmed;
         state_time: state_time_ms, backup_time: backup_time_ms,
     };
     DiscardedLog = DiscardedLog { after, before_term };

@@ -19,7 +19,7 @@ message! {
     ObservedDomains = ObservedDomains { domains, has_local_accounts };
     DeviceUsers = DeviceUsers {
         entries, requires_assignment, erased_names, counted_until_day, has_had_self_service,
-        inherits_assignment;
+        inherits_assignment, may_lack_removals;
         erased_until: erased_until_ms,
     };
     DeviceUser = DeviceUser {

@@ -14,13 +14,13 @@ use prost::Message;
 use super::{SharedDevice, for_each_record};
 use crate::query::{
     Source, adopted_certificate_from, corruption_error, device_groups_from, enrolment_from,
-    imports_from, is_unplaced, referenced_key, unknown_certificates_from, volumes_of_device,
+    imports_from, referenced_key, unknown_certificates_from, volumes_of_device,
 };
 use crate::records::{
     Claim, Device, DeviceClaims, DeviceGroups, Extent, Inheritance, KeyRef, keys,
 };
 use crate::txn::Txn;
-use crate::{CodecError, StateMeta, Store, StoreError, Table, codec};
+use crate::{CodecError, Store, StoreError, Table, codec};
 
 /// The prefix in `Table::MarkedDevices` of the devices and installations that were placed.
 const PLACED_PREFIX: &[u8] = b"p";
@@ -138,12 +138,13 @@ pub(super) fn convert<S: Store>(store: &S) -> Result<Vec<SharedDevice>, StoreErr
         })?;
     }
     let mut shared = Vec::new();
-    for_each_record(store, Table::Devices, |txn, meta, (key, value)| {
+    for_each_record(store, Table::Devices, |txn, _, (key, value)| {
         let device = codec::decode(key, value).map_err(corruption_error(Table::Devices))?;
-        shared.extend(convert_device(txn, meta, device)?);
+        shared.extend(convert_device(txn, device)?);
         Ok(())
     })?;
-    for_each_record(store, Table::MarkedDevices, |txn, _, (key, _)| {
+    for_each_record(store, Table::MarkedDevices, |txn, meta, (key, _)| {
+        meta.unplaced += u64::from(key.starts_with(keys::UNPLACED_PREFIX));
         if key.starts_with(PLACED_PREFIX) { txn.remove(Table::MarkedDevices, key) } else { Ok(()) }
     })?;
     Ok(shared)
@@ -226,23 +227,19 @@ impl OldRecords {
     fn keep_restrictions<S: Store>(
         &self,
         txn: &mut Txn<'_, S>,
-        meta: &mut StateMeta,
         id: DeviceId,
     ) -> Result<(), StoreError> {
         // A machine that left the id is marked under its new id, and still has keys under this one.
-        let left = self.enrolment.replaced.iter().filter(|one| !one.became.is_empty());
-        let holders = left.map(|one| DeviceId::from_slice(&one.became).map_err(invalid));
-        let holders: BTreeSet<_> = holders.collect::<Result<_, _>>()?;
-        if !holders.is_empty() {
-            let key = keys::inheritance(id, Extent::Device, VolumeId::new(id.uuid()));
+        // The link is named by the new id, because the inheritance by the shared one may be ended.
+        for left in self.enrolment.replaced.iter().filter(|one| !one.became.is_empty()) {
+            let became = DeviceId::from_slice(&left.became).map_err(invalid)?;
+            let key = keys::inheritance(id, Extent::Device, VolumeId::new(became.uuid()));
+            let holders = BTreeSet::from([became]);
             txn.put(Table::Inheritances, &key, codec::encode(&Inheritance { holders }))?;
         }
         for key in self.escrowed.iter().filter(|key| key.awaits_placement) {
             let placed = [PLACED_PREFIX, id.as_bytes(), &key.installation].concat();
             if txn.value(Table::MarkedDevices, &placed)?.is_none() {
-                if let Some(restored) = &mut meta.restored {
-                    restored.unplaced += u64::from(!is_unplaced(txn, id)?);
-                }
                 txn.put(Table::MarkedDevices, &keys::unplaced_device(id), keys::sequence(0))?;
             }
         }
@@ -252,7 +249,6 @@ impl OldRecords {
 
 fn convert_device<S: Store>(
     txn: &mut Txn<'_, S>,
-    meta: &mut StateMeta,
     mut device: Device,
 ) -> Result<Option<SharedDevice>, StoreError> {
     let (id, key) = (device.id, keys::device(device.id));
@@ -268,7 +264,7 @@ fn convert_device<S: Store>(
     if groups != DeviceGroups::default() {
         txn.put(Table::DeviceGroups, &key, codec::encode(&groups))?;
     }
-    old.keep_restrictions(txn, meta, id)?;
+    old.keep_restrictions(txn, id)?;
     if let Some(enrolment) = enrolment_from(txn, id)? {
         txn.put(Table::Enrolments, &key, codec::encode(&enrolment))?;
     }

@@ -215,8 +215,7 @@ fn has_outlived_retention(
     device: &Device,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    // The machines of a shared record cannot report the keys on which they still rely.
-    let Some(retired) = device.retired.as_ref().filter(|_| !device.is_shared) else {
+    let Some(retired) = device.retired.as_ref() else {
         return Ok(false);
     };
     if now < retired.at.plus_days(days) {
@@ -225,7 +224,8 @@ fn has_outlived_retention(
     // Otherwise one administrator could skip the period by merging a device into an old record.
     for record in with_merged(source, device.clone())? {
         let retired_at = record.retired.map(|mark| mark.at).unwrap_or_default();
-        if now < retired_at.max(record.merged_at).plus_days(days) {
+        // The machines of a shared record cannot report the keys on which they still rely.
+        if record.is_shared || now < retired_at.max(record.merged_at).plus_days(days) {
             return Ok(false);
         }
     }

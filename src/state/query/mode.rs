@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{
-    Actor, DeviceId, GroupName, KeyVersion, Mode, Role, SettingGroup, limits,
-};
+use holdfast_core::domain::{Actor, DeviceId, KeyVersion, Mode, Role, SettingGroup, limits};
 
 use super::grants::{grants_from, is_still_administrator};
+use super::named_groups::groups_without_self_service;
 use super::people::{credentials_from, group_members, is_current_login, two_people_refusal};
 use super::restrictions::{device_restrictions, restrictions};
 use super::volumes::volumes_of_device;
@@ -65,10 +64,7 @@ pub(crate) fn approval_refusal(
 /// Returns whether a device or one of its keys is under dual control, lost, unplaced, under a legal
 /// hold or excluded from self-service.
 pub(crate) fn is_restricted(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
-    let settings = settings_from(source, &[SettingGroup::Login])?;
-    // A text that is not the name of a group excludes no device.
-    let excluded: Vec<GroupName> =
-        settings.list("self_service.without").into_iter().flat_map(str::parse).collect();
+    let excluded = groups_without_self_service(source)?;
     if device_restrictions(source, id)?.blocks_self_service(source, &excluded)? {
         return Ok(true);
     }

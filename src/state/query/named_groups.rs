@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use holdfast_core::domain::{CompliancePolicy, GroupName, PolicyText, SettingGroup, Settings};
 
 use super::{
-    grants_from, pending_changes_from, policy_from, policy_version_from, settings_from, tokens_from,
+    Source, grants_from, pending_changes_from, policy_from, policy_version_from, settings_from,
+    tokens_from,
 };
 use crate::{CommandBody, StateMeta, Store, StoreError};
 
@@ -32,6 +33,13 @@ impl CommandBody {
 fn of_policy(text: &PolicyText) -> BTreeSet<GroupName> {
     let policy = CompliancePolicy::parse(text.as_str());
     policy.iter().flat_map(CompliancePolicy::groups).cloned().collect()
+}
+
+/// Returns the groups that are excluded from self-service.
+pub(crate) fn groups_without_self_service(
+    source: &impl Source,
+) -> Result<Vec<GroupName>, StoreError> {
+    Ok(Vec::from_iter(of_settings(&settings_from(source, &[SettingGroup::Login])?)))
 }
 
 /// Returns the groups in the settings, whose syntax the proposing node has checked.

@@ -33,6 +33,7 @@ pub(crate) fn users_and_removals(
     related.search(source)?;
     let (mut claims, mut removed) = (claims_from(source, device)?, RemovedUsers::default());
     claims.users.inherits_assignment = related.truncated;
+    claims.users.may_lack_removals = related.truncated;
     for id in related.devices.iter().map(|one| one.id) {
         removed_users_from(source, id)?.entries.iter().for_each(|one| removed.add(one));
         claims.users.inherits_assignment |=

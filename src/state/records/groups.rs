@@ -12,7 +12,7 @@ pub(crate) struct DeviceGroups {
     /// The imported devices that were merged into the device automatically. Their keys keep their
     /// own groups until an administrator confirms the merge.
     pub(crate) unconfirmed_merges: BTreeSet<DeviceId>,
-    /// Groups that restrict the device and give no access. Only a conversion adds them.
+    /// Groups that restrict the device and give no access, from a conversion or a deleted device.
     pub(crate) restricting: BTreeSet<GroupName>,
     /// Those of `groups` that do not cover imported keys. Only a conversion adds them.
     pub(crate) without_imports: BTreeSet<GroupName>,

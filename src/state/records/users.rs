@@ -139,6 +139,8 @@ pub(crate) struct DeviceUsers {
     /// Whether a device whose restrictions this one has requires an assignment. It is derived
     /// whenever the users are read.
     pub(crate) inherits_assignment: bool,
+    /// Whether too many devices are linked to read all their removals. It is derived likewise.
+    pub(crate) may_lack_removals: bool,
     /// The time up to which logins of unknown users are ignored, because a user was erased.
     pub(crate) erased_until: Option<Timestamp>,
     /// The hashes of erased names, for as long as the agent's configuration still lists them.
@@ -372,6 +374,7 @@ impl DeviceUsers {
         let current = self.entries.iter().filter(|entry| !entry.is_removed);
         current.filter(move |entry| match who {
             SelfServiceUsers::Primary => self.is_main(entry),
+            SelfServiceUsers::Recent if self.may_lack_removals => entry.is_assigned(),
             SelfServiceUsers::Recent => {
                 let is_recent = entry.last_active.is_some_and(|at| at.as_millis() >= since);
                 entry.is_assigned() || entry.is_configured || is_recent

@@ -197,3 +197,15 @@ fn repeating_an_enrolment_needs_two_administrators_even_before_the_device_checks
     rig.enter_two_person_mode();
     assert!(matches!(rig.accept(operator(ROOT), place(2, GENUINE)), Accepted::Held(_)));
 }
+
+#[test]
+fn device_that_returns_after_its_deletion_is_unplaced() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), agent_ca(1, 1));
+    report(&mut rig, 2, GENUINE);
+    send(&mut rig, 2, GENUINE, CommandBody::Escrow(escrow_of(2, 2, 2, 0, 2))).unwrap();
+    assert_eq!(rig.machine.meta().unplaced, 1);
+    assert_eq!(rig.refuse(operator(ADA), disclose_of(2, 0, None)), Rejection::ApprovalRequired);
+    rig.accept(operator(ROOT), place(2, GENUINE));
+    assert_eq!((rig.machine.meta().unplaced, renew(&mut rig, 2, GENUINE, 70)), (0, Ok(())));
+}

@@ -58,6 +58,9 @@ fn presented_certificate(
     shown: u8,
 ) -> Option<PresentedCertificate> {
     let by = if matches!(what, BodyChoice::Report { .. }) { 1 } else { u32::from(shown) % 3 };
+    // The model has no approvals, so no device may become unplaced: see tests/placement.
+    let is_new = matches!(actor, Actor::Agent(id) if !model.devices.contains_key(id));
+    let by = if is_new && !matches!(what, BodyChoice::Renew { .. }) { 0 } else { by };
     let by = matches!(actor, Actor::Agent(_)).then_some(by);
     let certificate = match what {
         BodyChoice::Renew { d, with: CertificateChoice::Newest, .. } => {

@@ -69,8 +69,8 @@ fn out_of_scope_and_unknown_objects_give_the_same_error() {
     let unknown = CommandBody::FindKeys(FindQuery::Volume(device(1), volume(9)));
     assert_eq!(rig.refuse(operator(BEA), unknown), Rejection::UnknownVolume);
     rig.accept(operator(ROOT), register(7, "berlin"));
-    let silent = CommandBody::FindKeys(FindQuery::Device(device(7)));
-    assert_eq!(rig.refuse(operator(BEA), silent), Rejection::UnknownDevice);
+    let silent = FindQuery::Device(device(7));
+    assert_eq!(found(&mut rig, silent), []);
     // The audit record for a key that does not exist names no device.
     rig.refuse(operator(BEA), disclose_of(9, 0, Some("eve")));
     assert_eq!(rig.last_audit().device, None);

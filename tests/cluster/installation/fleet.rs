@@ -113,6 +113,7 @@ async fn check_ins_resume_tls_survive_a_crash_and_do_not_bypass_the_deny_list() 
 
     device.call(true).await.unwrap();
     let contact = last_contact(&fleet).await;
+    let id = devices(&fleet).await[0].device_id.clone();
     let deny = ["cert", "deny", &format!("agent/{id}"), "--reason", "stolen"];
     fleet.admin(&deny).await.assert_code(0);
     let refusal = device.call(true).await.unwrap_err().to_string();

@@ -28,12 +28,16 @@ impl ModelDevice {
         self.id_conflict_at.take_if(|at| now >= *at + 7 * DAY_MS).map(|_| "id-conflict-end")
     }
 
-    fn matched_by(&self, term: &SearchTerm) -> Option<MatchKind> {
+    fn matched_by(&self, id: DeviceId, term: &SearchTerm) -> Option<MatchKind> {
         let is_name = |name: &String| host_name_matches(name, term.as_str());
+        let has_volume = self.volumes.keys().any(|id| is_volume(term, *id));
+        // These ids count as firmware UUIDs, and equal the ids of volumes.
+        let rest_of_id = id.to_string().strip_prefix(term.as_str()).map(str::len);
         let kinds = [
             (MatchKind::HostName, is_name(&self.host_name)),
             (MatchKind::SerialNumber, self.serial_number == term.as_str()),
-            (MatchKind::VolumeId, self.volumes.keys().any(|id| is_volume(term, *id))),
+            (MatchKind::FirmwareUuid, rest_of_id.is_some_and(|rest| rest == 0 || has_volume)),
+            (MatchKind::VolumeId, has_volume),
             (MatchKind::FormerHostName, self.former_host_names.iter().any(is_name)),
         ];
         kinds.into_iter().find(|(_, matches)| *matches).map(|(kind, _)| kind)
@@ -54,7 +58,7 @@ impl Model {
             Some(DeviceMatch {
                 device: *d,
                 host_name: Text::name("host_name", device.host_name.clone()).unwrap(),
-                kind: device.matched_by(term)?,
+                kind: device.matched_by(*d, term)?,
                 first_seen: Timestamp::from_millis(device.first_seen),
                 last_contact: Timestamp::from_millis(device.last_contact),
             })

@@ -283,6 +283,8 @@ fn retention_keeps_a_key_that_an_active_device_reports_and_ends_no_removal() {
         rig.accept(agent(3), CommandBody::ReportCompliance(report_of(3, vec![disk])));
     };
     rig.enact(set("retention.retired_device_days", "100"));
+    rig.accept(operator(ROOT), add_to_group(1, "lab"));
+    rig.enact(set("self_service.without", "lab"));
     report(&mut rig, 2);
     rig.accept(
         operator(ROOT),
@@ -304,4 +306,10 @@ fn retention_keeps_a_key_that_an_active_device_reports_and_ends_no_removal() {
     let users =
         query::device_users(rig.store(), device(3), &[], &[], at(rig.now)).unwrap().unwrap();
     assert!(users[0].entry.is_removed);
+    assert!(
+        query::device_restrictions(rig.store(), device(3))
+            .unwrap()
+            .groups
+            .contains(&group_name("lab"))
+    );
 }

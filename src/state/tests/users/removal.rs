@@ -4,6 +4,9 @@ use super::*;
 
 /// Sends a command of device `d` with a certificate.
 fn send(rig: &mut Rig, (d, certificate): (u8, u8), body: CommandBody) {
+    if query::device(rig.store(), device(d)).unwrap().is_none() {
+        rig.accept(operator(ROOT), register(d, "berlin"));
+    }
     rig.now += 1;
     rig.send_with(agent(d), issued_certificate(certificate), rig.now, body).outcome.unwrap();
 }
