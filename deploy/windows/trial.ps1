@@ -3,18 +3,26 @@
 Tests the Holdfast agent with this machine's BitLocker on a separate virtual disk, in ten minutes.
 
 .DESCRIPTION
-Reads holdfast-agent.msi and holdfast-setup.toml from the script's directory. Each check prints
-PASS, FAIL or SKIP, and the exit code is 1 if any check fails. One check prompts for a key from the
-help desk. The script requires Windows PowerShell, because PowerShell 7 lacks its ACL functions.
+Reads holdfast-agent.msi and holdfast-setup.toml from the script's directory, and saves the answers
+of Windows there as trial-answers.json, without any key. It asks no question. Each check prints PASS
+or FAIL, or OPEN if this machine cannot decide it. The exit code is 1 if any check fails, and without
+BitLocker. The script requires Windows PowerShell, because PowerShell 7 lacks its ACL functions.
 
 Other volumes are inspected but not changed. The disk, the package and all files are removed at the
 end. A device named COMPUTER-trial remains on the servers, with the keys of the virtual disk. See
 "Run the trial first" in the manual.
+
+.PARAMETER WithoutAgent
+Only checks the behaviour of Windows, which needs neither the package nor servers.
+
+.PARAMETER Disposable
+Allows the trial to turn protection on, and off again, for an operating system volume that is waiting
+for activation. Its recovery password is stored nowhere, so a crash meanwhile can lose all data.
 #>
 #Requires -Version 5.1
 #Requires -PSEdition Desktop
 #Requires -RunAsAdministrator
-#Requires -Modules BitLocker, Storage
+param([switch]$WithoutAgent, [switch]$Disposable)
 $ErrorActionPreference = 'Stop'
 $ProgressPreference = 'SilentlyContinue'
 # The BitLocker cmdlets print new recovery passwords in warnings.
@@ -28,18 +36,27 @@ $config = Join-Path $state 'agent.toml'
 $started = Get-Date
 $image = Join-Path $work 'disk.vhdx'
 $masters = 'S-1-5-18', 'S-1-5-32-544'
-# State shared between the checks. Plain and Encrypted are the drive letters of the two volumes.
-$trial = @{ Failed = 0; Plain = $null; Encrypted = $null; Theirs = @(); Passwords = @() }
+# State shared between the checks. Drives has the letters of all volumes of the virtual disk.
+$trial = @{ Failed = 0; Drives = @(); Theirs = @(); Passwords = @(); Answers = @() }
+# Only these results of BitLocker's methods are saved. Of the others, only the type is.
+$public = 'ReturnValue', 'VolumeKeyProtectorID', 'FriendlyName', 'KeyProtectorType', 'LockStatus', 'ProtectionStatus',
+    'ConversionStatus', 'EncryptionPercentage', 'EncryptionFlags', 'EncryptionMethod', 'SuspendCount', 'IsAutoUnlockEnabled'
+$keyName = 'Holdfast recovery key, version 1'
+
+function Write-Result([string]$Line) {
+    $trial.Answers += $Line
+    Write-Host $Line
+}
 
 # Runs one check and prints its result. A failed -Needed check aborts the trial, because the
 # remaining checks would be meaningless.
 function Test-Line([string]$What, [scriptblock]$Test, [switch]$Needed) {
     try {
         $null = & $Test
-        Write-Host "PASS  $What"
+        Write-Result "PASS  $What"
     } catch {
         $trial.Failed++
-        Write-Host "FAIL  ${What}: $($_.Exception.Message)"
+        Write-Result "FAIL  ${What}: $($_.Exception.Message -replace '(\d{6}[- ]?){8}', '(a key)')"
         if ($Needed) { throw [OperationCanceledException]::new() }
     }
 }
@@ -105,7 +122,7 @@ function Get-AgentService {
 
 # Lists all volumes outside the trial, with their key protectors.
 function Get-OtherDrive {
-    Get-BitLockerVolume | Where-Object { $_.MountPoint -notin $trial.Plain, $trial.Encrypted } | Sort-Object MountPoint | ForEach-Object {
+    Get-BitLockerVolume | Where-Object { $_.MountPoint -notin $trial.Drives } | Sort-Object MountPoint | ForEach-Object {
         "$($_.MountPoint) $($_.ProtectionStatus) $($_.EncryptionMethod) $($_.KeyProtector.KeyProtectorId | Sort-Object)"
     }
 }
@@ -116,39 +133,152 @@ function Add-Volume($Disk) {
     Add-PartitionAccessPath -DiskNumber $Disk.Number -PartitionNumber $partition.PartitionNumber -AssignDriveLetter
     $letter = (Get-Partition -DiskNumber $Disk.Number -PartitionNumber $partition.PartitionNumber).DriveLetter
     Assert-That ("$letter" -match '^[A-Z]$') 'a volume has got no drive letter'
+    $trial.Drives += "${letter}:"
     "${letter}:"
 }
 
+function New-Password {
+    ConvertTo-SecureString "Aa1!$([guid]::NewGuid())" -AsPlainText -Force
+}
+
+function Get-EncryptableVolume([string]$Drive) {
+    Get-CimInstance -Namespace root\CIMV2\Security\MicrosoftVolumeEncryption -ClassName Win32_EncryptableVolume -Filter "DriveLetter = '$Drive'"
+}
+
+# Calls a method of Win32_EncryptableVolume, and records the answer without the arguments.
+function Invoke-BitLocker([string]$Drive, [string]$Method, [hashtable]$Arguments = @{}, [switch]$MayFail) {
+    $answer = Invoke-CimMethod -InputObject (Get-EncryptableVolume $Drive) -MethodName $Method -Arguments $Arguments
+    $saved = [ordered]@{ Drive = $Drive; Method = $Method }
+    foreach ($result in $answer.PSObject.Properties | Where-Object { $null -ne $_.Value }) {
+        $saved[$result.Name] = if ($result.Name -in $public) { $result.Value } else { "($($result.Value.GetType().Name))" }
+    }
+    $trial.Answers += $saved
+    Assert-That ($MayFail -or $answer.ReturnValue -eq 0) ('{0} returns 0x{1:X8}' -f $Method, $answer.ReturnValue)
+    $answer
+}
+
+# Adds a key protector, and returns the argument that names it.
+function Add-Protector([string]$Drive, [string]$Kind) {
+    @{ VolumeKeyProtectorID = (Invoke-BitLocker $Drive "ProtectKeyWith$Kind" @{ FriendlyName = $keyName }).VolumeKeyProtectorID }
+}
+
+# Records the answers to the questions with which the agent inspects a volume.
+function Save-State([string]$Drive) {
+    foreach ($method in 'GetLockStatus', 'GetConversionStatus', 'GetProtectionStatus', 'GetEncryptionMethod', 'GetSuspendCount', 'IsAutoUnlockEnabled') {
+        Invoke-BitLocker $Drive $method -MayFail
+    }
+    foreach ($id in (Invoke-BitLocker $Drive GetKeyProtectors -MayFail).VolumeKeyProtectorID) {
+        Invoke-BitLocker $Drive GetKeyProtectorType @{ VolumeKeyProtectorID = $id } -MayFail
+    }
+}
+
+function Test-Protected([string]$Drive) {
+    (Get-BitLockerVolume -MountPoint $Drive).ProtectionStatus -eq 'On'
+}
+
+function Test-AutoUnlock {
+    $what, $drive = 'EnableAutoUnlock works before Encrypt', $trial.Automatic
+    if (-not (Test-Protected $env:SystemDrive)) { return Write-Result "OPEN  ${what}: that needs protection on $env:SystemDrive" }
+    Test-Line $what {
+        Invoke-BitLocker $drive GetKeyPackage (Add-Protector $drive NumericalPassword) -MayFail
+        Invoke-BitLocker $drive EnableAutoUnlock (Add-Protector $drive ExternalKey)
+        Invoke-BitLocker $drive Encrypt @{ EncryptionMethod = [uint32]0; EncryptionFlags = [uint32]1 }
+        Invoke-BitLocker $drive EnableKeyProtectors
+        Save-State $drive
+        Wait-Until 'it is protected' { Test-Protected $drive }
+        Assert-That (Invoke-BitLocker $drive IsAutoUnlockEnabled).IsAutoUnlockEnabled 'it does not unlock automatically'
+    }
+}
+
+function Test-DeviceEncryption {
+    $what, $drive = 'EnableKeyProtectors activates automatic device encryption', $env:SystemDrive
+    $system = Get-BitLockerVolume -MountPoint $drive
+    if (-not $Disposable -or $system.VolumeStatus -ne 'FullyEncrypted' -or (Test-Protected $drive) -or (Get-RecoveryPassword $drive)) {
+        Write-Result "OPEN  ${what}: that needs -Disposable, and $drive waiting for activation"
+        return Test-AutoUnlock
+    }
+    Test-Line $what {
+        $added = @(Add-Protector $drive NumericalPassword)
+        try {
+            if (-not $system.KeyProtector) { $added += Add-Protector $drive TPM }
+            Invoke-BitLocker $drive EnableKeyProtectors
+            Assert-That (Test-Protected $drive) 'protection is still off'
+            Test-AutoUnlock
+        } finally {
+            if (Test-Protected $drive) { Invoke-BitLocker $drive DisableKeyProtectors @{ DisableCount = [uint32]0 } }
+            $added | ForEach-Object { Invoke-BitLocker $drive DeleteKeyProtector $_ }
+        }
+    }
+}
+
+# Checks, without the agent, the assumptions for which there is no independent evidence.
+function Test-Windows {
+    $drive = $trial.Waiting
+    Test-Line 'EnableKeyProtectors activates a volume that was encrypted without a protector' {
+        $said = manage-bde.exe -on $drive -UsedSpaceOnly
+        Assert-That ($LASTEXITCODE -eq 0) "manage-bde reports: $said"
+        Wait-Until 'Windows has encrypted it' { (Get-BitLockerVolume -MountPoint $drive).VolumeStatus -eq 'FullyEncrypted' }
+        Save-State $drive
+        Invoke-BitLocker $drive GetKeyPackage (Add-Protector $drive NumericalPassword)
+        Invoke-BitLocker $drive EnableKeyProtectors
+        Assert-That (Test-Protected $drive) 'protection is still off'
+    }
+    $drive = $trial.Encrypted
+    Test-Line 'a locked volume returns the friendly name of a recovery password' {
+        $key = Add-Protector $drive NumericalPassword
+        $password = (Invoke-BitLocker $drive GetKeyProtectorNumericalPassword $key).NumericalPassword
+        Lock-BitLocker -MountPoint $drive -ForceDismount
+        try {
+            Save-State $drive
+            $name = (Invoke-BitLocker $drive GetKeyProtectorFriendlyName $key).FriendlyName
+            Assert-That ($name -ceq $keyName) "the name is '$name'"
+        } finally {
+            Invoke-BitLocker $drive UnlockWithNumericalPassword @{ NumericalPassword = $password }
+            Invoke-BitLocker $drive DeleteKeyProtector $key
+        }
+    }
+    Test-DeviceEncryption
+    Test-Line 'the virtual disk can be recognised by its bus type' {
+        $id = (Get-EncryptableVolume $drive).DeviceID
+        $disk = Get-Partition | Where-Object { $_.AccessPaths -contains $id } | Get-Disk
+        Assert-That ($disk.CimInstanceProperties['BusType'].Value -eq 15) "the bus type is $($disk.BusType)"
+    }
+}
+
 function Test-Preparation {
-    Test-Line -Needed 'the package installs, and its service waits for a configuration' {
+    Test-Line -Needed 'this machine has BitLocker' {
+        $trial.Answers += Get-CimInstance Win32_OperatingSystem | Select-Object Caption, Version, ProductType
+        Import-Module BitLocker, Storage -DisableNameChecking
+        Save-State $env:SystemDrive
+        $trial.Before = Get-OtherDrive
+    }
+    Test-Line -Needed 'a thin virtual disk is created, with three plain volumes and one that has a password and two recovery passwords' {
         $access = New-Object Security.AccessControl.DirectorySecurity
         $access.SetSecurityDescriptorSddlForm('O:BAD:P(A;OICI;FA;;;SY)(A;OICI;FA;;;BA)')
         [IO.Directory]::CreateDirectory($work, $access)
-        Invoke-Installer /i
-        Assert-That ((Get-AgentService).State -eq 'Running') 'the service does not run'
-        Assert-That (Get-Item $agent).VersionInfo.FileVersion 'the program has no version'
-    }
-    Test-Line -Needed 'a thin virtual disk is created, with a plain volume and one that has a password and two recovery passwords' {
         # An expandable disk is thinly provisioned, so BitLocker encrypts only its used space.
         $orders = Join-Path $work 'diskpart.txt'
-        Set-Content -Path $orders -Encoding Ascii -Value "create vdisk file=`"$image`" maximum=512 type=expandable"
+        Set-Content -Path $orders -Encoding Ascii -Value "create vdisk file=`"$image`" maximum=1024 type=expandable"
         $said = diskpart.exe /s $orders
         Assert-That ($LASTEXITCODE -eq 0) "diskpart reports: $said"
         Mount-DiskImage -ImagePath $image
         $disk = @(Get-DiskImage -ImagePath $image | Get-Disk)
-        Assert-That ($disk.Count -eq 1 -and $disk[0].PartitionStyle -eq 'RAW' -and $disk[0].Size -eq 512MB) 'the disk that Windows names is not the new one'
+        Assert-That ($disk.Count -eq 1 -and $disk[0].PartitionStyle -eq 'RAW' -and $disk[0].Size -eq 1GB) 'the disk that Windows names is not the new one'
         Initialize-Disk -Number $disk[0].Number -PartitionStyle GPT
-        $trial.Plain = Add-Volume $disk[0]
-        $trial.Encrypted = Add-Volume $disk[0]
-        $password = ConvertTo-SecureString "Aa1!$([guid]::NewGuid())" -AsPlainText -Force
+        foreach ($use in 'Plain', 'Encrypted', 'Waiting', 'Automatic') { $trial[$use] = Add-Volume $disk[0] }
         1, 2 | ForEach-Object { Add-BitLockerKeyProtector -MountPoint $trial.Encrypted -RecoveryPasswordProtector -WarningAction SilentlyContinue }
-        Enable-BitLocker -MountPoint $trial.Encrypted -UsedSpaceOnly -PasswordProtector -Password $password
+        Enable-BitLocker -MountPoint $trial.Encrypted -UsedSpaceOnly -PasswordProtector -Password (New-Password)
         Wait-Until 'Windows has encrypted it' { (Get-BitLockerVolume -MountPoint $trial.Encrypted).ProtectionStatus -eq 'On' }
         $trial.Theirs = @((Get-BitLockerVolume -MountPoint $trial.Encrypted).KeyProtector.KeyProtectorId)
     }
 }
 
 function Test-Service {
+    Test-Line -Needed 'the package installs, and its service waits for a configuration' {
+        Invoke-Installer /i
+        Assert-That ((Get-AgentService).State -eq 'Running') 'the service does not run'
+        Assert-That (Get-Item $agent).VersionInfo.FileVersion 'the program has no version'
+    }
     Test-Line -Needed 'the agent enrols, as a device of its own' {
         Set-Content -Path $config -Encoding Ascii -Value @(
             "firmware_uuid = '$([guid]::NewGuid())'"
@@ -204,15 +334,14 @@ function Test-Service {
 
 function Test-Volume {
     $drive = $trial.Encrypted
-    $encrypts = 'the plain volume is encrypted, and unlocked automatically'
-    if ((Get-BitLockerVolume -MountPoint $env:SystemDrive).ProtectionStatus -eq 'On') {
-        Test-Line $encrypts {
-            Invoke-Agent protect $trial.Plain
-            Wait-Protected $trial.Plain
-            Assert-That (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled 'Windows does not unlock it automatically'
-        }
-    } else {
-        Write-Host "SKIP  ${encrypts}: that needs BitLocker on $env:SystemDrive"
+    Test-Line 'the plain volume is encrypted, and unlocked automatically or by a password' {
+        # Automatic unlocking needs a protected operating system volume.
+        $isAutomatic = Test-Protected $env:SystemDrive
+        if (-not $isAutomatic) { Add-BitLockerKeyProtector -MountPoint $trial.Plain -PasswordProtector -Password (New-Password) }
+        Invoke-Agent protect $trial.Plain
+        Wait-Protected $trial.Plain
+        Save-State $trial.Plain
+        Assert-That (-not $isAutomatic -or (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled) 'Windows does not unlock it automatically'
     }
     Test-Line -Needed 'the encrypted volume gets one recovery password more, and keeps all that it had' {
         Invoke-Agent protect $drive
@@ -232,16 +361,12 @@ function Test-Volume {
         $said = (Invoke-Agent verify-keys).volumes | Where-Object { $_.path -eq $drive }
         Assert-That ($said.finished -and "{$($said.key_id)}" -eq $trial.Key.KeyProtectorId) "the agent reports: $($said.summary)"
     }
-    Test-Line -Needed 'the key from the help desk unlocks it' {
+    Test-Line -Needed 'the key of the agent unlocks it' {
         Assert-That ((Get-BitLockerVolume -MountPoint $drive).LockStatus -eq 'Locked') 'it is not locked'
-        $typed = Read-Host -AsSecureString "      Have the help desk disclose the key $($trial.Key.KeyProtectorId.Substring(1, 8)), and type or paste it"
-        # Compare first, because a Windows error message might echo the input.
-        $digits = [Net.NetworkCredential]::new('', $typed).Password -replace '\D'
-        Assert-That ($digits -eq ($trial.Key.RecoveryPassword -replace '\D')) 'that is not the recovery password of the volume'
         Unlock-BitLocker -MountPoint $drive -RecoveryPassword $trial.Key.RecoveryPassword
     }
-    Test-Line 'the disclosed key is replaced, and gone from the volume' {
-        Invoke-Agent report
+    Test-Line 'a rotation replaces that key' {
+        Invoke-Agent rotate $drive
         Assert-That ((Wait-Protected $drive).KeyProtectorId -ne $trial.Key.KeyProtectorId) 'it has the same key as before'
     }
 }
@@ -276,7 +401,7 @@ function Remove-Trial {
     }
     # Otherwise Windows keeps the auto-unlock key in the registry.
     Test-Line 'the auto-unlock key of the virtual disk is removed' {
-        if ($trial.Plain -and (Get-BitLockerVolume -MountPoint $trial.Plain).AutoUnlockEnabled) { Disable-BitLockerAutoUnlock -MountPoint $trial.Plain }
+        $trial.Drives | Where-Object { (Get-BitLockerVolume -MountPoint $_).AutoUnlockEnabled } | ForEach-Object { Disable-BitLockerAutoUnlock -MountPoint $_ }
     }
     Test-Line "the virtual disk, $work and $state are removed" {
         if (Test-Path $image) { Dismount-DiskImage -ImagePath $image }
@@ -289,14 +414,21 @@ function Remove-Trial {
 foreach ($path in $state, $agent, 'HKLM:\SOFTWARE\Policies\Holdfast\Agent', 'Env:HOLDFAST_AGENT_*') {
     if (Test-Path $path) { throw "$path exists: use a machine that has never had the agent or its settings" }
 }
-$before = Get-OtherDrive
 try {
     Test-Preparation
-    Test-Service
-    Test-Volume
-    Test-End
+    Test-Windows
+    if ($WithoutAgent) {
+        Write-Result 'OPEN  all checks of the agent'
+    } else {
+        Test-Service
+        Test-Volume
+        Test-End
+    }
 } catch [OperationCanceledException] {
-    Write-Host 'SKIP  all that needs this'
+    Write-Result 'OPEN  all remaining checks'
+} catch {
+    $failure = $_
+    Test-Line 'the trial runs to its end' { throw $failure }
 } finally {
     # Print the log now, because it is deleted with the directory.
     $logs = Join-Path $state 'log'
@@ -304,10 +436,13 @@ try {
         if ($trial.Failed -and (Test-Path $logs)) { Get-ChildItem $logs | Get-Content -Tail 30 | Write-Host }
     } finally { Remove-Trial }
 }
-Test-Line 'all other drives are as they were' {
-    $after = Get-OtherDrive
-    Assert-That ("$after" -eq "$before") "before: $before; now: $after"
+if ($trial.Before) {
+    Test-Line 'all other drives are as they were' {
+        $after = Get-OtherDrive
+        Assert-That ("$after" -eq "$($trial.Before)") "before: $($trial.Before); now: $after"
+    }
 }
+ConvertTo-Json $trial.Answers -Depth 4 | Set-Content (Join-Path $PSScriptRoot 'trial-answers.json') -Encoding UTF8
 if ($trial.Failed) {
     Write-Host "FAILED: $($trial.Failed) of these lines"
     exit 1

@@ -91,8 +91,8 @@ fn msi_replaces_older_and_equal_versions_and_refuses_newer_ones() {
     let msi = Package::new();
     let code = "{6B0E5F0C-58A3-4C0B-9D57-2E41C7A9F3D8}";
     assert_eq!(msi.row("Property", "UpgradeCode")[1], code, "this code must never change");
-    // The attributes 768 include both limits, and 2 only detects.
-    assert_eq!(msi.row("Upgrade", "OLDER_VERSIONS")[..5], [code, "0.0.0", "1.2.3", "", "768"]);
+    // The attributes 512 include the maximum, and 2 only detects.
+    assert_eq!(msi.row("Upgrade", "OLDER_VERSIONS")[..5], [code, "", "1.2.3", "", "512"]);
     assert_eq!(msi.row("Upgrade", "NEWER_VERSIONS")[..5], [code, "1.2.3", "", "", "2"]);
     assert!(msi.row("LaunchCondition", "NOT NEWER_VERSIONS")[1].contains("remove it first"));
     let secure = &msi.row("Property", "SecureCustomProperties")[1];
@@ -122,6 +122,28 @@ fn msi_installs_for_the_machine_and_owns_nothing_in_the_state_directory() {
     assert!(logon[2].starts_with(r"SOFTWARE\Microsoft\Windows\CurrentVersion\Run"));
     assert_eq!(logon[4], r#""[InstallDir]holdfast-agentw.exe" prompt --watch"#);
     assert_eq!(msi.row("Registry", "EventMessageFile")[4], "[InstallDir]holdfast-agent.exe");
+}
+
+#[test]
+fn msi_check_finds_what_msitools_accepts() {
+    for (change, problem) in [
+        (
+            "INSERT INTO Upgrade (UpgradeCode, VersionMin, Attributes, ActionProperty) VALUES ('{6B0E5F0C-58A3-4C0B-9D57-2E41C7A9F3D8}', '0.0.0', 768, 'OLDER_VERSIONS')",
+            "Upgrade: the rows are not in key order",
+        ),
+        ("DELETE FROM CustomAction WHERE Type = 2", "CheckProperties does not exist"),
+        ("UPDATE File SET Sequence = 9 WHERE File = 'Agent'", "the cabinet has"),
+    ] {
+        let msi = Package::new();
+        let file = msi.0.path().join("agent.msi");
+        assert!(
+            Command::new("msibuild").arg(&file).args(["-q", change]).status().unwrap().success()
+        );
+        let check = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/windows/check-msi");
+        let output = Command::new(check).arg(file).output().unwrap();
+        let found = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && found.contains(problem), "{found}");
+    }
 }
 
 #[test]
