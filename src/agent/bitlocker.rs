@@ -5,13 +5,13 @@
 //! - `own` identifies the agent's protectors, `drive` reads a volume's state, and `keys` generates,
 //!   verifies and removes recovery keys.
 //! - `decision` selects what the policy requires next, `group_policy` reads Windows' own settings,
-//!   and `encrypt` makes the change.
+//!   `hazards` decides whether the agent may act, and `encrypt` makes the change.
 //! - `exposure` locates the keys that are stored in files.
 //! - `unlocks` provides the regular unlock method, and `names` handles Windows volume names.
 //!
 //! Two invariants hold: encryption starts, and protection is turned on, only with an
 //! [`EscrowedKey`]; and a protector that the agent did not create is never removed, except for a
-//! disclosed recovery password and the TPM protectors that a new PIN replaces.
+//! recovery password that the servers have, and the TPM protectors that a new PIN replaces.
 //! `docs/operate/agent-bitlocker.md` describes the sequence.
 
 mod api;
@@ -23,6 +23,7 @@ mod exposure;
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
 mod group_policy;
+mod hazards;
 mod keys;
 pub mod names;
 mod own;
@@ -42,6 +43,7 @@ use tokio::time::timeout;
 pub use self::api::{Conversion, EncryptableVolumes, Instance};
 pub use self::code::{BitLockerError, Code};
 use self::drive::{Drive, volume_error};
+pub use self::hazards::Hazard;
 pub use self::unlocks::WindowsUnlocks;
 #[cfg(windows)]
 pub use self::wmi::Wmi;
@@ -166,6 +168,28 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
     ) -> Result<Enforcement, VolumeError> {
         let has_tpm = self.options.has_tpm;
         self.with_drive(path, move |drive| drive.enforce(&key, &demands, has_tpm)).await
+    }
+
+    async fn check_may_encrypt(&self, path: &Path, demands: Demands) -> Result<(), VolumeError> {
+        let hazard = self.with_drive(path, move |drive| drive.hazard(&demands)).await?;
+        hazard.map_or(Ok(()), |hazard| Err(VolumeError::Hazard { path: path.to_owned(), hazard }))
+    }
+
+    async fn read_foreign_key(
+        &self,
+        path: &Path,
+        id: ProtectorId,
+    ) -> Result<RecoveryKey, VolumeError> {
+        self.with_drive(path, move |drive| drive.read_foreign(id)).await
+    }
+
+    async fn remove_foreign_key(
+        &self,
+        path: &Path,
+        id: ProtectorId,
+        own: EscrowedKey,
+    ) -> Result<(), VolumeError> {
+        self.with_drive(path, move |drive| drive.remove_foreign(id, &own)).await
     }
 
     async fn set_pin(

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use holdfast_core::domain::ProtectorId;
 
-use super::bitlocker::BitLockerError;
+use super::bitlocker::{BitLockerError, Hazard};
 use super::volume::{EncryptionBlocker, Unsupported};
 
 /// An error from a volume operation. The message suggests a remedy, and never contains any part of
@@ -169,6 +169,12 @@ pub enum VolumeError {
     /// A new PIN is not between this many and 20 digits long.
     #[error("the PIN must consist of {0} to 20 digits")]
     InvalidPin(u32),
+    /// A new PIN would be among an attacker's first guesses.
+    #[error("the PIN must not be a repetition such as 121212, or a sequence such as 123456")]
+    GuessablePin,
+    /// The policy must not be enforced on a BitLocker volume.
+    #[error("{} is left unchanged: {hazard}", path.display())]
+    Hazard { path: PathBuf, hazard: Hazard },
     /// A BitLocker operation failed or was refused.
     #[error("{} could not {what}: {fault}", path.display())]
     BitLocker {

@@ -3,7 +3,7 @@
 //! The service never opens a window. It lists what it needs ([`Prompt`]) on a second socket, and a
 //! command in the user's session asks the user and sends the answer. Being logged in authorises
 //! nothing: an answer has an effect only together with a secret that unlocks the volume. The one
-//! exception is a PIN that is required and missing, which the user at the console may choose.
+//! exception is a PIN that is missing or forgotten, which the user at the console may choose.
 //! A secret is not enough either where it would become an unlock method: such a request also needs
 //! an administrator or a session at a seat ([`UserRequest::needs_seat`]).
 //!
@@ -59,13 +59,20 @@ pub(crate) enum PromptKind {
     InstallerPassphrase,
     /// A startup PIN, which the policy requires and the volume lacks.
     NewPin,
+    /// A new startup PIN, because a recovery key of the BitLocker volume was disclosed.
+    ForgottenPin,
 }
 
 impl PromptKind {
     /// Returns true if the prompt is shown only while the servers are reachable. A new passphrase
-    /// is the exception: it needs no server, and the user needs it for the next boot.
+    /// and a forgotten PIN are the exceptions: the user needs them for the next boot.
     pub(crate) const fn needs_servers(self) -> bool {
-        !self.sets_passphrase()
+        !self.sets_passphrase() && !matches!(self, Self::ForgottenPin)
+    }
+
+    /// Returns true if the answer is a new PIN.
+    pub(crate) const fn is_pin(self) -> bool {
+        matches!(self, Self::NewPin | Self::ForgottenPin)
     }
 
     /// Returns true if the answer is a new passphrase, which may apply to several volumes.
@@ -82,7 +89,7 @@ pub(crate) struct Prompt {
     /// The volume's path, for display.
     pub(crate) path: PathBuf,
     /// When the chance to answer ends, in milliseconds since the Unix epoch; `None` if never. For a
-    /// PIN, when the chance to postpone ends; `None` if it has ended.
+    /// missing PIN, when the chance to postpone ends; `None` if it has ended.
     pub(crate) until_ms: Option<u64>,
 }
 
@@ -93,6 +100,10 @@ impl Prompt {
             Some(until) => format!(
                 "the key was disclosed, and stays until a new passphrase is set (holdfast-agent set-passphrase) or until {}",
                 time(until)
+            ),
+            None if self.kind == PromptKind::ForgottenPin => format!(
+                "a key was disclosed, and stays until a new PIN is set (holdfast-agent prompt) or until {}",
+                time(self.until_ms.unwrap_or_default())
             ),
             None if self.kind == PromptKind::InstallerPassphrase => {
                 "the user at this computer is asked for a new passphrase".to_owned()

@@ -6,6 +6,7 @@
 
 mod encrypting;
 mod enforcing;
+mod foreign_keys;
 mod observed;
 mod ownership;
 mod requests;
@@ -109,6 +110,9 @@ pub enum ReconcileError {
     /// Encrypting a recovery key for escrow, or fetching the servers' escrow key, failed.
     #[error("{}", with_causes(.0))]
     EncryptKey(#[from] ClientError),
+    /// A recovery password that is already on its volume got no receipt, for the given reason.
+    #[error("the recovery password {} can't be escrowed: {reason}", .0.prefix(), reason = .1)]
+    NoReceipt(ProtectorId, String),
     /// The volume state store could not be written.
     #[error("the volume's record can't be saved: {0}")]
     VolumeStore(#[from] io::Error),
@@ -146,6 +150,7 @@ impl ReconcileError {
             Self::Volume(_)
             | Self::Spool(_)
             | Self::EncryptKey(_)
+            | Self::NoReceipt(..)
             | Self::NoUnlockMethod
             | Self::NoSecret
             | Self::TooManyUnlockChanges

@@ -113,6 +113,18 @@ impl UnlockHistory {
         has_space
     }
 
+    /// Makes the next observation report the protectors with a PIN as replaced. Windows keeps a
+    /// protector's id when its PIN is changed.
+    pub(crate) fn note_changed_pin(&mut self) {
+        let with_pin =
+            [v1::UnlockMethod::TpmPin, v1::UnlockMethod::TpmPinStartupKey].map(i32::from);
+        let outdate = |(identity, slot): (String, Slot)| match with_pin.contains(&slot.method) {
+            true => (format!("{identity}00"), slot),
+            false => (identity, slot),
+        };
+        self.seen = self.seen.take().map(|seen| seen.into_iter().map(outdate).collect());
+    }
+
     /// Queues the difference between the volume and its last observation as a change by `author`.
     ///
     /// The agent's own keys come and go with each rotation, which the escrow audits. Only the loss

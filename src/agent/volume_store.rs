@@ -77,6 +77,14 @@ pub struct VolumeRecord {
     pub taken_over: BTreeSet<ProtectorId>,
     /// The version of a BitLocker key that the agent may have added, until a key is verified.
     pub adding: Option<u32>,
+    /// The version of the BitLocker key that was added before the encryption.
+    pub version_without_package: Option<u32>,
+    /// The time of the last receipt for each foreign recovery password, in milliseconds since the
+    /// Unix epoch; 0 if the servers may have lost the password since.
+    #[serde(default)]
+    pub foreign_receipts: BTreeMap<ProtectorId, u64>,
+    /// The foreign recovery passwords that the volume had when the agent began to remove them.
+    pub foreign_removal: Option<BTreeSet<ProtectorId>>,
     /// The unlock methods that were last seen, and their changes that the servers have not audited.
     #[serde(default)]
     pub(crate) unlock_methods: UnlockHistory,
@@ -144,6 +152,9 @@ impl VolumeRecord {
             resent: None,
             taken_over: BTreeSet::new(),
             adding: None,
+            version_without_package: None,
+            foreign_receipts: BTreeMap::new(),
+            foreign_removal: None,
             unlock_methods: UnlockHistory::default(),
             tpm: TpmHistory::default(),
         }
@@ -182,6 +193,7 @@ impl VolumeRecord {
     /// Records that the servers' newest key is not the one that this agent escrowed last. `newest`
     /// is the servers' key, if known.
     pub fn lose_receipt(&mut self, newest: Option<ProtectorId>) {
+        self.foreign_receipts.values_mut().for_each(|at| *at = 0);
         let receipt = self.receipt.take();
         let opens = self
             .verification

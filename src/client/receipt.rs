@@ -98,7 +98,12 @@ impl Receipt {
         let malformed = |error: FieldError| ClientError::Receipt(error.to_string());
         let fields = fields(&message).map_err(malformed)?;
         let cluster: ClusterId = message.cluster_id.parse().map_err(malformed)?;
-        let stated = ExpectedReceipt::from_fields(cluster, &fields);
+        let mut stated = ExpectedReceipt::from_fields(cluster, &fields);
+        // The servers keep a device's first copy of a foreign key, and repeat its receipt. BitLocker
+        // cannot change the password of an id, so every copy has the same plaintext.
+        if expected.version.is_foreign() {
+            (stated.volume, stated.sealed_digest) = (expected.volume, expected.sealed_digest);
+        }
         if let Some(what) = difference(&stated, expected) {
             return Err(ClientError::Receipt(format!("it is for another {what}")));
         }

@@ -83,6 +83,7 @@ pub const DENIED: &str = "This device is on the deny-list and may be stolen. Ask
 pub fn key_version(version: u32) -> String {
     match KeyVersion::new(version) {
         KeyVersion::IMPORTED => "imported".to_owned(),
+        version if version.is_foreign() => format!("{version} (foreign)"),
         version => version.to_string(),
     }
 }
@@ -91,10 +92,13 @@ pub fn key_version(version: u32) -> String {
 const IMPORTED: &str = ".imported";
 
 /// Returns the path segment that names a key in portal URLs. The bare id means the newest version,
-/// and the suffixed id the imported one.
+/// and a suffix selects an imported or a foreign one.
 pub fn key_path(protector_id: &str, version: u32) -> String {
-    let is_imported = KeyVersion::new(version) == KeyVersion::IMPORTED;
-    format!("{protector_id}{}", if is_imported { IMPORTED } else { "" })
+    match KeyVersion::new(version) {
+        KeyVersion::IMPORTED => format!("{protector_id}{IMPORTED}"),
+        version if version.is_foreign() => format!("{protector_id}.{version}"),
+        _ => protector_id.to_owned(),
+    }
 }
 
 /// Parses a portal URL path segment created by `key_path` into a key id and a version (0 for the
@@ -102,7 +106,10 @@ pub fn key_path(protector_id: &str, version: u32) -> String {
 pub fn key_of_path(path: &str) -> (&str, u32) {
     match path.strip_suffix(IMPORTED) {
         Some(id) => (id, KeyVersion::IMPORTED.get()),
-        None => (path, 0),
+        None => {
+            let parts = path.split_once('.').and_then(|(id, it)| Some((id, it.parse().ok()?)));
+            parts.filter(|(_, version)| KeyVersion::FOREIGN.contains(version)).unwrap_or((path, 0))
+        }
     }
 }
 
@@ -157,11 +164,11 @@ impl KeyView {
         lost.or_else(|| self.device_denied.then(|| DENIED.to_owned()))
     }
 
-    /// Returns the newest key in a volume's history. An imported key never counts as the newest,
-    /// because for some of them even the volume is unknown.
+    /// Returns the newest key in a volume's history. An imported or foreign key never counts as the
+    /// newest, because it is outside the volume's sequence of versions.
     pub fn newest(history: Vec<v1::KeySummary>) -> Option<Self> {
         let first = history.into_iter().next();
-        first.filter(|key| key.version != KeyVersion::IMPORTED.get()).map(Self::from)
+        first.filter(|key| key.version < KeyVersion::FOREIGN.start).map(Self::from)
     }
 
     /// Returns true if no agent removes the key after a disclosure: it is a snapd key, or an

@@ -195,6 +195,11 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         }
         None => add("Recovery key", "none is escrowed".to_owned()),
     }
+    let listed = volume.compliance.iter().flat_map(|(reported, _)| &reported.recovery_keys);
+    for id in listed.filter(|id| volume.key.is_none_or(|newest| newest.protector != **id)) {
+        let stored = facts.listed_keys.get(id).map(|key| key_name(*key));
+        add("Also unlocks it", stored.unwrap_or_else(|| format!("{id} (NOT escrowed)")));
+    }
     lines
 }
 
@@ -264,6 +269,9 @@ fn field(label: &str, value: impl ToString) -> String {
 fn key_name(key: KeyRef) -> String {
     match key.version {
         KeyVersion::IMPORTED => format!("{} (imported)", key.protector),
+        version if version.is_foreign() => {
+            format!("{} (foreign: another tool added it, and may have a copy)", key.protector)
+        }
         version => format!("{} (version {version})", key.protector),
     }
 }

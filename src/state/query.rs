@@ -18,6 +18,7 @@ mod erasure;
 mod evidence;
 mod export;
 mod fence;
+mod foreign_keys;
 mod grants;
 mod groups;
 mod imports;
@@ -103,6 +104,8 @@ pub use evidence::{DeviceEvidence, device_evidence};
 pub use export::{ExportedKey, ExportedRecord, exported};
 pub(super) use fence::former_servers_from;
 pub use fence::{NewerKey, former_servers, keys_after_backup};
+use foreign_keys::foreign_summaries;
+pub(super) use foreign_keys::requested_key;
 pub use grants::{granted, granted_groups, grants, roles_of};
 pub(super) use grants::{granted_from, grants_from, is_still_administrator, last_known_grants};
 pub use groups::{created_groups, devices_in, groups_of};
@@ -268,7 +271,7 @@ pub fn key(
     protector: ProtectorId,
     version: KeyVersion,
 ) -> Result<Option<StoredKey>, StoreError> {
-    let Some(key) = key_record(store, protector, version)? else {
+    let Some(key) = requested_key(store, KeyRef { protector, version }, &DeviceScope::ALL)? else {
         return Ok(None);
     };
     let device = device_of_key(store, &key)?;
@@ -287,7 +290,10 @@ pub(super) fn key_record(
     version: KeyVersion,
 ) -> Result<Option<KeyRecord>, StoreError> {
     if version == KeyVersion::NONE {
-        let newest = source.range(Table::Keys, protector.as_bytes(), &[], 1)?;
+        // Foreign keys are stored before all other versions, and are never the newest.
+        let version = KeyVersion::new(KeyVersion::FOREIGN.start - 1);
+        let start = keys::key(KeyRef { protector, version });
+        let newest = source.range(Table::Keys, protector.as_bytes(), &start, 1)?;
         Ok(decode_records(Table::Keys, &newest)?.pop())
     } else {
         read_record(source, Table::Keys, &keys::key(KeyRef { protector, version }))
@@ -351,7 +357,13 @@ fn own_key_history(
     let imported = imported.map(|last| last.at.protector);
     let mut found = Vec::new();
     if imported.is_none() {
-        found = escrowed_history(store, &device, volume, last.as_ref(), limit, scope)?;
+        let foreign = last.as_ref().filter(|last| last.at.version.is_foreign());
+        if foreign.is_none() {
+            found = escrowed_history(store, &device, volume, last.as_ref(), limit, scope)?;
+        }
+        let next = foreign.map_or(device.foreign_key, |last| last.previous);
+        let left = limit.saturating_sub(found.len());
+        found.extend(foreign_summaries(store, &device, volume, next, left, scope)?);
     }
     let matches_volume = |id| volume.is_none_or(|volume| volume == id);
     let left = limit.saturating_sub(found.len());
@@ -398,10 +410,12 @@ pub fn is_key_reportable(store: &impl Store, at: KeyRef) -> Result<bool, StoreEr
     Ok(referenced_key(store, at)?.is_reportable())
 }
 
-/// Returns the first [`SCAN_RECORDS`] imported keys of a device, in id order.
+/// Returns the first [`SCAN_RECORDS`] imported keys of a device, and as many of its foreign keys.
 pub fn imported_keys(store: &impl Store, device: &Device) -> Result<Vec<KeySummary>, StoreError> {
     let all = &holdfast_core::domain::DeviceScope::ALL;
-    summaries_of_imports(store, device, |_| true, None, SCAN_RECORDS, all)
+    let mut keys = summaries_of_imports(store, device, |_| true, None, SCAN_RECORDS, all)?;
+    keys.extend(foreign_summaries(store, device, None, device.foreign_key, SCAN_RECORDS, all)?);
+    Ok(keys)
 }
 
 /// Returns a key that a volume or another key refers to. A missing key is corruption.
@@ -418,7 +432,7 @@ pub(super) fn referenced_key(source: &impl Source, at: KeyRef) -> Result<KeyReco
 }
 
 /// Returns at most `limit` key versions in scope whose ids start with `prefix`, ordered by id and
-/// then newest first, and whether there are more. With a limited scope, at most [`SCAN_RECORDS`]
+/// then newest first with foreign keys last, and whether there are more. At most [`SCAN_RECORDS`]
 /// records are scanned, so further matches may exist.
 pub(super) fn summaries_by_prefix(
     source: &impl Source,
@@ -426,10 +440,11 @@ pub(super) fn summaries_by_prefix(
     limit: usize,
     scope: &DeviceScope,
 ) -> Result<(Vec<KeySummary>, bool), StoreError> {
-    let max_scanned = if scope.is_limited() { SCAN_RECORDS } else { limit };
+    let max_scanned = SCAN_RECORDS.max(limit);
     let mut records = source.range(Table::Keys, prefix, &[], max_scanned.saturating_add(1))?;
     let mut truncated = records.len() > max_scanned;
     records.truncate(max_scanned);
+    records.sort_by_key(|(key, _)| keys::key_ref(key).is_some_and(|at| at.version.is_foreign()));
     let mut devices: BTreeMap<DeviceId, Device> = BTreeMap::new();
     let mut summaries = Vec::with_capacity(records.len().min(limit));
     for (key, value) in &records {
@@ -488,10 +503,11 @@ pub(super) fn summaries_of_volumes(
         round = next;
     }
     let left = limit.saturating_sub(summaries.len());
-    let imported =
-        summaries_of_imports(source, device, matches_volume, None, left.saturating_add(1), scope)?;
-    truncated |= has_unread_volumes || imported.len() > left;
-    summaries.extend(imported.into_iter().take(left));
+    let wanted = left.saturating_add(1);
+    let mut others = summaries_of_imports(source, device, matches_volume, None, wanted, scope)?;
+    others.extend(foreign_summaries(source, device, only, device.foreign_key, wanted, scope)?);
+    truncated |= has_unread_volumes || others.len() > left;
+    summaries.extend(others.into_iter().take(left));
     summaries.sort_by_key(|key| (key.protector, std::cmp::Reverse(key.version)));
     Ok((summaries, truncated))
 }

@@ -97,7 +97,9 @@ pub struct Device {
     /// The device's volumes in ascending id order: at most 64 present ones with a key, 64 gone ones
     /// with a key, and 64 without. Older volumes with keys are in [`super::Table::ArchivedVolumes`].
     pub volumes: Vec<Volume>,
-    /// Whether an imported key of the device has ever been disclosed. Reports read the imported
+    /// The foreign key that the device escrowed last. Each refers to the one before it.
+    pub foreign_key: Option<KeyRef>,
+    /// Whether an imported or foreign key of the device has ever been disclosed. Reports read those
     /// keys of such devices only.
     pub has_disclosed_import: bool,
     /// The time of the device's first write, or of the first import of a key for it.
@@ -152,8 +154,8 @@ pub struct Volume {
     /// Whether the newest key must be rotated, because it was disclosed or an administrator ordered
     /// a rotation.
     pub rotation_due: bool,
-    /// Whether the only reason for the due rotation is the disclosure of a LUKS2 key, with which
-    /// the user may need to set a new passphrase first.
+    /// Whether the only reason for the due rotation is the disclosure of a key on which the user
+    /// may depend until a new passphrase or PIN is set.
     pub rotation_deferrable: bool,
     /// When the device first reported the volume after that disclosure; zero until then.
     pub rotation_deferred_at: Timestamp,
@@ -208,6 +210,7 @@ impl Device {
             users: Vec::new(),
             occasional_users: 0,
             volumes: Vec::new(),
+            foreign_key: None,
             has_disclosed_import: false,
             first_seen: now,
             last_contact: Timestamp::default(),

@@ -29,6 +29,7 @@ mod expired_renewal;
 mod faults;
 mod fence;
 mod find;
+mod foreign_keys;
 mod forwarded;
 mod golden;
 mod groups;

@@ -12,7 +12,7 @@ import uuid
 from dataclasses import dataclass, field
 
 # Value types (CIMTYPE).
-TEXT, FLAG, NUMBER, TEXTS, BYTES = 8, 11, 19, 0x2008, 0x2011
+TEXT, FLAG, SHORT, NUMBER, TEXTS, BYTES = 8, 11, 18, 19, 0x2008, 0x2011
 # KeyProtectorType
 TPM, EXTERNAL_KEY, PASSWORD, TPM_AND_PIN, PASSPHRASE = 1, 2, 3, 4, 8
 # ConversionStatus
@@ -92,7 +92,8 @@ class Drive:
         # `policy` holds the values of BitLocker's Group Policy that the test has set.
         self.letter, self.policy, self.system, self.removable = letter, policy, system, removable
         self.method, self.flags, self.thin = 6, None, False
-        self.has_tpm = True
+        # The bus type 17 is NVMe.
+        self.has_tpm, self.bus = True, 17
         self.device = f"\\\\?\\Volume{{{uuid.uuid4()}}}\\"
         self.conversion, self.protectors = PLAIN, []
         self.locked, self.clear_key, self.suspend_count, self.auto_unlock = False, False, 0, None
@@ -205,6 +206,11 @@ class Drive:
         require(not self.of_kind(TPM_AND_PIN), "FVE_E_PROTECTOR_EXISTS")
         return self._add(Protector(TPM_AND_PIN, FriendlyName, PIN))
 
+    @method(VolumeKeyProtectorID=TEXT, NewPIN=TEXT)
+    def ChangePIN(self, VolumeKeyProtectorID, NewPIN):
+        self._open()
+        self._find(VolumeKeyProtectorID, TPM_AND_PIN).password = NewPIN
+
     @method(FriendlyName=TEXT, ExternalKey=BYTES)
     def ProtectKeyWithExternalKey(self, FriendlyName):
         require(self.policy.get("FDVRecoveryKey") != 0, "FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED")
@@ -293,6 +299,11 @@ class BitLocker(socketserver.TCPServer):
         self.after_change = lambda drive, name: None
 
     def query(self, text):
+        if text.split()[-1] == "MSFT_Partition":
+            reserved = written({"DiskNumber": 0, "AccessPaths": None})
+            return reserved + "".join(written({"DiskNumber": number, "AccessPaths": [f"{drive.letter}\\", drive.device]}) for number, drive in enumerate(self.drives))
+        if text.split()[-1] == "MSFT_Disk":
+            return "".join(f"BusType\t{SHORT}\t{drive.bus}\n" + written({"Number": number}) for number, drive in enumerate(self.drives))
         assert text.split()[-2:] == ["FROM", "Win32_EncryptableVolume"], text
         drives = [
             {"__Path": drive.path, "DeviceID": drive.device, "DriveLetter": drive.letter, "VolumeType": bool(drive.system) + drive.removable}

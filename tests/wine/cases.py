@@ -8,7 +8,7 @@ from pathlib import Path
 
 import dialog  # noqa: F401 (registers its cases)
 import installer  # noqa: F401 (registers its cases)
-import states  # noqa: F401 (registers its cases)
+import states
 from bitlocker import ENCRYPTED, ENCRYPTING, EXTERNAL_KEY, PASSPHRASE, PASSWORD, PLAIN, TPM, TPM_AND_PIN, BitLocker
 from fixture import CASES, Machine, case, kinds
 from machine import Servers, Windows, until
@@ -123,6 +123,9 @@ def tpm_and_pin_taken_over(pc):
     pc.install("C:")
     first = pc.protected(pc.c, beside=theirs)
     pc.read_out(first)
+    assert "stays until a new PIN is set" in pc.agent("report")
+    assert pc.protected(pc.c, beside=theirs) is first
+    pc.agent("prompt", typed=f"{states.PIN}\n{states.PIN}\n")
     pc.agent("report")
     assert pc.protected(pc.c, beside=theirs) is not first
     pc.agent("protect", "C:", "--tpm2")
@@ -174,6 +177,7 @@ def tpm_and_pin_replaced_after_a_disclosure(pc):
     pc.agent("report")
     pc.read_out(first)
     replace_pin(pc, pin, lambda: pc.agent("report", exits=(0, 7)))
+    pc.agent("rotate", "C:")
     assert pc.protected(pc.c, beside=[pin]) is not first
 
 

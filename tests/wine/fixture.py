@@ -22,6 +22,8 @@ class Machine:
         self.name = f"PC-{uuid.uuid4().hex[:8]}".upper()
         # Every recovery password that any volume has had.
         self.passwords = set()
+        # The protector that a step of the state table has disclosed.
+        self.disclosed = None
         # The service is killed once after each of these changes, before it gets the response.
         self.kill_after = []
         bitlocker.after_change = self.watch

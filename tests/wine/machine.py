@@ -94,8 +94,9 @@ class Servers:
         return self.ask("helpdesk", "key", "find", protector.digits, exits=(0, 4)).get("keys", [])
 
     def disclose(self, protector):
-        [key] = self.find(protector)
-        return self.ask("helpdesk", "key", "disclose", key["protector_id"], "--reason", "LOST_PIN", "--user", r"CORP\alice")["recovery_key"]
+        # A foreign password may also have been imported.
+        [key] = {key["protector_id"] for key in self.find(protector)}
+        return self.ask("helpdesk", "key", "disclose", key, "--reason", "LOST_PIN", "--user", r"CORP\alice")["recovery_key"]
 
 
 class Windows:

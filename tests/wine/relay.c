@@ -1,5 +1,5 @@
-/* Relays a program's BitLocker WMI calls to bitlocker.py on the local port PORT. The relay
- * contains no BitLocker logic.
+/* Relays a program's BitLocker and storage WMI calls to bitlocker.py on the local port PORT. The
+ * relay contains no BitLocker logic.
  *
  * It is registered as the library of WbemLocator, so the agent is tested as it is shipped. Wine
  * still handles the other namespaces.
@@ -68,7 +68,7 @@ static VARIANT value_of(CIMTYPE kind, char *text)
     if (!text) return value;
     if (kind == CIM_STRING) return (VARIANT){.vt = VT_BSTR, .bstrVal = wide(text)};
     if (kind == CIM_BOOLEAN) return (VARIANT){.vt = VT_BOOL, .boolVal = atoi(text) ? VARIANT_TRUE : VARIANT_FALSE};
-    if (kind == CIM_UINT32) return (VARIANT){.vt = VT_I4, .lVal = strtoul(text, NULL, 10)};
+    if (kind == CIM_UINT32 || kind == CIM_UINT16) return (VARIANT){.vt = VT_I4, .lVal = strtoul(text, NULL, 10)};
     VARTYPE item = kind == (CIM_STRING | CIM_FLAG_ARRAY) ? VT_BSTR : VT_UI1;
     value = (VARIANT){.vt = VT_ARRAY | item, .parray = SafeArrayCreateVector(item, 0, 0)};
     char *rest;
@@ -252,6 +252,7 @@ static HRESULT WINAPI locate(IWbemLocator *self, const BSTR name, const BSTR use
                              IWbemContext *context, IWbemServices **out)
 {
     if (!lstrcmpiW(name, L"ROOT\\CIMV2\\Security\\MicrosoftVolumeEncryption")) return as(&bitlocker, &IID_IUnknown, &IID_IUnknown, (void **)out);
+    if (!lstrcmpiW(name, L"ROOT\\Microsoft\\Windows\\Storage")) return as(&bitlocker, &IID_IUnknown, &IID_IUnknown, (void **)out);
     /* Wine's own locator is registered under a second name. */
     IWbemLocator *wine;
     HRESULT result = CoCreateInstance(&CLSID_WbemAdministrativeLocator, NULL, CLSCTX_INPROC_SERVER, &IID_IWbemLocator, (void **)&wine);

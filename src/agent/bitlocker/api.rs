@@ -36,6 +36,13 @@ pub struct Conversion {
     pub percentage: u32,
 }
 
+/// Returns true if the error means that a path does not exist, or its volume has no file system.
+fn has_no_files(error: &std::io::Error) -> bool {
+    // ERROR_INVALID_FUNCTION, ERROR_NOT_READY and ERROR_UNRECOGNIZED_VOLUME.
+    error.kind() == std::io::ErrorKind::NotFound
+        || matches!(error.raw_os_error(), Some(1 | 21 | 1005))
+}
+
 /// The volumes of a machine that BitLocker can encrypt. `volume` is always an
 /// [`Instance::device_id`], and `protector` is a `VolumeKeyProtectorID` as returned by Windows.
 ///
@@ -58,17 +65,29 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
     /// Sets a number in BitLocker's Group Policy.
     fn set_policy_value(&self, name: &str, value: u32) -> Result<(), BitLockerError>;
 
-    /// Returns true if Windows Update is waiting for a restart.
+    /// Returns true if Windows Update or component servicing is waiting for a restart.
     fn is_restart_pending(&self) -> Result<bool, BitLockerError>;
+
+    /// Returns true on Windows Server.
+    fn is_server(&self) -> Result<bool, BitLockerError>;
+
+    /// Returns the start type of a driver; `None` if it is not installed.
+    fn driver_start_type(&self, driver: &str) -> Result<Option<u32>, BitLockerError>;
+
+    /// Returns `BusType` of the `MSFT_Disk` that has the volume; `None` if Windows lists none.
+    fn bus_type(&self, volume: &str) -> Result<Option<u16>, BitLockerError>;
+
+    /// Returns true if a path, relative to the root directory of a volume, exists.
+    fn has_file(&self, volume: &str, path: &str) -> std::io::Result<bool> {
+        match std::fs::exists(format!("{volume}{path}")) {
+            Err(error) if has_no_files(&error) => Ok(false),
+            exists => exists,
+        }
+    }
 
     /// Returns the names in the root directory of a volume; none if it has no medium or no file
     /// system that Windows can read.
     fn root_file_names(&self, volume: &str) -> std::io::Result<Vec<String>> {
-        // ERROR_INVALID_FUNCTION, ERROR_NOT_READY and ERROR_UNRECOGNIZED_VOLUME.
-        let has_no_files = |error: &std::io::Error| {
-            error.kind() == std::io::ErrorKind::NotFound
-                || matches!(error.raw_os_error(), Some(1 | 21 | 1005))
-        };
         match std::fs::read_dir(volume) {
             Err(error) if has_no_files(&error) => Ok(Vec::new()),
             entries => entries?.map(|it| Ok(it?.file_name().to_string_lossy().into())).collect(),
@@ -146,6 +165,9 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
         friendly_name: &str,
         pin: &str,
     ) -> Result<String, BitLockerError>;
+
+    /// Changes the PIN of a protector, which keeps its id and its other factors.
+    fn change_pin(&self, volume: &str, protector: &str, pin: &str) -> Result<(), BitLockerError>;
 
     /// Adds an external key protector, whose key Windows generates, and returns the protector's id.
     fn protect_key_with_external_key(

@@ -7,7 +7,7 @@ use holdfast_core::domain::{Requirement, TpmRequirement, VolumeKind};
 
 use super::api::EncryptableVolumes;
 use super::code::{BitLockerError, Code};
-use super::drive::Drive;
+use super::drive::{ConversionStatus, Drive};
 use super::own::ProtectorInfo;
 use crate::VolumeError;
 use crate::volume::{Demands, Enforcement, Progress, VolumeState};
@@ -19,12 +19,17 @@ pub(super) const SUSPENSION_LIMIT: Duration = Duration::from_secs(4 * 3600);
 const SUSPENDED: &str = "its protection is suspended: the agent resumes it after a restart of Windows, or after 4 hours";
 const SUSPENDED_FOR_RESTARTS: &str =
     "its protection is suspended for a number of restarts: restart Windows until it resumes";
-const RESTART_PENDING: &str = "its protection stays off until the pending restart of Windows, because a firmware update would lock the user out: restart Windows";
+const RESTART_PENDING: &str = "the agent waits for the pending restart of Windows, because a firmware update would lock the user out: restart Windows";
 const WEAK_CIPHER: &str =
     "Group Policy selects a weaker cipher than the compliance policy permits: change one of them";
 const NEEDS_PASSWORD: &str =
     "it needs a password: an administrator has to add one (manage-bde -protectors -add -password)";
 const STARTUP_KEY: &str = "the policy requires a PIN, and the agent does not replace a startup key: an administrator has to add the PIN (manage-bde -protectors -add)";
+const RECOVERY_ONLY: &str = "only a recovery key unlocks it: an administrator may have forced that, so the agent repairs it after the next restart of Windows and a report";
+const UNKNOWN_METHOD: &str = "only a recovery key unlocks it, and the agent does not know whether it had a PIN or password: set the policy rule tpm or auto_unlock, or add a protector (manage-bde -protectors -add)";
+const LOCKED: &str =
+    "it is locked, and only a recovery key unlocks it: ask the help desk for that key";
+const LOST_STARTUP_KEY: &str = "it had a startup key, which the agent cannot restore: an administrator has to add one (manage-bde -protectors -add)";
 
 /// The next action on a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,8 +38,10 @@ pub(super) enum Action {
     None(Enforcement),
     /// Start the encryption with this `EncryptionMethod`, and turn protection on.
     Encrypt(u32),
-    /// Resume the encryption if it is paused.
-    Continue(Progress),
+    /// Resume the paused encryption.
+    Resume(Progress),
+    /// Add the TPM or automatic unlocking to a protected volume.
+    AddUnlock,
     /// Turn protection on.
     Protect,
 }
@@ -44,7 +51,7 @@ fn blocked(why: &str) -> Action {
 }
 
 /// Returns true if the machine cannot start without a PIN.
-fn asks_for_pin(protectors: &[ProtectorInfo]) -> bool {
+pub(super) fn asks_for_pin(protectors: &[ProtectorInfo]) -> bool {
     let bypasses =
         |one: &ProtectorInfo| one.is_tpm_only() || one.has_startup_key() && !one.has_pin();
     protectors.iter().any(ProtectorInfo::has_pin) && !protectors.iter().any(bypasses)
@@ -60,15 +67,62 @@ pub(super) struct Decision<'a, W> {
 
 impl<W: EncryptableVolumes> Decision<'_, W> {
     pub(super) fn action(&self) -> Result<Action, VolumeError> {
-        let done = Action::None(Enforcement::Done);
-        match self.drive.state()? {
+        let state = self.drive.state()?;
+        let is_recovery_only = self.protectors.iter().all(|one| one.is_for_recovery);
+        match state {
             VolumeState::Plain { blocker: Some(blocker) } => Ok(blocked(&blocker.to_string())),
-            VolumeState::Plain { blocker: None } => self.for_plain(),
-            VolumeState::Encrypting(progress) => Ok(Action::Continue(progress)),
-            VolumeState::Suspended => self.for_suspended(),
-            VolumeState::Protected if self.lacks_pin()? => self.ask_for_pin(),
-            _ => Ok(done),
+            VolumeState::Plain { blocker: None } => self.if_permitted(Self::for_plain),
+            VolumeState::Encrypting(progress) => match self.drive.conversion_status()? {
+                ConversionStatus::Encrypting { paused: true, .. } => {
+                    self.if_permitted(|_| Ok(Action::Resume(progress)))
+                }
+                _ => Ok(Action::None(Enforcement::Encrypting(progress))),
+            },
+            VolumeState::Suspended => self.if_permitted(Self::for_suspended),
+            VolumeState::Locked if is_recovery_only => Ok(blocked(LOCKED)),
+            VolumeState::Protected if is_recovery_only => {
+                self.if_permitted(Self::for_recovery_only)
+            }
+            VolumeState::Protected if self.lacks_pin()? => self.if_permitted(Self::ask_for_pin),
+            _ => Ok(Action::None(Enforcement::Done)),
         }
+    }
+
+    /// Decides with `next` if the policy may be enforced. Every change passes through here.
+    fn if_permitted(
+        &self,
+        next: impl FnOnce(&Self) -> Result<Action, VolumeError>,
+    ) -> Result<Action, VolumeError> {
+        match self.drive.hazard(self.demands)? {
+            Some(hazard) => Ok(blocked(&hazard.to_string())),
+            None => next(self),
+        }
+    }
+
+    fn for_recovery_only(&self) -> Result<Action, VolumeError> {
+        let Demands { rules, history, now, is_current, .. } = self.demands;
+        if self.needs_password() {
+            return Ok(blocked(NEEDS_PASSWORD));
+        }
+        let needs_pin = self.is_system()
+            && (history.had_secret() || history.had_token() || self.lacks_pin()?);
+        let is_prescribed =
+            if self.is_system() { rules.tpm.is_some() } else { rules.auto_unlock.is_some() };
+        if !needs_pin && !history.knows_method() && !is_prescribed {
+            return Ok(blocked(UNKNOWN_METHOD));
+        }
+        if history.recovery_only_for(*now) <= self.uptime()? {
+            return Ok(blocked(RECOVERY_ONLY));
+        }
+        if needs_pin {
+            return self.ask_for_pin();
+        }
+        // The servers refuse the report of a lost device, whose recovery was forced for a reason.
+        self.unless_held_back(if *is_current { Action::AddUnlock } else { blocked(RECOVERY_ONLY) })
+    }
+
+    fn uptime(&self) -> Result<Duration, VolumeError> {
+        self.drive.with_context("read the Windows boot time", self.drive.windows.uptime())
     }
 
     fn for_plain(&self) -> Result<Action, VolumeError> {
@@ -95,15 +149,16 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if needs_pin_first && self.lacks_pin()? {
             return self.ask_for_pin();
         }
-        if history.was_protected() {
-            let uptime = self.drive.windows.uptime();
-            let uptime = self.drive.with_context("read the Windows boot time", uptime)?;
-            if history.suspended_for(self.demands.now) <= uptime.min(SUSPENSION_LIMIT) {
-                return Ok(blocked(SUSPENDED));
-            }
+        if history.was_protected()
+            && history.suspended_for(self.demands.now) <= self.uptime()?.min(SUSPENSION_LIMIT)
+        {
+            return Ok(blocked(SUSPENDED));
         }
         // The TPM alone would be a way around the secret that the volume had.
-        if history.had_secret() && !self.has_regular_unlock() && self.is_system() {
+        if (history.had_secret() || history.had_token())
+            && !self.has_regular_unlock()
+            && self.is_system()
+        {
             return self.ask_for_pin();
         }
         self.unless_held_back(Action::Protect)
@@ -111,12 +166,8 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
 
     /// Returns an action that turns protection on, or the reason why it has to wait.
     fn unless_held_back(&self, action: Action) -> Result<Action, VolumeError> {
-        let Demands { rules, history, is_current, .. } = self.demands;
-        let may_unlock_automatically = self.drive.kind() == VolumeKind::FixedData
-            && rules.auto_unlock != Some(Requirement::Forbidden)
-            && rules.password != Some(Requirement::Required)
-            && !history.had_secret();
-        if !self.is_system() && !self.has_regular_unlock() && !may_unlock_automatically {
+        let Demands { history, is_current, .. } = self.demands;
+        if self.needs_password() {
             return Ok(blocked(NEEDS_PASSWORD));
         }
         // Turning protection on seals the key to the present state of the firmware.
@@ -126,6 +177,18 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         }
         let may_act = *is_current || history.was_protected();
         Ok(if may_act { action } else { Action::None(Enforcement::Report) })
+    }
+
+    /// Returns true for a data volume that has no regular unlock method, and must not get automatic
+    /// unlocking.
+    fn needs_password(&self) -> bool {
+        let Demands { rules, history, .. } = self.demands;
+        let may_unlock_automatically = self.drive.kind() == VolumeKind::FixedData
+            && rules.auto_unlock != Some(Requirement::Forbidden)
+            && rules.password != Some(Requirement::Required)
+            && !history.had_secret()
+            && !history.had_token();
+        !self.is_system() && !self.has_regular_unlock() && !may_unlock_automatically
     }
 
     fn is_system(&self) -> bool {
@@ -148,6 +211,9 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
 
     /// Returns the request for a PIN, unless it is known that the agent could not add it.
     fn ask_for_pin(&self) -> Result<Action, VolumeError> {
+        if self.demands.history.had_token() && !self.has_regular_unlock() {
+            return Ok(blocked(LOST_STARTUP_KEY));
+        }
         if !self.has_tpm {
             return self.drive.with_context("add a PIN", Err(Code::TBS_E_TPM_NOT_FOUND.into()));
         }

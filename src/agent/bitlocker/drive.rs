@@ -109,7 +109,25 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     }
 
     pub(super) fn protectors(&self) -> Result<Vec<ProtectorInfo>, VolumeError> {
-        self.with_context("list its key protectors", protectors(self.windows, self.name()))
+        let mut all =
+            self.with_context("list its key protectors", protectors(self.windows, self.name()))?;
+        for one in &mut all {
+            one.is_for_recovery |= match self.kind() {
+                // Windows does not start with a smart card.
+                VolumeKind::OperatingSystem => one.is_certificate(),
+                VolumeKind::FixedData => one.is_external_key() && !self.unlocks_automatically()?,
+                VolumeKind::RemovableData => false,
+            };
+        }
+        Ok(all)
+    }
+
+    /// Returns true if the operating system volume has a key of this data volume.
+    pub(super) fn unlocks_automatically(&self) -> Result<bool, VolumeError> {
+        match self.windows.is_auto_unlock_enabled(self.name()) {
+            Err(BitLockerError::Code(Code::FVE_E_LOCKED_VOLUME)) => Ok(false),
+            enabled => self.with_context("read its automatic unlocking", enabled),
+        }
     }
 
     /// Returns true if protection is off, that is, the volume's key is stored on it in the clear.
@@ -153,7 +171,10 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         Ok(match self.kind() {
             VolumeKind::RemovableData => Some(EncryptionBlocker::Removable),
             _ if self.instance.drive_letter.is_none() => Some(EncryptionBlocker::NoDriveLetter),
-            VolumeKind::FixedData if !self.system_is_protected()? => {
+            VolumeKind::FixedData
+                if !self.system_is_protected()?
+                    && !self.protectors()?.iter().any(ProtectorInfo::is_regular_unlock) =>
+            {
                 Some(EncryptionBlocker::SystemFirst)
             }
             VolumeKind::FixedData | VolumeKind::OperatingSystem => None,
@@ -161,8 +182,8 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     }
 
     /// Returns true if the operating system volume is protected or being encrypted. A data volume
-    /// requires this, because the key that unlocks it is stored there (`EnableAutoUnlock`,
-    /// `FVE_E_OS_NOT_PROTECTED`).
+    /// without a password requires this, because the key that unlocks it is stored there
+    /// (`EnableAutoUnlock`, `FVE_E_OS_NOT_PROTECTED`).
     fn system_is_protected(&self) -> Result<bool, VolumeError> {
         let instances = self.with_context("find the Windows volume", self.windows.instances())?;
         let system = instances.into_iter().find(|instance| instance.volume_type == SYSTEM);

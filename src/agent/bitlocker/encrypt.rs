@@ -5,8 +5,8 @@ use holdfast_core::domain::{Rules, VolumeKind};
 
 use super::api::EncryptableVolumes;
 use super::code::{BitLockerError, Code};
-use super::decision::{Action, Decision};
-use super::drive::{ConversionStatus, Drive};
+use super::decision::{Action, Decision, asks_for_pin};
+use super::drive::Drive;
 use super::group_policy::{FULL, USED_SPACE_ONLY};
 use super::own::{ProtectorInfo, REGULAR_UNLOCK_NAME};
 use crate::VolumeError;
@@ -17,24 +17,39 @@ use crate::volume::{Demands, Enforcement};
 const MIN_PIN_DIGITS: u32 = 6;
 const MAX_PIN_DIGITS: u32 = 20;
 
+/// Returns true if the digits repeat a shorter group, or count up or down.
+fn is_guessable(pin: &[u8]) -> bool {
+    let pairs = |distance| pin.iter().zip(pin.iter().skip(distance));
+    let repeats = |period| pairs(period).all(|(one, other)| one == other);
+    let counts = |step: u8| pairs(1).all(|(one, next)| (one % 10 + step) % 10 == next % 10);
+    (1..=pin.len() / 2).any(repeats) || counts(1) || counts(9)
+}
+
 impl<W: EncryptableVolumes> Drive<'_, W> {
     fn wrong_state(&self, is: &'static str) -> VolumeError {
         VolumeError::WrongState { path: self.path().to_owned(), is }
     }
 
-    /// Returns the next action, after checking that the escrowed key is on this volume.
+    /// Returns the protectors, after checking that the escrowed key is among them.
+    pub(super) fn protectors_with(
+        &self,
+        key: &EscrowedKey,
+    ) -> Result<Vec<ProtectorInfo>, VolumeError> {
+        if key.volume() != self.id()? {
+            return Err(self.wrong_state("another volume than the key was escrowed for"));
+        }
+        let protectors = self.protectors()?;
+        self.own(&protectors, key.protector())?;
+        Ok(protectors)
+    }
+
     fn decide(
         &self,
         key: &EscrowedKey,
         demands: &Demands,
         has_tpm: bool,
     ) -> Result<Action, VolumeError> {
-        if key.volume() != self.id()? {
-            return Err(self.wrong_state("another volume than the key was escrowed for"));
-        }
-        let protectors = self.protectors()?;
-        self.own(&protectors, key.protector())?;
-        Decision { drive: self, protectors: &protectors, demands, has_tpm }.action()
+        Decision { drive: self, protectors: &self.protectors_with(key)?, demands, has_tpm }.action()
     }
 
     /// Performs the next action that the policy requires.
@@ -54,14 +69,15 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 tracing::info!(path = %self.path().display(), "started the encryption");
                 Ok(Enforcement::Encrypting(self.progress(0)))
             }
-            Action::Continue(progress) => {
-                if let ConversionStatus::Encrypting { paused: true, .. } =
-                    self.conversion_status()?
-                {
-                    let resumed = self.windows.resume_conversion(self.name(), key);
-                    self.with_context("resume its encryption", resumed)?;
-                }
+            Action::Resume(progress) => {
+                let resumed = self.windows.resume_conversion(self.name(), key);
+                self.with_context("resume its encryption", resumed)?;
                 Ok(Enforcement::Encrypting(progress))
+            }
+            Action::AddUnlock => {
+                self.add_regular_unlock()?;
+                tracing::info!(path = %self.path().display(), "restored the regular unlock method");
+                Ok(Enforcement::Done)
             }
             Action::Protect => {
                 self.add_regular_unlock()?;
@@ -99,7 +115,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
 
     /// Replaces the TPM protector with TPM and PIN, but only while a PIN is required and missing.
     /// If this is interrupted, the machine still starts with the TPM alone, and the user is asked
-    /// again.
+    /// again. An effective PIN is changed only while a disclosed key waits for that.
     pub(super) fn set_pin(
         &self,
         key: &EscrowedKey,
@@ -107,7 +123,9 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         has_tpm: bool,
         pin: &[u8],
     ) -> Result<(), VolumeError> {
-        if self.decide(key, demands, has_tpm)? != Action::None(Enforcement::Pin) {
+        let protectors = self.protectors_with(key)?;
+        let may_change = demands.is_key_disclosed && asks_for_pin(&protectors);
+        if !may_change && self.decide(key, demands, has_tpm)? != Action::None(Enforcement::Pin) {
             return Err(self.wrong_state("not waiting for a PIN"));
         }
         let minimum = self.minimum_pin_length()?.clamp(MIN_PIN_DIGITS, MAX_PIN_DIGITS);
@@ -117,7 +135,18 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         let is_valid = has_length && pin.iter().all(u8::is_ascii_digit);
         let pin = std::str::from_utf8(pin).ok().filter(|_| is_valid);
         let pin = pin.ok_or(VolumeError::InvalidPin(minimum))?;
+        if is_guessable(pin.as_bytes()) {
+            return Err(VolumeError::GuessablePin);
+        }
         self.allow_pin()?;
+        if may_change {
+            return protectors.iter().filter(|one| one.has_pin()).try_for_each(|one| {
+                self.with_context(
+                    "change the PIN",
+                    self.windows.change_pin(self.name(), &one.id, pin),
+                )
+            });
+        }
         // A volume has at most one PIN. An earlier one was not asked for, so it may be forgotten.
         self.delete_protectors(ProtectorInfo::has_pin)?;
         let added =
@@ -142,13 +171,13 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     /// volume already has a regular unlock method, such as TPM and PIN.
     fn add_regular_unlock(&self) -> Result<(), VolumeError> {
         let protectors = self.protectors()?;
+        if protectors.iter().any(ProtectorInfo::is_regular_unlock) {
+            return Ok(());
+        }
         match self.kind() {
             VolumeKind::FixedData => return self.unlock_automatically(&protectors),
             VolumeKind::RemovableData => return Ok(()),
             VolumeKind::OperatingSystem => {}
-        }
-        if protectors.iter().any(ProtectorInfo::is_regular_unlock) {
-            return Ok(());
         }
         match self.windows.protect_key_with_tpm(self.name(), REGULAR_UNLOCK_NAME) {
             Err(BitLockerError::Code(Code::FVE_E_PROTECTOR_EXISTS)) => Ok(()),
@@ -157,19 +186,9 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     }
 
     fn unlock_automatically(&self, protectors: &[ProtectorInfo]) -> Result<(), VolumeError> {
-        let external = protectors.iter().find(|found| found.is_external_key());
-        if protectors.iter().any(|found| found.is_regular_unlock() && !found.is_external_key()) {
-            return Ok(());
-        }
         self.check_auto_unlock_is_allowed(protectors)?;
-        let id = match external {
-            Some(external) => {
-                let enabled = self.windows.is_auto_unlock_enabled(self.name());
-                if self.with_context("read its auto-unlock status", enabled)? {
-                    return Ok(());
-                }
-                external.id.clone()
-            }
+        let id = match protectors.iter().find(|found| found.is_external_key()) {
+            Some(external) => external.id.clone(),
             None => {
                 let added =
                     self.windows.protect_key_with_external_key(self.name(), REGULAR_UNLOCK_NAME);

@@ -64,11 +64,9 @@ fn examine_volume<W: EncryptableVolumes>(
     if has_external_key
         && is_data
         && let Some(system) = system.filter(is_doubtful)
+        && drive.unlocks_automatically()?
     {
-        let enabled = drive.windows.is_auto_unlock_enabled(drive.name());
-        if drive.with_context("read its automatic unlocking", enabled)? {
-            volume.add_finding(auto_unlock_finding(system));
-        }
+        volume.add_finding(auto_unlock_finding(system));
     }
     for protector in &protectors {
         // Windows names the file of a key or a recovery password after the protector's id.

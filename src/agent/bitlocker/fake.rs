@@ -56,6 +56,8 @@ pub struct FakeVolume {
     pub flags: Option<u32>,
     /// True if the disk is thinly provisioned.
     pub thin: bool,
+    /// The `BusType` of the volume's disk.
+    pub bus_type: Option<u16>,
     /// The names in the root directory; `None` if it cannot be listed.
     pub root_files: Option<Vec<String>>,
 }
@@ -96,6 +98,7 @@ impl FakeVolume {
 }
 
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct FakeMachine {
     pub volumes: Vec<FakeVolume>,
     pub uptime: Duration,
@@ -103,6 +106,9 @@ pub struct FakeMachine {
     /// The values of BitLocker's Group Policy.
     pub policy: BTreeMap<String, u32>,
     pub restart_pending: bool,
+    pub is_server: bool,
+    /// The start type of each installed driver.
+    pub drivers: BTreeMap<String, u32>,
     /// If false, every recovery password is rejected as invalid.
     pub accepts_passwords: bool,
     /// Percentage by which an encryption advances with each status query.
@@ -138,6 +144,7 @@ fn volume(number: u8, letter: Option<&str>, volume_type: u32) -> FakeVolume {
         suspend_count: Some(0),
         flags: None,
         thin: false,
+        bus_type: None,
         root_files: Some(Vec::new()),
         method: 0,
     }
@@ -165,6 +172,8 @@ impl FakeWindows {
             has_tpm: true,
             policy: BTreeMap::new(),
             restart_pending: false,
+            is_server: false,
+            drivers: BTreeMap::new(),
             accepts_passwords: true,
             percent_per_poll: 40,
             fails: None,

@@ -14,7 +14,8 @@ use super::code::{BitLockerError, Code};
 use super::drive::{ConversionStatus, Drive};
 use super::own::{ProtectorInfo, friendly_name, protector_id};
 use crate::VolumeError;
-use crate::volume::{Fingerprint, KeyName, KeyVerification, NewKey, ProtectorType};
+use crate::spool::EscrowedKey;
+use crate::volume::{Fingerprint, KeyName, KeyVerification, NewKey};
 
 /// Maximum size in bytes of a key package that is escrowed with its key. Once encrypted, it must
 /// fit into [`holdfast_core::domain::limits::MAX_SEALED_PACKAGE_BYTES`].
@@ -103,8 +104,36 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         protectors: &[ProtectorInfo],
         id: ProtectorId,
     ) -> Result<RecoveryKey, VolumeError> {
-        let own = self.own(protectors, id)?;
-        let read = self.windows.get_key_protector_numerical_password(self.name(), &own.id);
+        self.read(self.own(protectors, id)?, id)
+    }
+
+    /// Returns the recovery password with this id, whichever tool has added it.
+    fn password(&self, id: ProtectorId) -> Result<ProtectorInfo, VolumeError> {
+        let found = self.protectors()?.into_iter().find(|one| one.password_id() == Some(id));
+        found.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
+    }
+
+    pub(super) fn read_foreign(&self, id: ProtectorId) -> Result<RecoveryKey, VolumeError> {
+        self.read(&self.password(id)?, id)
+    }
+
+    /// Removes a foreign recovery password, after reading the agent's own key back.
+    pub(super) fn remove_foreign(
+        &self,
+        id: ProtectorId,
+        own: &EscrowedKey,
+    ) -> Result<(), VolumeError> {
+        self.key_of(&self.protectors_with(own)?, own.protector())?;
+        if self.holds_second_windows()? {
+            let why = "the volume holds another Windows, whose owner may depend on it";
+            return Err(VolumeError::RemovalRefused { id, path: self.path().to_owned(), why });
+        }
+        let deleted = self.windows.delete_key_protector(self.name(), &self.password(id)?.id);
+        self.with_context("remove a foreign recovery password", deleted)
+    }
+
+    fn read(&self, protector: &ProtectorInfo, id: ProtectorId) -> Result<RecoveryKey, VolumeError> {
+        let read = self.windows.get_key_protector_numerical_password(self.name(), &protector.id);
         let text = match read {
             // The protector was removed after the protectors were listed.
             Err(BitLockerError::Code(Code::E_INVALIDARG | Code::FVE_E_NOT_ACTIVATED)) => {
@@ -169,16 +198,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if self.verify_key(key, verification.key())? != *verification {
             return Err(kept("the volume has changed since the other key was verified"));
         }
-        let protectors = self.protectors()?;
-        let is_old = |found: &&ProtectorInfo| match found.describe().kind {
-            // A recovery password that the agent did not create, and that has been disclosed.
-            ProtectorType::RecoveryPassword(id) => id == old,
-            _ => found.own.is_some_and(|own| own.id == old),
-        };
-        let found = protectors.iter().find(is_old);
-        let not_found = || VolumeError::NotAgentKey { id: old, path: self.path().to_owned() };
-        let old = found.ok_or_else(not_found)?;
-        match self.windows.delete_key_protector(self.name(), &old.id) {
+        match self.windows.delete_key_protector(self.name(), &self.password(old)?.id) {
             Err(BitLockerError::Code(Code::FVE_E_KEY_REQUIRED)) => Err(kept("it is the last one")),
             deleted => self.with_context("remove a recovery key", deleted),
         }

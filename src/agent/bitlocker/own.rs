@@ -37,21 +37,24 @@ pub(super) struct ProtectorInfo {
     kind: u32,
     /// The key's id and version, if the agent created this protector.
     pub(super) own: Option<KeyName>,
+    /// True if the protector serves only for recovery.
+    pub(super) is_for_recovery: bool,
 }
 
 impl ProtectorInfo {
     /// Returns true if the protector is a regular unlock method. Certificates do not count: one may
     /// belong to a data recovery agent, which Group Policy adds to every volume.
     pub(super) const fn is_regular_unlock(&self) -> bool {
-        matches!(
-            self.kind,
-            kind::TPM
-                | kind::EXTERNAL_KEY
-                | kind::TPM_AND_PIN
-                | kind::TPM_AND_STARTUP_KEY
-                | kind::TPM_PIN_AND_STARTUP_KEY
-                | kind::PASSPHRASE
-        )
+        !self.is_for_recovery
+            && matches!(
+                self.kind,
+                kind::TPM
+                    | kind::EXTERNAL_KEY
+                    | kind::TPM_AND_PIN
+                    | kind::TPM_AND_STARTUP_KEY
+                    | kind::TPM_PIN_AND_STARTUP_KEY
+                    | kind::PASSPHRASE
+            )
     }
 
     /// Returns true if the protector unlocks the volume with the TPM alone.
@@ -75,14 +78,24 @@ impl ProtectorInfo {
         self.kind == kind::EXTERNAL_KEY
     }
 
+    /// Returns true for the certificate of a smart card or of a data recovery agent.
+    pub(super) const fn is_certificate(&self) -> bool {
+        self.kind == kind::PUBLIC_KEY
+    }
+
+    /// Returns the id of a recovery password; `None` for any other protector.
+    pub(super) fn password_id(&self) -> Option<ProtectorId> {
+        protector_id(&self.id).filter(|_| self.kind == kind::NUMERICAL_PASSWORD)
+    }
+
     pub(super) fn describe(&self) -> Protector {
-        let foreign = protector_id(&self.id).filter(|_| self.own.is_none());
+        let foreign = self.password_id().filter(|_| self.own.is_none());
         let kind = match self.kind {
-            kind::TPM => ProtectorType::Tpm,
-            kind::EXTERNAL_KEY => ProtectorType::ExternalKey,
-            kind::NUMERICAL_PASSWORD => {
+            _ if self.is_for_recovery => {
                 foreign.map_or(ProtectorType::RecoveryKey, ProtectorType::RecoveryPassword)
             }
+            kind::TPM => ProtectorType::Tpm,
+            kind::EXTERNAL_KEY => ProtectorType::ExternalKey,
             kind::TPM_AND_PIN => ProtectorType::TpmPin,
             kind::TPM_AND_STARTUP_KEY => ProtectorType::TpmStartupKey,
             kind::TPM_PIN_AND_STARTUP_KEY => ProtectorType::TpmPinStartupKey,
@@ -127,7 +140,10 @@ pub(super) fn protectors(
     let mut found = Vec::with_capacity(ids.len());
     for id in ids {
         match read_protector(windows, volume, &id) {
-            Ok((kind, own)) => found.push(ProtectorInfo { id, kind, own }),
+            Ok((kind, own)) => {
+                let is_for_recovery = kind == kind::NUMERICAL_PASSWORD;
+                found.push(ProtectorInfo { id, kind, own, is_for_recovery });
+            }
             Err(BitLockerError::Code(
                 Code::E_INVALIDARG | Code::FVE_E_PROTECTOR_NOT_FOUND | Code::FVE_E_NOT_ACTIVATED,
             )) => {}

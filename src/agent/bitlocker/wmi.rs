@@ -21,9 +21,14 @@ use crate::spool::EscrowedKey;
 const NAMESPACE: &str = r"ROOT\CIMV2\Security\MicrosoftVolumeEncryption";
 const CLASS: &str = "Win32_EncryptableVolume";
 const POLICY_KEY: &str = r"SOFTWARE\Policies\Microsoft\FVE";
-/// The registry key that exists while Windows Update is waiting for a restart.
-const RESTART_KEY: &str =
-    r"SOFTWARE\Microsoft\Windows\CurrentVersion\WindowsUpdate\Auto Update\RebootRequired";
+/// The registry keys that exist while Windows is waiting for a restart.
+const RESTART_KEYS: [&str; 2] = [
+    r"SOFTWARE\Microsoft\Windows\CurrentVersion\WindowsUpdate\Auto Update\RebootRequired",
+    r"SOFTWARE\Microsoft\Windows\CurrentVersion\Component Based Servicing\RebootPending",
+];
+const PRODUCT_KEY: &str = r"SYSTEM\CurrentControlSet\Control\ProductOptions";
+const SERVICES_KEY: &str = r"SYSTEM\CurrentControlSet\Services";
+const STORAGE_NAMESPACE: &str = r"ROOT\Microsoft\Windows\Storage";
 /// The error code for a missing registry key or value (`ERROR_FILE_NOT_FOUND` as an HRESULT).
 const NOT_FOUND: u32 = 0x8007_0002;
 
@@ -74,6 +79,24 @@ struct OperatingSystem {
     started: WMIOffsetDateTime,
     #[serde(rename = "LocalDateTime")]
     now: WMIOffsetDateTime,
+}
+
+#[derive(Deserialize)]
+#[serde(rename = "MSFT_Partition")]
+struct Partition {
+    #[serde(rename = "DiskNumber")]
+    disk: Option<u32>,
+    #[serde(rename = "AccessPaths")]
+    paths: Option<Vec<String>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename = "MSFT_Disk")]
+struct Disk {
+    #[serde(rename = "Number")]
+    number: Option<u32>,
+    #[serde(rename = "BusType")]
+    bus_type: Option<u16>,
 }
 
 /// This machine's volumes, accessed through WMI.
@@ -225,7 +248,28 @@ impl EncryptableVolumes for Wmi {
     }
 
     fn is_restart_pending(&self) -> Result<bool, BitLockerError> {
-        Ok(registry("RebootRequired", LOCAL_MACHINE.open(RESTART_KEY))?.is_some())
+        let [update, servicing] = RESTART_KEYS.map(|key| registry(key, LOCAL_MACHINE.open(key)));
+        Ok(update?.is_some() || servicing?.is_some())
+    }
+
+    fn is_server(&self) -> Result<bool, BitLockerError> {
+        let product = LOCAL_MACHINE.open(PRODUCT_KEY).and_then(|key| key.get_string("ProductType"));
+        Ok(registry("ProductType", product)?.is_some_and(|it| !it.eq_ignore_ascii_case("WinNT")))
+    }
+
+    fn driver_start_type(&self, driver: &str) -> Result<Option<u32>, BitLockerError> {
+        let key = LOCAL_MACHINE.open(format!(r"{SERVICES_KEY}\{driver}"));
+        registry(driver, key.and_then(|key| key.get_u32("Start")))
+    }
+
+    fn bus_type(&self, volume: &str) -> Result<Option<u16>, BitLockerError> {
+        let storage = WMIConnection::with_namespace_path(STORAGE_NAMESPACE)?;
+        let has_volume =
+            |one: &Partition| one.paths.iter().flatten().any(|it| it.eq_ignore_ascii_case(volume));
+        let partition = storage.query::<Partition>()?.into_iter().find(has_volume);
+        let Some(number) = partition.and_then(|partition| partition.disk) else { return Ok(None) };
+        let disk = storage.query::<Disk>()?.into_iter().find(|disk| disk.number == Some(number));
+        Ok(disk.and_then(|disk| disk.bus_type))
     }
 
     fn get_lock_status(&self, volume: &str) -> Result<u32, BitLockerError> {
@@ -334,6 +378,10 @@ impl EncryptableVolumes for Wmi {
     ) -> Result<String, BitLockerError> {
         let arguments = [name(friendly_name), ("PIN", Variant::String(pin.to_owned()))];
         self.call(volume, "ProtectKeyWithTPMAndPIN", arguments)?.text("VolumeKeyProtectorID")
+    }
+
+    fn change_pin(&self, volume: &str, protector: &str, pin: &str) -> Result<(), BitLockerError> {
+        self.act(volume, "ChangePIN", [id(protector), ("NewPIN", Variant::String(pin.to_owned()))])
     }
 
     fn protect_key_with_external_key(

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Schedule;
 use crate::engine::Agent;
 use crate::prompt::server::{SharedPrompts, UserTask};
-use crate::prompt::{AttemptLimiter, Peer, Prompt, PromptKind, Reply, UserRequest};
+use crate::prompt::{AttemptLimiter, Peer, Prompt, Reply, UserRequest};
 
 /// Minimum interval between two reports that users cause by asking for the prompts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -62,7 +62,7 @@ impl UserChannel {
         let has_secret =
             !matches!(request, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat);
         // A new PIN is not a guess at a secret.
-        let is_pin = matches!(request, UserRequest::Answer { kind: PromptKind::NewPin, .. });
+        let is_pin = matches!(request, UserRequest::Answer { kind, .. } if kind.is_pin());
         let is_limited = has_secret && !is_pin && peer == Peer::User;
         let outcome = match (if is_limited { self.attempts.check() } else { Ok(()) }, request) {
             (Err(error), _) => Err(error),

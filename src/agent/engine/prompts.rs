@@ -7,6 +7,7 @@ use holdfast_core::domain::{ProtectorKind, Timestamp, VolumeId};
 use super::{Agent, volume_cli_error};
 use crate::VolumeError;
 use crate::control::secret_of;
+use crate::platform;
 use crate::prompt::{Answer, Prompt, PromptKind, Reply, Typed};
 use crate::reconciler::{ReconcileError, UnlockInput, VolumeReport, WaitReason};
 use crate::unlock_changes::Author;
@@ -40,7 +41,11 @@ impl Agent {
             let until_ms = record.and_then(|record| self.reconciler.deferred_until(record));
             let has_passphrase =
                 volume.protectors.iter().any(|one| one.kind == ProtectorType::Passphrase);
-            let kind = if until_ms.is_some() {
+            let kind = if until_ms.is_some() && platform::Provider::ENFORCES_POLICY {
+                let with_pin = [ProtectorType::TpmPin, ProtectorType::TpmPinStartupKey];
+                let has_pin = volume.protectors.iter().any(|one| with_pin.contains(&one.kind));
+                has_pin.then_some(PromptKind::ForgottenPin)?
+            } else if until_ms.is_some() {
                 PromptKind::NewPassphrase
             } else if volume.changed_keys().any(|(_, slot)| slot.is_some()) {
                 PromptKind::OverwrittenSlot
@@ -72,14 +77,17 @@ impl Agent {
         if volume.id != Some(id) {
             return Err(gone());
         }
-        if kind == PromptKind::NewPin {
+        if kind.is_pin() {
             return self.set_pin(&volume, answer.secret, author).await;
         }
         let secret = typed_secret(answer.secret)?;
         let tested = match kind {
             PromptKind::CurrentPassphrase => self.finder.test_secret(&path, &secret).await,
             PromptKind::OverwrittenSlot => self.resolve_changed_slot(&volume, &secret).await,
-            PromptKind::NewPassphrase | PromptKind::InstallerPassphrase | PromptKind::NewPin => {
+            PromptKind::NewPassphrase
+            | PromptKind::InstallerPassphrase
+            | PromptKind::NewPin
+            | PromptKind::ForgottenPin => {
                 return Err(CliError::usage("kind: use holdfast-agent set-passphrase instead"));
             }
         };
@@ -106,7 +114,10 @@ impl Agent {
         self.begin_unlock_change(volume, author)?;
         let set = self.reconciler.set_pin(&volume.path, pin).await;
         self.reconciler.finish_unlock_change(&volume.path).await;
-        if let Err(ReconcileError::Volume(error @ VolumeError::InvalidPin(_))) = &set {
+        if let Err(ReconcileError::Volume(
+            error @ (VolumeError::InvalidPin(_) | VolumeError::GuessablePin),
+        )) = &set
+        {
             return Err(CliError::usage(error.to_string()));
         }
         self.prompts.retain(|prompt| Some(prompt.volume) != volume.id);

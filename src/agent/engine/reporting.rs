@@ -7,6 +7,7 @@ use holdfast_core::domain::ProtectorId;
 
 use super::{Agent, DiscoveredVolumes, is_encrypting};
 use crate::other_keys::OtherOwner;
+use crate::platform;
 use crate::reconciler::{ReconcileError, VolumeReport, WaitReason};
 use crate::report::{compliance, set_boot_order};
 use crate::volume::{Volume, VolumeProvider as _};
@@ -100,6 +101,8 @@ pub(super) struct Milestone {
     is_protected: bool,
     is_encrypting: bool,
     failure_code: Option<u32>,
+    /// The protectors of a BitLocker volume, which include its foreign recovery passwords.
+    protectors: Option<Vec<String>>,
 }
 
 fn milestones(reports: &[VolumeReport]) -> BTreeSet<Milestone> {
@@ -108,6 +111,7 @@ fn milestones(reports: &[VolumeReport]) -> BTreeSet<Milestone> {
         is_protected: report.protected || report.key_lost,
         is_encrypting: matches!(report.waiting, WaitReason::Encryption { .. }),
         failure_code: report.waiting.failure().map(|failure| failure.code),
+        protectors: platform::Provider::ENFORCES_POLICY.then(|| report.opened_by.clone()),
     };
     let is_news = |one: &Milestone| one.key.is_some() || one.failure_code.is_some();
     reports.iter().map(milestone).filter(is_news).collect()

@@ -13,7 +13,7 @@ const TITLE: &str = "Disk encryption (Holdfast)";
 /// The dialog's layout, in pixels at 96 dpi.
 const WIDTH: i32 = 420;
 const MARGIN: i32 = 16;
-const TEXT_HEIGHT: i32 = 112;
+const TEXT_HEIGHT: i32 = 136;
 const ROW_HEIGHT: i32 = 32;
 const LABEL_WIDTH: i32 = 110;
 const BUTTON_WIDTH: i32 = 88;

@@ -6,10 +6,12 @@
 
 use std::io;
 use std::os::windows::fs::OpenOptionsExt as _;
+use std::os::windows::io::AsHandle as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_client::console::{CliError, Exit};
+use interprocess::os::windows::named_pipe::{DuplexPipeStream, pipe_mode};
 use tokio::net::windows::named_pipe::{
     ClientOptions, NamedPipeClient, NamedPipeServer, ServerOptions,
 };
@@ -17,18 +19,20 @@ use tokio::time::{Instant, sleep};
 use windows_permissions::constants::{SeObjectType, SecurityInformation};
 use windows_permissions::wrappers::SetSecurityInfo;
 use windows_permissions::{LocalBox, SecurityDescriptor};
+use winsafe::{ConvertStringSidToSid, HACCESSTOKEN, HTHREAD, TokenInfo, co};
 
 use super::sessions::console_sessions;
 use crate::prompt::Peer;
 use crate::unlock_changes::Author;
+use crate::windows::accounts::may_set_pin;
 
 /// The control pipe's ACL in SDDL: full control for SYSTEM and administrators only.
 const ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)";
 /// The rights that a user needs on a pipe: `FILE_GENERIC_READ` and `FILE_GENERIC_WRITE` without
 /// `FILE_CREATE_PIPE_INSTANCE`, with which one user could receive the PIN of another.
 const USER_RIGHTS: u32 = 0x0012_019B;
-/// The ACL of the prompt channel. It adds [`USER_RIGHTS`] for the group Console Logon, which
-/// excludes Remote Desktop, network logons, services and scheduled tasks.
+/// The ACL of the prompt channel. It adds [`USER_RIGHTS`] for the group Console Logon. Services
+/// have that group too, so [`author_at_seat`] checks the client before any change.
 const PROMPT_ACCESS: &str = "D:P(A;;FA;;;SY)(A;;FA;;;BA)(A;;0x12019b;;;S-1-2-1)";
 /// The flag that keeps a pipe's server from acting as its client (`SECURITY_IDENTIFICATION`).
 const IDENTIFICATION_ONLY: u32 = 0x0001_0000;
@@ -82,12 +86,35 @@ pub(crate) const fn peer(_: &Stream) -> Option<Peer> {
     Some(Peer::User)
 }
 
-/// Returns the user at the console as the author of a request. The pipe's ACL admits only console
-/// logons and administrators, but the pipe does not identify its client.
+/// Returns true if the token with which the client wrote its request permits it to set a PIN.
+fn is_at_console(stream: &Stream) -> io::Result<bool> {
+    let handle = stream.as_handle().try_clone_to_owned()?;
+    let pipe = DuplexPipeStream::<pipe_mode::Bytes>::try_from(handle)?;
+    // The thread does nothing else while it has the client's identity.
+    let impersonation = pipe.impersonate_client()?;
+    let token = HTHREAD::GetCurrentThread().OpenThreadToken(co::TOKEN::QUERY, true);
+    drop(impersonation);
+    let judge = |token: &HACCESSTOKEN| {
+        let has_group = |sid: &str| token.CheckTokenMembership(&*ConvertStringSidToSid(sid)?);
+        match token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::SessionId)? {
+            TokenInfo::SessionId(session) => may_set_pin(*session, has_group),
+            _ => Err(co::ERROR::INVALID_DATA),
+        }
+    };
+    token.and_then(|token| judge(&token)).map_err(io::Error::other)
+}
+
+/// Returns the user at the console as the author of a request.
 ///
 /// # Errors
-/// Fails if Windows cannot be asked who is at the console.
-pub(crate) async fn author_at_seat(_: &Stream) -> Result<Author, CliError> {
+/// Fails unless the client is an administrator or has logged on interactively at the console.
+pub(crate) async fn author_at_seat(stream: &Stream) -> Result<Author, CliError> {
+    let unknown = |error| CliError::failed(format!("your logon session can't be checked: {error}"));
+    if !is_at_console(stream).map_err(unknown)? {
+        let what =
+            "only an administrator, or a user who has logged on at this computer, may do this";
+        return Err(CliError::new(Exit::Denied, what));
+    }
     let sessions = console_sessions().await;
     let sessions = sessions.map_err(|error| CliError::new(Exit::Unavailable, error.to_string()))?;
     Ok(sessions.first().map_or(Author::Unknown, |session| Author::from(&session.user)))

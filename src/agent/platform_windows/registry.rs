@@ -45,6 +45,12 @@ pub(crate) fn system_proxy(servers: &[String]) -> Result<Option<ProxySettings>, 
     }
 }
 
+/// Returns the user principal name that Windows has cached for the SID of an Entra ID account.
+pub(super) fn cached_upn(sid: &str) -> windows_registry::Result<Option<String>> {
+    let key = format!(r"SOFTWARE\Microsoft\IdentityStore\Cache\{sid}\IdentityCache\{sid}");
+    value(&key, "UserName")?.map(String::try_from).transpose()
+}
+
 /// Returns a value below `HKEY_LOCAL_MACHINE`; `None` if it or its key does not exist.
 fn value(key: &str, name: &str) -> windows_registry::Result<Option<Value>> {
     match LOCAL_MACHINE.open(key).and_then(|key| key.get_value(name)) {

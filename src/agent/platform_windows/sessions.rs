@@ -5,12 +5,16 @@ use std::time::Duration;
 
 use holdfast_core::domain::User;
 use serde::Deserialize;
+use windows_registry::USERS;
+use winsafe::{ConvertStringSidToSid, LookupAccountSid};
 use wmi::{WMIConnection, WMIError};
 
 use super::machine::{WMI, WMI_TIMEOUT};
+use super::registry::cached_upn;
 use super::service::{is_console_locked, session_changed};
 use crate::dependencies;
 use crate::logins::{ConsoleSession, is_windows_system_account};
+use crate::windows::accounts::{EntraAccount, unique_name};
 
 /// Interval between observations after a session has changed. WMI names the user only some time
 /// after the logon event.
@@ -35,7 +39,13 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     })?;
     let names = systems.into_iter().filter_map(|system| system.user_name);
     let users = names.filter_map(|name| name.parse::<User>().ok());
-    let people = users.filter(|user| !is_windows_system_account(user));
+    let mut people: Vec<_> = users.filter(|user| !is_windows_system_account(user)).collect();
+    for user in people.iter_mut().filter(|user| user.is_display_name()) {
+        let accounts =
+            dependencies::call("the account lookup", WMI_TIMEOUT, entra_accounts).await?;
+        let ambiguous = || io::Error::other(format!("{user} is not exactly one logged-on account"));
+        *user = unique_name(user, &accounts).ok_or_else(ambiguous)?;
+    }
     // A service cannot see the input of a desktop, so only a logon and an unlock count as input.
     let is_active = !is_console_locked();
     let session = |user| ConsoleSession {
@@ -45,7 +55,19 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
         input_marker: String::new(),
         lock_error: None,
     };
-    Ok(people.map(session).collect())
+    Ok(people.into_iter().map(session).collect())
+}
+
+/// Returns the accounts of Entra ID whose profiles are loaded. Each name is looked up by its SID,
+/// because the opposite lookup could return another account of the same name.
+fn entra_accounts() -> io::Result<Vec<EntraAccount>> {
+    let is_account = |key: &String| key.starts_with(User::ENTRA_SID_PREFIX) && !key.contains('_');
+    let account = |sid: String| {
+        let found = ConvertStringSidToSid(&sid).and_then(|sid| LookupAccountSid(None, &sid));
+        let (name, ..) = found.map_err(|error| io::Error::other(format!("{sid}: {error}")))?;
+        Ok(EntraAccount { name, upn: cached_upn(&sid).map_err(io::Error::other)?, sid })
+    };
+    USERS.keys().map_err(io::Error::other)?.filter(is_account).map(account).collect()
 }
 
 fn ask() -> Result<Vec<ComputerSystem>, WMIError> {

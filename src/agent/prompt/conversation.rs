@@ -38,7 +38,14 @@ impl Conversation<'_> {
                 );
                 return self.set_passphrase(&text, false).await;
             }
-            PromptKind::NewPin => return self.choose_pin(prompt).await,
+            PromptKind::NewPin => return self.require_pin(prompt).await,
+            PromptKind::ForgottenPin => {
+                let text = format!(
+                    "The recovery key of this computer was given out, and stops working after {}. If you have forgotten your startup PIN, choose a new one of 6 to 20 digits now. If nobody asked for the key, tell your help desk.",
+                    time(prompt.until_ms.unwrap_or_default())
+                );
+                return self.choose_pin(prompt, text).await;
+            }
             PromptKind::CurrentPassphrase => format!(
                 "Your organisation keeps a recovery key for the disk {path}, so that you can start this computer if you forget the passphrase. To create that key, enter the passphrase that unlocks the disk. It does not leave this computer."
             ),
@@ -55,7 +62,7 @@ impl Conversation<'_> {
         Ok(Outcome::Done)
     }
 
-    async fn choose_pin(&mut self, prompt: &Prompt) -> Result<Outcome, CliError> {
+    async fn require_pin(&mut self, prompt: &Prompt) -> Result<Outcome, CliError> {
         let days_until = |end: u64| end.saturating_sub(SystemClock.now().as_millis()) / DAY_MS;
         let deadline = match prompt.until_ms.map(days_until) {
             Some(0 | 1) => "You can postpone this for less than two days.".to_owned(),
@@ -65,6 +72,10 @@ impl Conversation<'_> {
         let text = format!(
             "Your organisation requires a PIN that you type each time this computer starts. Choose 6 to 20 digits. If you forget the PIN, your help desk can unlock the computer. {deadline}"
         );
+        self.choose_pin(prompt, text).await
+    }
+
+    async fn choose_pin(&mut self, prompt: &Prompt, text: String) -> Result<Outcome, CliError> {
         let request = UserRequest::Answer { kind: prompt.kind, volume: prompt.volume };
         let mut refusal: Option<CliError> = None;
         for _ in 0..MAX_TRIES {

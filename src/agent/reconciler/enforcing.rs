@@ -11,12 +11,11 @@ use holdfast_core::domain::{Requirement, Timestamp, VolumeId};
 use super::encrypting::has_elapsed;
 use super::{ReconcileError, Reconciler, UnlockProvider, VolumeReport, WaitReason};
 use crate::VolumeError;
-use crate::planner::Step;
 use crate::spool::EscrowedKey;
 use crate::unlock_changes::Author;
 use crate::uploader::Servers;
 use crate::volume::{Demands, Enforcement, Volume, VolumeProvider, VolumeState};
-use crate::volume_store::RotationCause;
+use crate::volume_store::{RotationCause, VolumeRecord};
 
 /// Time for which no user is asked for a PIN after Windows has refused to add one.
 const PIN_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
@@ -54,7 +53,8 @@ where
         Some(ends).filter(|ends| *ends > self.parts.clock.now())
     }
 
-    fn demands(&self, volume: &Volume, id: VolumeId) -> Demands {
+    pub(super) fn demands(&self, volume: &Volume, id: VolumeId) -> Demands {
+        let record = self.record(id, None);
         let rules = self.parts.servers.policy().map(|(rules, _)| rules);
         let is_reporting = self.postpones_encryption || self.parts.spool.report().is_some();
         Demands {
@@ -68,9 +68,23 @@ where
                 .exemptions()
                 .exempt_id(self.device.id, volume, id)
                 .is_some(),
-            history: self.record(id, None).protection,
+            is_key_disclosed: self.deferred_until(&record).is_some(),
+            history: record.protection,
             now: self.parts.clock.now(),
         }
+    }
+
+    /// Returns true if the volume's key is from before the encryption, so that only a new key
+    /// brings a key package.
+    pub(super) fn needs_key_package(&self, volume: &Volume, record: &VolumeRecord) -> bool {
+        if !matches!(volume.state, VolumeState::Protected | VolumeState::Suspended)
+            || record.version_without_package != Some(record.known)
+        {
+            return false;
+        }
+        let Demands { rules, is_current, is_key_disclosed, .. } =
+            self.demands(volume, record.volume);
+        is_current && !is_key_disclosed && rules.escrow_key_packages != Some(false)
     }
 
     fn grace_period(&self) -> WaitReason {
@@ -97,7 +111,7 @@ where
     }
 
     /// Returns the volume's key if it is verified, is the servers' newest, and has a receipt.
-    fn escrowed_key(&self, id: VolumeId) -> Result<Option<EscrowedKey>, ReconcileError> {
+    pub(super) fn escrowed_key(&self, id: VolumeId) -> Result<Option<EscrowedKey>, ReconcileError> {
         let record = self.record(id, None);
         let verified = record.verification.as_ref().map(|verification| verification.protector);
         let newest = record.receipt.filter(|newest| Some(*newest) == verified);
@@ -112,7 +126,15 @@ where
         id: VolumeId,
     ) -> Result<VolumeReport, ReconcileError> {
         self.wipe_secrets(volume, id);
-        let waiting = match self.enforce_once(volume, id).await {
+        let foreign = match self.escrow_foreign_keys(volume, id).await {
+            Ok(()) => self.remove_foreign_keys(volume, id).await,
+            Err(error) => Err(error),
+        };
+        let outcome = match self.enforce_once(volume, id).await {
+            Ok(WaitReason::Nothing) => foreign,
+            more_urgent => more_urgent,
+        };
+        let waiting = match outcome {
             Err(error) if error.is_volume_specific() => WaitReason::after(&error),
             other => other?,
         };
@@ -121,19 +143,25 @@ where
         } else {
             self.enforcement.refusals.remove(&id);
         }
-        if is_protected(volume) {
-            return Ok(self.report(volume, id, waiting));
-        }
-        let volume = match self.parts.provider.inspect(&volume.path).await {
+        // Only a change that the agent may just have made is attributed to it.
+        let may_have_changed = !is_protected(volume) || volume.lacks_regular_unlock();
+        let changed = match self.parts.provider.inspect(&volume.path).await {
             Ok(changed) => changed,
             Err(error) => return Ok(self.last_known_report(&volume.path, &error)),
         };
         let mut record = self.record(id, None);
-        record.protection.observe(&volume, self.parts.clock.now());
-        // Turning protection on may have added a TPM protector, or a key for automatic unlocking.
-        record.observe_unlock_methods(&volume, Author::Agent, self.parts.clock.now());
+        record.protection.observe(&changed, self.parts.clock.now());
+        let author = if may_have_changed { Author::Agent } else { Author::Unknown };
+        record.observe_unlock_methods(&changed, author, self.parts.clock.now());
         self.parts.volume_store.put(record)?;
-        Ok(self.report(&volume, id, waiting))
+        Ok(match (&volume.state, waiting) {
+            // If the encryption has just ended, the next poll adds the key package first.
+            (
+                VolumeState::Encrypting(progress),
+                WaitReason::Nothing | WaitReason::Encryption { .. },
+            ) => self.report(volume, id, (*progress).into()),
+            (_, waiting) => self.report(&changed, id, waiting),
+        })
     }
 
     async fn enforce_once(
@@ -151,7 +179,6 @@ where
             return Ok(WaitReason::Retry(why.to_owned()));
         };
         Ok(match self.parts.provider.enforce(&volume.path, key, demands).await? {
-            Enforcement::Done if is_protected(volume) => self.waiting(volume, id, &Step::Nothing),
             Enforcement::Done => WaitReason::Nothing,
             Enforcement::Encrypting(progress) => progress.into(),
             Enforcement::Pin => match self.enforcement.pin_refusals.get(&id) {
@@ -168,7 +195,8 @@ where
         })
     }
 
-    /// Adds the startup PIN that a user has chosen. The next round turns protection on.
+    /// Adds the startup PIN that a user has chosen. The next round turns protection on, and
+    /// replaces a disclosed key that has waited for the PIN.
     ///
     /// # Errors
     /// Fails if the volume is not waiting for a PIN, the PIN is invalid, or Windows refuses it.
@@ -192,7 +220,12 @@ where
         }
         tracing::info!(path = %path.display(), "a user has set the startup PIN");
         let mut record = self.record(id, None);
-        record.protection.end_suspension();
+        if self.deferred_until(&record).is_some() {
+            record.unlock_methods.note_changed_pin();
+            record.request_rotation(RotationCause::Servers, self.parts.clock.now());
+        } else {
+            record.protection.end_suspension();
+        }
         Ok(self.parts.volume_store.put(record)?)
     }
 }

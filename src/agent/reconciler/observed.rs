@@ -70,7 +70,9 @@ where
         let was_escrowed = on_volume
             .iter()
             .any(|key| record.receipt == Some(key.id) || self.has_receipt(id, key.version));
-        let exposed = if encrypted { exposed(volume, &self.exposed) } else { Vec::new() };
+        // A user who has forgotten the PIN may depend on the disclosed password.
+        let may_remove = encrypted && self.deferred_until(&record).is_none();
+        let exposed = if may_remove { exposed(volume, &self.exposed) } else { Vec::new() };
         Ok(ObservedState {
             phase,
             on_volume: [on_volume, exposed].concat(),
@@ -86,7 +88,7 @@ where
             verified: verified_key?,
             escrow_pending: self.parts.spool.waiting().any(|entry| entry.sealed.volume() == id),
             key_in_memory: own.map(|key| key.name),
-            rotation_due: record.is_rotation_due(),
+            rotation_due: record.is_rotation_due() || self.needs_key_package(volume, &record),
         })
     }
 

@@ -105,11 +105,13 @@ impl WaitReason {
                 VolumeError::NoFreeSlot { .. }
                 | VolumeError::NoFreeToken { .. }
                 | VolumeError::HeaderFull { .. }
+                | VolumeError::Hazard { .. }
                 | VolumeError::Blocked { .. },
             ) => Self::Volume(error.to_string()),
             ReconcileError::Volume(_)
             | ReconcileError::Spool(_)
             | ReconcileError::VolumeStore(_)
+            | ReconcileError::NoReceipt(..)
             | ReconcileError::TooManyUnlockChanges
             | ReconcileError::Bug(_) => Self::Retry(error.to_string()),
         }

@@ -247,16 +247,30 @@ where
     ) -> Result<(), ReconcileError> {
         self.check_key_can_be_added(volume, id).await?;
         if P::ENFORCES_POLICY {
+            let is_plain = matches!(volume.state, VolumeState::Plain { .. });
+            if is_plain {
+                // The first key already writes BitLocker's metadata to the volume.
+                let demands = self.demands(volume, id);
+                self.parts.provider.check_may_encrypt(&volume.path, demands).await?;
+            }
             // The key is added now, and the recovery screen would ask for a key that no server has.
             self.parts.servers.check_available()?;
             // After a crash, only this record shows that the key is not another system's.
             let mut record = self.record(id, None);
             record.adding = Some(version.get());
+            if is_plain {
+                record.version_without_package = record.adding;
+            }
             self.parts.volume_store.put(record)?;
         }
-        let made =
-            self.parts.provider.new_key(&volume.path, self.options.key_kind, version).await?;
-        let NewKey { name, key, package } = made;
+        let made = self.parts.provider.new_key(&volume.path, self.options.key_kind, version).await;
+        // If Windows refuses the agent's key, the foreign ones are all that the help desk can get.
+        if made.is_err()
+            && let Err(error) = self.escrow_foreign_keys(volume, id).await
+        {
+            tracing::info!(%error, "the next round tries again");
+        }
+        let NewKey { name, key, package } = made?;
         let escrow = self.new_escrow(volume, id, name.id, observed.server_version);
         let sealed = self.parts.servers.encrypt_key(&escrow, &key, package.as_ref()).await?;
         // The previous key is no longer needed: whatever it was saved for, the volume has other
@@ -269,7 +283,7 @@ where
         Ok(())
     }
 
-    fn new_escrow(
+    pub(super) fn new_escrow(
         &self,
         volume: &Volume,
         id: VolumeId,

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use holdfast_core::domain::{Rules, Timestamp};
+use holdfast_core::domain::{Rules, Timestamp, VolumeKind};
 use serde::{Deserialize, Serialize};
 
 use super::{Progress, ProtectorType, Volume, VolumeState};
 
 /// What the policy and the administrator require of one volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "the facts are independent of each other")]
 pub struct Demands {
     /// The cluster's rules for this device.
     pub rules: Rules,
@@ -20,6 +21,8 @@ pub struct Demands {
     pub is_exempt: bool,
     /// False while the response to a report may still change the rules or the exemptions.
     pub is_current: bool,
+    /// True while a disclosed key stays on the volume, because the user may have forgotten the PIN.
+    pub is_key_disclosed: bool,
     /// What the agent has observed of the volume's protection.
     pub history: ProtectionHistory,
     /// The time by the local clock.
@@ -60,30 +63,73 @@ pub struct ProtectionHistory {
     was_on: Option<bool>,
     /// True if the volume had a PIN or password when it was last protected, or has had one since.
     had_secret: bool,
+    /// The same for a startup key, a smart card or another factor that the agent cannot restore.
+    #[serde(default)]
+    had_token: bool,
+    /// True if the volume has been seen protected with a regular unlock method.
+    #[serde(default)]
+    knows_method: bool,
     /// When protection was first seen to be off, in milliseconds since the Unix epoch.
     off_since_ms: Option<u64>,
+    /// When the protected volume was first seen without a regular unlock method, in the same unit.
+    recovery_only_since_ms: Option<u64>,
+}
+
+impl Volume {
+    /// Returns true if only recovery keys unlock the volume.
+    pub(crate) fn lacks_regular_unlock(&self) -> bool {
+        use ProtectorType::{RecoveryKey, RecoveryPassword};
+        self.protectors.iter().all(|one| matches!(one.kind, RecoveryKey | RecoveryPassword(_)))
+    }
+}
+
+fn elapsed(since_ms: Option<u64>, now: Timestamp) -> Duration {
+    Duration::from_millis(now.as_millis().saturating_sub(since_ms.unwrap_or(u64::MAX)))
 }
 
 impl ProtectionHistory {
     /// Updates the history with the volume's present state.
     pub fn observe(&mut self, volume: &Volume, now: Timestamp) {
-        use ProtectorType::{Passphrase, RecoveryKey, RecoveryPassword, TpmPin, TpmPinStartupKey};
-        let kinds = || volume.protectors.iter().map(|protector| &protector.kind);
-        let has_secret = kinds().any(|kind| matches!(kind, TpmPin | TpmPinStartupKey | Passphrase));
+        use ProtectorType as Type;
+        let is_system = volume.kind == VolumeKind::OperatingSystem;
+        let others = || volume.protectors.iter().filter(|it| it.own.is_none()).map(|it| &it.kind);
+        let had_secret = others()
+            .any(|it| matches!(it, Type::TpmPin | Type::TpmPinStartupKey | Type::Passphrase));
+        let had_token = others().any(|kind| match kind {
+            Type::TpmStartupKey | Type::TpmPinStartupKey => true,
+            // Beside the TPM, a key file only serves for recovery.
+            Type::ExternalKey => {
+                is_system && !others().any(|it| matches!(it, Type::Tpm | Type::TpmPin))
+            }
+            Type::SmartCard | Type::Other(_) => volume.depends_on_unlock_methods(),
+            _ => false,
+        });
+        self.had_secret |= had_secret;
+        self.had_token |= had_token;
+        // A clock that was set back must not prolong a wait.
+        let earliest = |since: Option<u64>| Some(since.unwrap_or(u64::MAX).min(now.as_millis()));
         match volume.state {
-            VolumeState::Plain { .. } | VolumeState::Encrypting(_) => self.end_suspension(),
+            VolumeState::Plain { .. } => self.end_suspension(),
+            VolumeState::Encrypting(_) => (self.was_on, self.off_since_ms) = (Some(false), None),
+            VolumeState::Protected | VolumeState::Locked if volume.lacks_regular_unlock() => {
+                (self.was_on, self.off_since_ms) = (Some(true), None);
+                self.recovery_only_since_ms = earliest(self.recovery_only_since_ms);
+            }
             VolumeState::Protected | VolumeState::Locked => {
-                *self = Self { was_on: Some(true), had_secret: has_secret, off_since_ms: None };
+                *self = Self {
+                    was_on: Some(true),
+                    had_secret,
+                    had_token,
+                    knows_method: true,
+                    ..Self::default()
+                };
             }
             VolumeState::Suspended => {
                 // No machine is delivered with a recovery password.
-                let has_password =
-                    kinds().any(|it| matches!(it, RecoveryKey | RecoveryPassword(_)));
+                let has_password = volume.protectors.iter().any(|it| it.own.is_some())
+                    || others().any(|it| matches!(it, Type::RecoveryPassword(_)));
                 self.was_on.get_or_insert(has_password);
-                self.had_secret |= has_secret;
-                // A clock that was set back must not prolong the suspension.
-                let now = now.as_millis();
-                self.off_since_ms = Some(self.off_since_ms.map_or(now, |since| since.min(now)));
+                self.off_since_ms = earliest(self.off_since_ms);
             }
             _ => {}
         }
@@ -100,14 +146,28 @@ impl ProtectionHistory {
         self.was_on == Some(true)
     }
 
-    /// Returns true if the volume needed a PIN or password before its protection was suspended.
+    /// Returns true if the volume needed a PIN or password when it last had an unlock method.
     pub const fn had_secret(&self) -> bool {
         self.had_secret
     }
 
+    /// Returns true if the volume needed a startup key, a smart card or a similar factor.
+    pub const fn had_token(&self) -> bool {
+        self.had_token
+    }
+
+    /// Returns true if the agent has seen how the volume was unlocked.
+    pub const fn knows_method(&self) -> bool {
+        self.knows_method
+    }
+
     /// Returns the time since protection was first seen to be off.
     pub fn suspended_for(&self, now: Timestamp) -> Duration {
-        let since = self.off_since_ms.unwrap_or(u64::MAX);
-        Duration::from_millis(now.as_millis().saturating_sub(since))
+        elapsed(self.off_since_ms, now)
+    }
+
+    /// Returns the time since the volume was first seen without a regular unlock method.
+    pub fn recovery_only_for(&self, now: Timestamp) -> Duration {
+        elapsed(self.recovery_only_since_ms, now)
     }
 }

@@ -39,7 +39,37 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(Enforcement::Done) }
     }
 
-    /// Adds a startup PIN. Fails unless [`Self::enforce`] would return [`Enforcement::Pin`].
+    /// Checks that the policy may be enforced on an unencrypted volume, before it gets a key.
+    fn check_may_encrypt(
+        &self,
+        _path: &Path,
+        _demands: Demands,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Returns a recovery password that another tool has added.
+    fn read_foreign_key(
+        &self,
+        _path: &Path,
+        _id: ProtectorId,
+    ) -> impl Future<Output = Result<RecoveryKey, VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
+    }
+
+    /// Removes a recovery password that another tool has added. Fails unless the agent's key `own`
+    /// is on the volume.
+    fn remove_foreign_key(
+        &self,
+        _path: &Path,
+        _id: ProtectorId,
+        _own: EscrowedKey,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
+    }
+
+    /// Sets the startup PIN. Fails unless [`Self::enforce`] would return [`Enforcement::Pin`], or a
+    /// disclosed key waits for a new PIN.
     fn set_pin(
         &self,
         path: &Path,

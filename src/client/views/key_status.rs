@@ -34,6 +34,11 @@ impl KeyView {
         self.is_superseded() || self.version == KeyVersion::IMPORTED.get()
     }
 
+    /// Returns true if another tool has added the key to its volume, and the agent found it there.
+    pub const fn is_foreign(&self) -> bool {
+        KeyVersion::new(self.version).is_foreign()
+    }
+
     /// Returns true if the agent has reported that the key is not on its volume.
     pub fn is_not_on_volume(&self) -> bool {
         self.status == KeyStatus::NotOnVolume
@@ -57,7 +62,7 @@ impl KeyView {
     /// Returns true if a list of keys shows this key's status warning. Old keys are expected in a
     /// list, and need none.
     pub fn needs_warning_in_list(&self) -> bool {
-        self.is_not_on_volume()
+        (self.is_not_on_volume() && !self.is_foreign())
             || ((self.volume_moved || self.device_shared) && !self.is_superseded())
     }
 

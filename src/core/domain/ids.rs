@@ -314,6 +314,26 @@ impl KeyVersion {
     /// Marks a key imported from another system. It is outside the sequence of versions that the
     /// device escrows, and counts as older than all of them.
     pub const IMPORTED: Self = Self(u32::MAX);
+    /// The versions of foreign keys, which are outside the sequence of any volume.
+    pub const FOREIGN: std::ops::Range<u32> = 3_000_000_000..4_000_000_000;
+
+    /// Returns the version under which a device escrows the recovery passwords that other tools
+    /// have added. The id of such a key is known in advance and may be on several devices, so each
+    /// device has a version of its own and cannot take the place of another's copy.
+    pub fn foreign(device: DeviceId) -> Self {
+        let offset = device.uuid().as_u128() % u128::from(Self::FOREIGN.end - Self::FOREIGN.start);
+        Self(Self::FOREIGN.start + u32::try_from(offset).unwrap_or_default())
+    }
+
+    /// Returns the expected version with which an escrow requests [`Self::foreign`].
+    pub fn before_foreign(device: DeviceId) -> Self {
+        Self(Self::foreign(device).0 - 1)
+    }
+
+    /// Returns true for the version of a foreign key.
+    pub const fn is_foreign(self) -> bool {
+        Self::FOREIGN.start <= self.0 && self.0 < Self::FOREIGN.end
+    }
 
     /// Returns the next key version, or `None` after 4,294,967,294.
     pub fn next(self) -> Option<Self> {

@@ -91,6 +91,16 @@ pub struct User {
 }
 
 impl User {
+    /// The beginning of the SID of every account of Entra ID.
+    pub const ENTRA_SID_PREFIX: &'static str = "S-1-12-1-";
+
+    /// Returns true for `AzureAD\Name`, which Windows derives from the display name of a cloud-only
+    /// account. Several people can have the same one.
+    pub fn is_display_name(&self) -> bool {
+        self.domain().eq_ignore_ascii_case("AzureAD")
+            && !self.name().to_ascii_uppercase().starts_with(Self::ENTRA_SID_PREFIX)
+    }
+
     /// Creates a user. `domain` may be empty (a local user); `name` may not.
     ///
     /// # Errors

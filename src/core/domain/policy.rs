@@ -53,6 +53,12 @@ pub struct Rules {
     pub cipher: Option<CipherStrength>,
     /// Whether BitLocker encrypts only the used space of a volume. Defaults to false.
     pub used_space_only: Option<bool>,
+    /// Whether the Windows agent encrypts volumes and changes how they are unlocked. By default it
+    /// only escrows and reports.
+    pub enforce_on_windows: Option<bool>,
+    /// Whether the Windows agent removes the recovery passwords of other tools once they are
+    /// escrowed. Defaults to false.
+    pub remove_foreign_keys: Option<bool>,
     /// The TPM requirement for the operating system volume.
     pub tpm: Option<TpmRequirement>,
     /// Whether a password on data volumes is required or forbidden; `None` allows both.
@@ -63,7 +69,7 @@ pub struct Rules {
     pub grace_days: Option<u16>,
     /// Maximum interval between two compliance reports of a device, in minutes.
     pub report_minutes: Option<u16>,
-    /// Hours for which a disclosed LUKS2 key stays on its volume while the user has set no new
+    /// Hours for which a disclosed key stays on its volume while the user has set no new PIN or
     /// passphrase, counted from the device's first report after the disclosure. Defaults to 72.
     pub disclosed_key_hours: Option<u16>,
     /// Whether BitLocker key packages are escrowed with recovery passwords. Defaults to true.
@@ -200,7 +206,7 @@ impl Rules {
         }
     }
 
-    /// Returns the hours for which a disclosed LUKS2 key may wait for a new passphrase.
+    /// Returns the hours for which a disclosed key may wait for a new passphrase or PIN.
     pub fn effective_disclosed_key_hours(&self) -> u16 {
         self.disclosed_key_hours.unwrap_or(DEFAULT_DISCLOSED_KEY_HOURS)
     }
@@ -253,6 +259,8 @@ impl Rules {
             auto_unlock: demand(self.auto_unlock, other.auto_unlock),
             cipher: stricter(self.cipher, other.cipher, CipherStrength::combine),
             used_space_only: stricter(self.used_space_only, other.used_space_only, bool::min),
+            enforce_on_windows: self.enforce_on_windows.max(other.enforce_on_windows),
+            remove_foreign_keys: self.remove_foreign_keys.max(other.remove_foreign_keys),
             tpm: self.tpm.max(other.tpm),
             grace_days: stricter(self.grace_days, other.grace_days, u16::min),
             disclosed_key_hours: stricter(

@@ -380,6 +380,8 @@ fn evidence_codes(drive: VolumePosture, rules: &Rules) -> ReasonCodes {
         codes.add(ReasonCodes::NO_KEY, drive.lacks_key() && drive.key == KeyEvidence::None);
         let is_unverified = drive.is_encrypted() && drive.key == KeyEvidence::Unverified;
         codes.add(ReasonCodes::KEY_UNVERIFIED, is_unverified);
+        let is_recovery_only = drive.unlocks == [UnlockMethod::RecoveryKey].into_iter().collect();
+        codes.add(ReasonCodes::RECOVERY_ONLY, drive.is_encrypted() && is_recovery_only);
         codes.add(ReasonCodes::MOVED, drive.key == KeyEvidence::Moved);
         codes.add(ReasonCodes::STALE_TPM, drive.unlocks.has(&[UnlockMethod::StaleTpm]));
     }

@@ -4,13 +4,13 @@ use std::net::IpAddr;
 
 use holdfast_core::domain::{
     Actor, AuditAction, AuditDetails, AuditOutcome, AuditRecord, CallerKind, Commitment, Detail,
-    DeviceId, NodeId, PersonalPart, RequestId, Salt, Text,
+    DeviceId, DeviceScope, NodeId, PersonalPart, RequestId, Salt, Text,
 };
 
 use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
-use crate::query::{forwarded_from, key_record, read_record};
-use crate::records::{Device, keys};
+use crate::query::{forwarded_from, read_record, requested_key};
+use crate::records::{Device, KeyRef, keys};
 use crate::{
     Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, Store, StoreError,
     Table, codec,
@@ -71,7 +71,8 @@ impl<S: Store> Batch<'_, S> {
         else {
             return Ok(audit_fields);
         };
-        Ok(match key_record(&self.txn, protector, audit_fields.version)? {
+        let at = KeyRef { protector, version: audit_fields.version };
+        Ok(match requested_key(&self.txn, at, &DeviceScope::ALL)? {
             Some(key) => {
                 AuditFields { device: Some(key.device), volume: Some(key.volume), ..audit_fields }
             }

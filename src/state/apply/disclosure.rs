@@ -3,18 +3,16 @@
 
 use std::sync::Arc;
 
-use holdfast_core::domain::{
-    Actor, AuditAction, AuditOutcome, Detail, ProtectorKind, Right, Role, User, limits,
-};
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Detail, Right, Role, User, limits};
 
 use super::access::Authorization;
 use super::audit_fields::{AuditFields, disclosure};
-use super::import::mark_exposed;
 use super::quota::QuotaCharge;
+use super::rotation::rotate_disclosed_key;
 use super::{Batch, Context, RuleError, RuleResult};
 use crate::query::{
-    BootLayout, approval_from, deleted_key_from, is_in_scope, key_record, latest_lost_mark,
-    needs_approval, restrictions, summary_of,
+    BootLayout, approval_from, deleted_key_from, is_in_scope, latest_lost_mark, needs_approval,
+    requested_key, restrictions, summary_of,
 };
 use crate::records::{
     Approval, Device, KeyRecord, KeyRef, RememberedResponse, RequestRecord, keys,
@@ -118,27 +116,21 @@ impl<S: Store> Batch<'_, S> {
         // The audit records of a key's disclosures are found by these times.
         key.first_disclosed_at.get_or_insert(self.meta.audit_time());
         key.disclosed_at = Some(self.meta.audit_time());
-        if key.is_newest(&device) {
-            // Only with LUKS2 does the user need the disclosed key to set a new passphrase.
-            let is_deferrable =
-                key.protector_kind == ProtectorKind::Luks2RecoveryKey && !key.is_imported();
-            // A further disclosure neither extends a deferral nor defers an ordered rotation.
-            if device.volume(key.volume).is_some_and(|volume| !volume.rotation_due) {
-                let mut changed = self.take_device(device);
-                if let Some(volume) = changed.volume_mut(key.volume) {
-                    volume.rotation_deferrable |= is_deferrable;
-                    volume.rotation_due = true;
-                }
-                self.put_device(changed);
-            }
-        } else if key.sealed_for.is_some() {
-            let device = self.note_disclosed_import(device);
-            if let Some(volume) = device.volume_with(key.at.protector) {
+        let (device, volume) = if key.sealed_for.is_some() || key.at.version.is_foreign() {
+            let volume = device.volume_with(key.at.protector);
+            (self.note_disclosed_import(device), volume)
+        } else {
+            let volume = key.is_newest(&device).then_some(key.volume);
+            (device, volume)
+        };
+        if let Some(volume) = volume {
+            // Any other key is encrypted for the volume that its record names.
+            if key.sealed_for.is_some() {
                 key.volume = volume;
-                let mut changed = self.take_device(device);
-                mark_exposed(&mut changed, key);
-                self.put_device(changed);
             }
+            let mut changed = self.take_device(device);
+            rotate_disclosed_key(&mut changed, volume, key);
+            self.put_device(changed);
         }
         Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&*key))?)
     }
@@ -279,7 +271,7 @@ impl<S: Store> Batch<'_, S> {
         user: Option<&User>,
         at: KeyRef,
     ) -> RuleResult<(KeyRecord, Arc<Device>)> {
-        let Some(key) = key_record(&self.txn, at.protector, at.version)? else {
+        let Some(key) = requested_key(&self.txn, at, &permitted.scope)? else {
             if let Some(deleted) = deleted_key_from(&self.txn, at.protector)?
                 && permitted.scope.covers(&deleted.groups)
             {

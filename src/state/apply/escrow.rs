@@ -28,6 +28,11 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         let imported_by = self.authorize_escrow(context, escrow.device)?;
         let digest = sealed_digest(&escrow.key, escrow.package.as_ref());
+        if imported_by.is_none()
+            && escrow.expected_version == KeyVersion::before_foreign(escrow.device)
+        {
+            return self.escrow_foreign(context, escrow, digest);
+        }
         let newest_of_id = key_record(&self.txn, escrow.protector, KeyVersion::NONE)?;
         // A key imported from another system under this id is no reason to reject the device's key.
         let newest_of_id = newest_of_id.filter(|key| key.at.version != KeyVersion::IMPORTED);
@@ -71,6 +76,38 @@ impl<S: Store> Batch<'_, S> {
         self.mark_if_unknown(context, escrow.device)?;
         let device = if is_own { self.end_retirement(context, device) } else { device };
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by })
+    }
+
+    /// Stores a recovery password that another tool has added to a known volume of the device. The
+    /// first copy is kept, and its receipt answers every later one.
+    fn escrow_foreign(
+        &mut self,
+        context: &Context<'_>,
+        escrow: &Escrow,
+        digest: [u8; 32],
+    ) -> RuleResult<Accepted> {
+        let at =
+            KeyRef { protector: escrow.protector, version: KeyVersion::foreign(escrow.device) };
+        match key_record(&self.txn, at.protector, at.version)? {
+            Some(key) if key.device == escrow.device => {
+                return Ok(Accepted::Escrowed(key.receipt()));
+            }
+            Some(_) => return Err(Rejection::ForeignVolume.into()),
+            // The key of that request was deleted since.
+            None if self.earlier_request(context)?.is_some() => {
+                return Err(Rejection::UnknownKey.into());
+            }
+            None => {}
+        }
+        for sealed in [Some(&escrow.key), escrow.package.as_ref()].into_iter().flatten() {
+            self.check_epoch(sealed)?;
+        }
+        check_users(&escrow.users)?;
+        let device = self.device(escrow.device)?.filter(|it| it.volume(escrow.volume).is_some());
+        let device = device.ok_or(Rejection::UnknownVolume)?;
+        self.mark_if_unknown(context, escrow.device)?;
+        let device = self.end_retirement(context, device);
+        self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by: None })
     }
 
     /// Authorises an escrow, which only the device itself or an operator who may import keys for it
@@ -135,6 +172,8 @@ impl<S: Store> Batch<'_, S> {
         self.record(context, AuditAction::Escrow, AuditOutcome::Ok, audit_fields);
         if own {
             self.count_check_in_after_restore(&device);
+        }
+        if own && !at.version.is_foreign() {
             self.count_new_key_after_restore(&device)?;
         }
         let mut device = self.take_device(device);
@@ -146,8 +185,6 @@ impl<S: Store> Batch<'_, S> {
         }
         let (host_name, users) = (device.host_name.clone(), device.users.clone());
         self.restore_volume(&mut device, escrow.volume)?;
-        let new_volume = || Volume::new(escrow.volume, escrow.volume_kind);
-        let volume = device.volume_or_insert(escrow.volume, new_volume);
         let key = KeyRecord {
             at,
             device: escrow.device,
@@ -163,7 +200,7 @@ impl<S: Store> Batch<'_, S> {
             request_id: context.command.request_id,
             first_disclosed_at: None,
             disclosed_at: None,
-            previous: volume.key,
+            previous: link_key(&mut device, escrow, at, own, is_due),
             imported_by,
             sealed_for: None,
             source_volume: None,
@@ -171,11 +208,6 @@ impl<S: Store> Batch<'_, S> {
             host_name,
             users,
         };
-        volume.kind = escrow.volume_kind;
-        volume.key = Some(at);
-        volume.set_rotation_due(is_due);
-        volume.gone = false;
-        (volume.key_imported, volume.key_missing) = (!own, false);
         self.put_device(device);
         // The version is later than the volume's, and the id belongs only to this volume, so the record
         // cannot exist yet.
@@ -193,6 +225,26 @@ struct KeyToStore {
     at: KeyRef,
     digest: [u8; 32],
     imported_by: Option<Grantee>,
+}
+
+/// Makes a key the newest of its volume, or of the device's foreign keys, and returns its
+/// predecessor.
+fn link_key(
+    device: &mut Device,
+    escrow: &Escrow,
+    at: KeyRef,
+    own: bool,
+    is_due: bool,
+) -> Option<KeyRef> {
+    if at.version.is_foreign() {
+        return device.foreign_key.replace(at);
+    }
+    let new_volume = || Volume::new(escrow.volume, escrow.volume_kind);
+    let volume = device.volume_or_insert(escrow.volume, new_volume);
+    volume.kind = escrow.volume_kind;
+    volume.set_rotation_due(is_due);
+    (volume.gone, volume.key_imported, volume.key_missing) = (false, !own, false);
+    volume.key.replace(at)
 }
 
 /// Updates the device's host name from an escrow. An escrow is mainly about a key, so
@@ -227,8 +279,8 @@ fn next_key(
     let expected = escrow.expected_version;
     let max_skipped = if may_skip { limits::MAX_SKIPPED_KEY_VERSIONS } else { 0 };
     let skipped = expected.get().checked_sub(current.get());
-    // The version overflows after 4,294,967,295.
     let next = expected.next().filter(|_| skipped.is_some_and(|count| count <= max_skipped));
+    let next = next.filter(|next| next.get() < KeyVersion::FOREIGN.start);
     let version = next.ok_or(Rejection::StaleVersion { expected, current })?;
     let counts = |one: &&Volume| one.key.is_some() && !one.gone && one.id != escrow.volume;
     if device.volumes.iter().filter(counts).count() >= limits::MAX_DEVICE_VOLUMES {

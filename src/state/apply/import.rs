@@ -10,6 +10,7 @@ use holdfast_core::domain::{
 };
 
 use super::groups::check_group_limit;
+use super::rotation::rotate_disclosed_key;
 use super::{Batch, Context, RuleResult};
 use crate::query::{SCAN_RECORDS, groups_from, imports_from, key_record, referenced_key};
 use crate::records::{Device, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
@@ -141,7 +142,7 @@ impl<S: Store> Batch<'_, S> {
             key.volume = volume;
             if key.disclosed_at.is_some() {
                 let mut changed = self.take_device(device);
-                mark_exposed(&mut changed, key);
+                rotate_disclosed_key(&mut changed, volume, key);
                 self.put_device(changed);
             }
         }
@@ -159,7 +160,7 @@ impl<S: Store> Batch<'_, S> {
             let Some(mut key) = known.filter(|key| key.device == device.id) else { continue };
             key.volume = device.volume_with(*protector).unwrap_or(key.volume);
             if key.disclosed_at.is_some() {
-                mark_exposed(device, &key);
+                rotate_disclosed_key(device, key.volume, &key);
             }
             self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
         }
@@ -240,14 +241,5 @@ impl<S: Store> Batch<'_, S> {
                 return Ok(found);
             }
         }
-    }
-}
-
-/// Marks a recovery password as exposed: it is not the volume's newest key, but it was disclosed
-/// and also unlocks the volume. The agent removes it and generates a new key.
-pub(super) fn mark_exposed(device: &mut Device, key: &KeyRecord) {
-    if let Some(volume) = device.volume_mut(key.volume) {
-        volume.set_rotation_due(volume.rotation_due || volume.key.is_some());
-        volume.exposed.insert(key.at.protector);
     }
 }

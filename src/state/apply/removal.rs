@@ -66,10 +66,11 @@ impl<S: Store> Batch<'_, S> {
             self.txn.remove(Table::Imports, &keys::import(device.id, protector))?;
             deleted.insert(at);
         }
+        self.delete_key_list(context, &mut device.foreign_key, deleted)?;
         let archived =
             self.txn.range(Table::ArchivedVolumes, device.id.as_bytes(), &[], left(deleted))?;
         for mut volume in decode_records::<Volume>(Table::ArchivedVolumes, &archived)? {
-            self.delete_keys_of_volume(context, &mut volume, deleted)?;
+            self.delete_key_list(context, &mut volume.key, deleted)?;
             let key = keys::archived_volume(device.id, volume.id);
             if volume.key.is_some() {
                 self.txn.put(Table::ArchivedVolumes, &key, codec::encode(&volume))?;
@@ -81,18 +82,18 @@ impl<S: Store> Batch<'_, S> {
         device
             .volumes
             .iter_mut()
-            .try_for_each(|volume| self.delete_keys_of_volume(context, volume, deleted))
+            .try_for_each(|volume| self.delete_key_list(context, &mut volume.key, deleted))
     }
 
-    /// Deletes a volume's keys, newest first, because each key refers to the one before it.
-    fn delete_keys_of_volume(
+    /// Deletes a list of keys, newest first, because each key refers to the one before it.
+    fn delete_key_list(
         &mut self,
         context: &Context<'_>,
-        volume: &mut Volume,
+        newest: &mut Option<KeyRef>,
         deleted: &mut BTreeSet<KeyRef>,
     ) -> Result<(), StoreError> {
-        while let Some(at) = volume.key.filter(|_| deleted.len() < limits::MAX_DELETED_RECORDS) {
-            volume.key = self.delete_key(context, at)?.previous;
+        while let Some(at) = newest.filter(|_| deleted.len() < limits::MAX_DELETED_RECORDS) {
+            *newest = self.delete_key(context, at)?.previous;
             deleted.insert(at);
         }
         Ok(())

@@ -1,11 +1,11 @@
 //! Orders to rotate recovery keys. As with a disclosure, the device learns of an order from the
 //! response to its next report. Its next escrow completes the order.
 
-use holdfast_core::domain::{DeviceId, Right, VolumeId};
+use holdfast_core::domain::{DeviceId, ProtectorKind, Right, VolumeId};
 
 use super::{Batch, Context, RuleResult};
 use crate::query::{keyring_from, referenced_key};
-use crate::records::Device;
+use crate::records::{Device, KeyRecord};
 use crate::{Accepted, Escrow, Rejection, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {
@@ -74,5 +74,28 @@ impl<S: Store> Batch<'_, S> {
         Ok(self.meta.needs_epoch
             || current.is_some_and(|current| escrow.key.epoch < current.epoch)
             || device.volumes.iter().all(|volume| volume.key.is_none()))
+    }
+}
+
+/// Makes the agent replace a disclosed key that unlocks a volume. That may wait if the user needs
+/// the key until a new passphrase or PIN is set.
+pub(super) fn rotate_disclosed_key(device: &mut Device, volume: VolumeId, key: &KeyRecord) {
+    // The agents of that release cannot replace a forgotten PIN. A disclosure in the source system
+    // of an import is long past.
+    let offers_pin =
+        !device.agent_version.as_str().starts_with("0.1.") && key.first_disclosed_at.is_some();
+    let Some(volume) = device.volume_mut(volume) else { return };
+    let is_deferrable = match key.protector_kind {
+        ProtectorKind::Luks2RecoveryKey => !key.is_imported(),
+        ProtectorKind::BitLockerRecoveryPassword => offers_pin && volume.needs_pin(),
+        ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => false,
+    };
+    // A further disclosure neither extends a deferral nor defers an ordered rotation.
+    if volume.key.is_some() && !(volume.rotation_due && is_deferrable) {
+        volume.set_rotation_due(true);
+        volume.rotation_deferrable = is_deferrable;
+    }
+    if volume.key != Some(key.at) {
+        volume.exposed.insert(key.at.protector);
     }
 }

@@ -55,7 +55,7 @@ keyed! {
         occasional_users,
         serial_number, former_host_names, runs, agent_version,
         host_name, operating_system, manufacturer, model, users, volumes, is_shared, has_tpm,
-        has_disclosed_import,
+        has_disclosed_import, foreign_key,
         is_portable, firmware_uuid, rotation_order_index, retired, lost, hold;
         id_conflict_at: id_conflict_at_ms,
         first_seen: first_seen_ms, last_contact: last_contact_ms,

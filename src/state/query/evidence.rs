@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{
     AuditAction, AuditOutcome, AuditPosition, AuditRecord, CompliancePolicy, DeviceId, DeviceScope,
-    KeyVersion, Timestamp, VolumeId, limits,
+    KeyVersion, ProtectorId, Timestamp, VolumeId, limits,
 };
 
 use super::DeviceEvaluation;
@@ -36,6 +36,8 @@ pub struct DeviceEvidence {
     pub hold: Option<Mark>,
     /// The newest key of each of the device's volumes that has one.
     pub newest_keys: BTreeMap<VolumeId, KeySummary>,
+    /// The stored keys that the device lists, by id: its own foreign copy, or else any version.
+    pub listed_keys: BTreeMap<ProtectorId, KeyRef>,
     /// The audit records of the disclosures, including retries, by sequence number.
     pub disclosures: BTreeMap<u64, AuditRecord>,
     /// The keys that were disclosed without a record in the stored audit log: before their import,
@@ -84,6 +86,13 @@ pub fn device_evidence(
         let Some(at) = volume.key else { continue };
         newest_keys.insert(volume.id, summary_of(store, &referenced_key(store, at)?, &device)?);
     }
+    let mut listed_keys = BTreeMap::new();
+    let reports = device.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
+    for &listed in reports.flat_map(|(report, _)| &report.recovery_keys) {
+        for version in [KeyVersion::NONE, KeyVersion::foreign(id)] {
+            listed_keys.extend(key_record(store, listed, version)?.map(|key| (listed, key.at)));
+        }
+    }
     let restrictions = device_restrictions(store, id)?;
     let last_verdict = last_verdict(store, device.clone())?;
     let (mut similar, truncated) = similar_records(store, &device)?;
@@ -98,6 +107,7 @@ pub fn device_evidence(
         lost: restrictions.lost,
         hold: restrictions.hold,
         newest_keys,
+        listed_keys,
         disclosures,
         disclosed_without_record,
         archived_to: StateMeta::load(store)?.audit_start().sequence,

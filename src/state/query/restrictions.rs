@@ -65,7 +65,7 @@ impl Restrictions {
 }
 
 /// Returns the restrictions of a key: those of its device and of the earlier holders of its volume.
-/// An imported key also has those of every device that may have its drive.
+/// An imported or foreign key also has those of every device that may have its drive.
 pub(crate) fn restrictions(
     source: &impl Source,
     key: &KeyRecord,
@@ -73,7 +73,7 @@ pub(crate) fn restrictions(
     let mut related = Related::default();
     related.add(key.device, None);
     related.add_removable(source, key.device, key.volume)?;
-    if key.is_imported() {
+    if key.is_imported() || key.at.version.is_foreign() {
         let holders = possible_holders(source, key)?;
         related.truncated |= holders.len() > limits::MAX_IMPORT_CLAIMANTS;
         for device in holders.into_iter().chain(key.sealed_for) {

@@ -151,7 +151,9 @@ fn entitled_account<'a>(
     let who = setting_from(source, "self_service.users")?;
     Ok(accounts.iter().find(|account| {
         users.with_self_service(who, now).any(|entry| {
-            key_index > entry.keys_after_index && domains.is_same_person(account, &entry.user)
+            !entry.user.is_display_name()
+                && key_index > entry.keys_after_index
+                && domains.is_same_person(account, &entry.user)
         })
     }))
 }

@@ -1,7 +1,9 @@
 //! Derives the status of a key from the latest report. The verdict, the reports, the search and the
 //! portal all use this derivation.
 
-use holdfast_core::domain::{DeviceId, KeyStatus, KeyVersion, ProtectorId, ProtectorKind};
+use holdfast_core::domain::{
+    DeviceId, KeyStatus, KeyVersion, ProtectorId, ProtectorKind, UnlockMethod,
+};
 
 use super::{Device, KeyRecord, KeyRef, Volume};
 
@@ -51,6 +53,14 @@ impl Volume {
         self.key_status() == Some(KeyStatus::NotOnVolume) && self.verified_predecessor().is_none()
     }
 
+    /// Returns true if, by the last report, the TPM unlocks the volume only with a PIN.
+    pub(crate) fn needs_pin(&self) -> bool {
+        use UnlockMethod::{Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey};
+        let has =
+            |method| self.compliance.as_ref().is_some_and(|it| it.0.unlocks.contains(&method));
+        (has(TpmPin) || has(TpmPinStartupKey)) && !has(Tpm) && !has(TpmStartupKey)
+    }
+
     /// Returns whether the volume's last report lists a key id; `None` if it cannot tell.
     pub fn lists(&self, protector: ProtectorId) -> Option<bool> {
         let (report, _) = self.compliance.as_ref()?;
@@ -62,6 +72,11 @@ impl Volume {
 impl KeyRecord {
     /// Returns the key's status. `volume` is the key's volume, if `device` has it.
     pub(crate) fn status(&self, device: &Device, volume: Option<&Volume>) -> KeyStatus {
+        if self.at.version.is_foreign() {
+            let is_gone = device.volume_with(self.at.protector).is_none()
+                && volume.and_then(|volume| volume.lists(self.at.protector)) == Some(false);
+            return if is_gone { KeyStatus::NotOnVolume } else { KeyStatus::NotVerified };
+        }
         if self.at.version != KeyVersion::IMPORTED {
             return volume.map_or(KeyStatus::Superseded, |volume| volume.status_of(self.at));
         }

@@ -91,3 +91,15 @@ fn self_service_quota_is_separate_from_the_help_desk_quota() {
     let helped = rig.run(operator(HUGO), disclose_of(1, 0, Some("eve"))).outcome;
     assert!(disclosed(&helped), "{helped:?}");
 }
+
+#[test]
+fn entra_account_has_self_service_by_its_sid_and_not_by_its_display_name() {
+    for (account, keys) in [(r"AzureAD\AnnLee", 0), (r"AzureAD\S-1-12-1-1-2-3-4", 1)] {
+        let (mut rig, users) = (Rig::ready(), vec![account.parse().unwrap()]);
+        let report = crate::ReportCompliance { users: users.clone(), ..report_of(1, Vec::new()) };
+        rig.accept(agent(1), CommandBody::ReportCompliance(report));
+        rig.escrow(crate::Escrow { users: users.clone(), ..escrow_of(1, 1, 1, 0, 1) });
+        let offered = crate::query::self_service_keys(rig.store(), &users, &[], &[name("AzureAD")]);
+        assert_eq!(offered.unwrap().len(), keys, "{account}");
+    }
+}

@@ -1,4 +1,4 @@
-//! Plays `tests/bitlocker-states.toml` with the agent's reconciler, the fake BitLocker and real
+//! Plays `tests/bitlocker-*.toml` with the agent's reconciler, the fake BitLocker and real
 //! servers. `tests/wine/states.py` plays the same table with the Windows program.
 
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use holdfast_agent::bitlocker::fake::{FakeProtector, FakeVolume, FakeWindows};
+use holdfast_agent::bitlocker::fake::{FakeProtector, FakeVolume, FakeWindows, NUMERICAL_PASSWORD};
 use holdfast_agent::bitlocker::{BitLocker, BitLockerOptions, WindowsUnlocks};
 use holdfast_agent::config::{Config, Layer};
 use holdfast_agent::enrolment::enrol;
@@ -20,8 +20,8 @@ use holdfast_agent::volume::VolumeProvider as _;
 use holdfast_agent::volume_store::VolumeStateStore;
 use holdfast_client::setup_file::SetupFile;
 use holdfast_core::clock::{Clock, SystemClock};
-use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{ProtectorKind, Timestamp};
+use holdfast_core::crypto::{Secret, system_rng};
+use holdfast_core::domain::{ProtectorKind, RecoveryKey, Timestamp};
 use holdfast_core::fs::StdFs;
 use holdfast_core::fs::private::create_private_dir;
 use serde::Deserialize;
@@ -31,8 +31,15 @@ use crate::certificates::enrolment::{Fleet, new_device};
 use crate::support::harness::{Harness, WAIT_TIMEOUT, stable_leader_settings, write_file};
 
 const RULES: &str = "encrypt_operating_system = 'required'\nencrypt_fixed_data = 'required'";
-const KINDS: [(&str, u32); 5] =
-    [("tpm", 1), ("external-key", 2), ("foreign", 3), ("tpm-pin", 4), ("passphrase", 8)];
+const KINDS: [(&str, u32); 7] = [
+    ("tpm", 1),
+    ("external-key", 2),
+    ("foreign", 3),
+    ("tpm-pin", 4),
+    ("tpm-startup-key", 5),
+    ("certificate", 7),
+    ("passphrase", 8),
+];
 const CONVERSIONS: [(&str, u32); 5] =
     [("plain", 0), ("off", 1), ("on", 1), ("encrypting", 2), ("paused", 4)];
 
@@ -48,8 +55,12 @@ struct State {
     rules: String,
     #[serde(default)]
     registry: BTreeMap<String, u32>,
+    restart_pending: Option<String>,
+    enforce: Option<bool>,
     #[serde(default)]
-    restart_pending: bool,
+    server: bool,
+    #[serde(default)]
+    drivers: BTreeMap<String, u32>,
     steps: Vec<Step>,
     #[serde(flatten)]
     drives: BTreeMap<String, Drive>,
@@ -62,6 +73,7 @@ struct Step {
     #[serde(default)]
     codes: Vec<u32>,
     failure: Option<String>,
+    disclosed: Option<bool>,
     #[serde(flatten)]
     drives: BTreeMap<String, Drive>,
 }
@@ -73,6 +85,8 @@ struct Drive {
     protectors: Vec<String>,
     suspend_count: Option<u32>,
     thin: bool,
+    bus: Option<u16>,
+    windows: bool,
     method: Option<u32>,
     flags: Option<u32>,
 }
@@ -85,10 +99,29 @@ fn name_of(names: &[(&'static str, u32)], number: u32) -> &'static str {
     names.iter().find(|(_, known)| *known == number).unwrap().0
 }
 
+fn new_protector(name: &str) -> FakeProtector {
+    let password =
+        RecoveryKey::generate(ProtectorKind::BitLockerRecoveryPassword, &mut system_rng());
+    FakeProtector::new(number_of(&KINDS, name), "", password.expose_secret())
+}
+
+fn protector_name(protector: &FakeProtector) -> &'static str {
+    match protector.name.starts_with("Holdfast recovery key") {
+        true => "own",
+        false => name_of(&KINDS, protector.kind),
+    }
+}
+
+fn key_id(protector: &FakeProtector) -> String {
+    protector.id.trim_matches(['{', '}']).to_lowercase()
+}
+
 fn arrange(state: &State) -> FakeWindows {
     let windows = FakeWindows::new();
     let mut machine = windows.0.lock();
-    (machine.policy, machine.restart_pending) = (state.registry.clone(), state.restart_pending);
+    (machine.policy, machine.restart_pending) =
+        (state.registry.clone(), state.restart_pending.is_some());
+    (machine.is_server, machine.drivers) = (state.server, state.drivers.clone());
     // With Fast Startup, Windows has not restarted for weeks.
     (machine.uptime, machine.percent_per_poll) = (Duration::from_secs(30 * 24 * 3600), 0);
     machine.volumes.retain_mut(|volume| {
@@ -98,8 +131,9 @@ fn arrange(state: &State) -> FakeWindows {
         volume.method = if drive.state == "plain" { 0 } else { 6 };
         volume.clear_key = drive.state != "on";
         (volume.suspend_count, volume.thin) = (drive.suspend_count, drive.thin);
-        let protector = |name: &String| FakeProtector::new(number_of(&KINDS, name), "", "");
-        volume.protectors = drive.protectors.iter().map(protector).collect();
+        volume.bus_type = drive.bus;
+        volume.root_files = Some(drive.windows.then(|| "Windows".to_owned()).into_iter().collect());
+        volume.protectors = drive.protectors.iter().map(|name| new_protector(name)).collect();
         volume.instance.device_id = format!(r"\\?\Volume{{{}}}\", uuid::Uuid::new_v4());
         true
     });
@@ -142,6 +176,30 @@ impl Computer {
         let profile = DeviceProfile::of(&config, device, &MachineInfo::default());
         let link = ServerLink::new(config.clone());
         Self { windows, config, profile, link, clock: Arc::default() }
+    }
+
+    /// Returns the id of each recovery password, and whether it must have a key package.
+    fn passwords(&self) -> BTreeMap<String, bool> {
+        let mut found = BTreeMap::new();
+        for volume in &self.windows.0.lock().volumes {
+            let is_protected = volume.conversion.status == 1 && !volume.clear_key;
+            for one in volume.protectors.iter().filter(|one| one.kind == NUMERICAL_PASSWORD) {
+                found.insert(key_id(one), is_protected && protector_name(one) == "own");
+            }
+        }
+        found
+    }
+
+    /// Discloses a recovery password of `C:` by its id alone, and returns that id.
+    async fn disclose(&self, fleet: &Fleet, name: &str) -> String {
+        let all = self.windows.with("C:", |volume| volume.protectors.clone());
+        let protector = all.iter().find(|one| protector_name(one) == name).unwrap();
+        let id = key_id(protector);
+        let args =
+            ["key", "disclose", &id, "--reason", "LOST_PIN", "--user", r"CORP\eve", "-o", "json"];
+        let shown = fleet.harness.run(&fleet.harness.help_desk, &args).await;
+        assert_eq!(shown.assert_code(0).json()["recovery_key"], protector.password);
+        id
     }
 
     fn provider(&self) -> BitLocker<FakeWindows> {
@@ -204,15 +262,33 @@ impl Computer {
                 running.for_each(|volume| volume.conversion.status = 1);
             }
             "wait" => self.clock.0.store(5 * 3_600_000, Ordering::Relaxed),
+            "restart" => {
+                self.clock.0.fetch_add(120_000, Ordering::Relaxed);
+                self.windows.0.lock().uptime = Duration::from_secs(60);
+                drop(agent);
+                return self.start();
+            }
+            "force" => {
+                for volume in &mut self.windows.0.lock().volumes {
+                    volume.protectors.retain(|one| one.kind == NUMERICAL_PASSWORD);
+                }
+            }
+            "add" => self.windows.with("C:", |it| it.protectors.push(new_protector("foreign"))),
             "update" => self.windows.0.lock().restart_pending = false,
             "pin" => {
                 for invalid in ["12345", "12345a", &"1".repeat(21)] {
                     let refused = agent.set_pin(system, pin(invalid)).await.unwrap_err();
                     assert!(refused.to_string().contains("6 to 20 digits"), "{refused}");
                 }
+                for guessable in ["000000", "1212121", "123123", "7890123", "654321"] {
+                    let refused = agent.set_pin(system, pin(guessable)).await.unwrap_err();
+                    assert!(refused.to_string().contains("repetition"), "{refused}");
+                }
                 agent.set_pin(system, pin("739146")).await.unwrap();
+                let is_new = |one: &FakeProtector| one.password == "739146";
+                assert!(self.windows.with("C:", |it| it.protectors.iter().any(is_new)));
             }
-            "no-pin" => drop(agent.set_pin(system, pin("000000")).await.unwrap_err()),
+            "no-pin" => drop(agent.set_pin(system, pin("582047")).await.unwrap_err()),
             other => panic!("there is no step {other}"),
         }
         agent
@@ -224,11 +300,7 @@ fn check_drive(volume: &FakeVolume, expected: &Drive, name: &str) {
         "off" if !volume.clear_key => "on",
         other => other,
     };
-    let protector = |one: &FakeProtector| match one.name.starts_with("Holdfast recovery key") {
-        true => "own",
-        false => name_of(&KINDS, one.kind),
-    };
-    let mut protectors: Vec<_> = volume.protectors.iter().map(protector).collect();
+    let mut protectors: Vec<_> = volume.protectors.iter().map(protector_name).collect();
     protectors.sort_unstable();
     assert_eq!(state, expected.state, "{name}");
     assert_eq!(protectors, expected.protectors, "{name}");
@@ -256,7 +328,8 @@ async fn check(fleet: &Fleet, computer: &Computer, step: &Step, name: &str) {
 
 async fn play(fleet: &Fleet, setup: &SetupFile, state: &State) {
     let policy = fleet.dir("policy.toml");
-    write_file(&policy, format!("[all]\n{RULES}\n{}\n", state.rules).as_bytes());
+    let enforce = if state.enforce == Some(false) { "" } else { "enforce_on_windows = true" };
+    write_file(&policy, format!("[all]\n{RULES}\n{enforce}\n{}\n", state.rules).as_bytes());
     fleet.admin(&["policy", "set", policy.to_str().unwrap()]).await.assert_code(0);
     let computer = Computer::enrol(fleet, setup, arrange(state)).await;
     let mut agent = computer.start();
@@ -264,24 +337,43 @@ async fn play(fleet: &Fleet, setup: &SetupFile, state: &State) {
     computer.round(&mut agent).await;
     computer.link.defer_calls(Some("the servers are down"));
     assert!(!computer.try_round(&mut agent).await);
+    let mut passwords = computer.passwords();
     let adds_key = |change: &&str| *change == "ProtectKeyWithNumericalPassword";
     let changes = computer.windows.0.lock().changes.clone();
     assert!(changes.is_empty(), "{}: {changes:?} without a receipt", state.name);
     agent.set_pin(Path::new("C:"), Secret::new("739146".into())).await.unwrap_err();
     computer.link.defer_calls(None);
     computer.round(&mut agent).await;
+    let mut disclosed = None;
     for step in &state.steps {
-        agent = computer.perform(agent, &step.r#do).await;
+        if let Some(name) = step.r#do.strip_prefix("disclose-") {
+            disclosed = Some(computer.disclose(fleet, name).await);
+            computer.round(&mut agent).await;
+        } else {
+            agent = computer.perform(agent, &step.r#do).await;
+        }
         computer.round(&mut agent).await;
         check(fleet, &computer, step, &state.name).await;
+        let remains = disclosed.as_ref().map(|id| computer.passwords().contains_key(id));
+        assert!(step.disclosed.is_none() || step.disclosed == remains, "{}, {step:?}", state.name);
+        passwords.extend(computer.passwords());
     }
-    let keys = computer.windows.0.lock().changes.iter().filter(|change| adds_key(change)).count();
-    assert!(keys <= state.drives.len(), "{}: {keys} keys", state.name);
+    let device = computer.profile.device.id.to_string();
+    let history = fleet.admin(&["key", "history", "--device", &device, "-o", "json"]).await.json();
+    for (id, needs_package) in passwords {
+        let key = history["keys"].as_array().unwrap().iter().find(|key| key["protector_id"] == id);
+        let is_complete = |key: &Value| !needs_package || key["has_key_package"] == true;
+        assert!(key.is_some_and(is_complete), "{}: {id} in {history}", state.name);
+    }
+    // Only a completed encryption and a disclosure cause a second key.
+    let changes = computer.windows.0.lock().changes.clone();
+    let again = changes.iter().filter(|it| **it == "Encrypt").count() + disclosed.iter().len();
+    let keys = changes.iter().filter(|change| adds_key(change)).count();
+    assert!(keys <= state.drives.len() + again, "{}: {keys} keys", state.name);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn every_state_of_a_windows_machine_reaches_its_verdict() {
-    let table: Table = toml::from_str(include_str!("../../bitlocker-states.toml")).unwrap();
+async fn play_table(text: &str) -> Fleet {
+    let table: Table = toml::from_str(text).unwrap();
     let fleet = Fleet { harness: Harness::start_with(stable_leader_settings()).await };
     fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
     for node in 1..=3 {
@@ -292,6 +384,17 @@ async fn every_state_of_a_windows_machine_reaches_its_verdict() {
     for state in &table.states {
         play(&fleet, &setup, state).await;
     }
+    fleet
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_state_of_a_migrated_windows_machine_reaches_its_verdict() {
+    play_table(include_str!("../../bitlocker-migration.toml")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_state_of_a_windows_machine_reaches_its_verdict() {
+    let fleet = play_table(include_str!("../../bitlocker-states.toml")).await;
     let drives = fleet.admin(&["report", "computer-drives", "-o", "json"]).await.assert_code(0);
     assert!(drives.stdout().contains("the agent reports: C: could not begin to encrypt: the disk"));
 }

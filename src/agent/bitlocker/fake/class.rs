@@ -45,6 +45,23 @@ impl EncryptableVolumes for FakeWindows {
         Ok(self.0.lock().restart_pending)
     }
 
+    fn is_server(&self) -> Result<bool, BitLockerError> {
+        Ok(self.0.lock().is_server)
+    }
+
+    fn driver_start_type(&self, driver: &str) -> Result<Option<u32>, BitLockerError> {
+        Ok(self.0.lock().drivers.get(driver).copied())
+    }
+
+    fn bus_type(&self, volume: &str) -> Result<Option<u16>, BitLockerError> {
+        self.access("BusType", volume, |volume| Ok(volume.bus_type))
+    }
+
+    /// Takes every path below an entry of the root directory to exist.
+    fn has_file(&self, volume: &str, path: &str) -> std::io::Result<bool> {
+        Ok(self.root_file_names(volume)?.iter().any(|name| path.starts_with(name)))
+    }
+
     fn root_file_names(&self, volume: &str) -> std::io::Result<Vec<String>> {
         let machine = self.0.lock();
         let found = machine.volumes.iter().find(|found| found.instance.device_id == volume);
@@ -208,6 +225,14 @@ impl EncryptableVolumes for FakeWindows {
                 return Err(Code::FVE_E_PROTECTOR_EXISTS.into());
             }
             Ok(volume.add(FakeProtector::new(TPM_AND_PIN, friendly_name, pin)))
+        })
+    }
+
+    fn change_pin(&self, volume: &str, protector: &str, pin: &str) -> Result<(), BitLockerError> {
+        self.change("ChangePIN", volume, |volume| {
+            let found = volume.unlocked()?.protectors.iter_mut().find(|one| one.id == protector);
+            pin.clone_into(&mut found.ok_or(Code::FVE_E_PROTECTOR_NOT_FOUND)?.password);
+            Ok(())
         })
     }
 

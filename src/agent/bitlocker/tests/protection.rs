@@ -164,10 +164,10 @@ async fn machine_stays_bootable_after_a_crash_while_its_pin_is_set() {
         set("73914682").await.unwrap_err();
         assert!(windows.with(C, |volume| volume.protectors.iter().any(|one| one.kind == TPM)));
         windows.0.lock().crash_after = None;
-        set(&"7".repeat(20)).await.unwrap();
+        set("73914682739146820573").await.unwrap();
         let kinds = |volume: &mut FakeVolume| volume.protectors.iter().map(|it| it.kind).collect();
         assert_eq!(windows.with::<Vec<_>>(C, kinds), [NUMERICAL_PASSWORD, TPM_AND_PIN]);
-        set("11111111").await.unwrap_err();
+        set("58204716").await.unwrap_err();
     }
 }
 
@@ -177,6 +177,7 @@ async fn grace_period_delays_only_an_encryption_that_nobody_requested() {
     let provider = provider(&windows);
     let new_key = key(&provider, C, 1).await;
     let mut demands = Demands { is_requested: false, grace_ends: Some(NOW), ..demands() };
+    demands.rules.enforce_on_windows = Some(true);
     assert_eq!(enforce(&provider, C, &new_key, &demands).await.unwrap(), Enforcement::GracePeriod);
     demands.is_requested = true;
     let begun = enforce(&provider, C, &new_key, &demands).await.unwrap();
@@ -213,6 +214,47 @@ async fn data_volume_waits_for_os_volume_and_gets_auto_unlock() {
         assert!(volume.auto_unlock.is_some());
         assert_eq!(volume.protectors.len(), 2, "one key of each kind");
     });
+}
+
+#[tokio::test]
+async fn data_volume_with_a_password_does_not_wait_for_the_os_volume() {
+    let windows = FakeWindows::new();
+    windows.with("D:", |volume| volume.protectors.push(FakeProtector::new(8, "", "")));
+    let provider = provider(&windows);
+    finish(&provider, "D:", &key(&provider, "D:", 1).await).await;
+    assert_eq!(state(&provider, "D:").await, VolumeState::Protected);
+    assert!(windows.with("D:", |volume| volume.auto_unlock.is_none()));
+}
+
+#[tokio::test]
+async fn naming_a_volume_permits_nothing_that_would_stop_a_system_from_starting() {
+    let windows = FakeWindows::new();
+    let hazard =
+        async || match provider(&windows).check_may_encrypt(Path::new("D:"), demands()).await {
+            Err(VolumeError::Hazard { hazard, .. }) => Some(hazard),
+            other => other.map(|()| None).unwrap(),
+        };
+    windows.0.lock().is_server = true;
+    windows.with("D:", |volume| volume.bus_type = Some(15));
+    assert_eq!(hazard().await, None);
+    windows.with("D:", |volume| volume.root_files = Some(vec!["Windows".to_owned()]));
+    assert_eq!(hazard().await, Some(Hazard::SecondWindows));
+    windows.0.lock().drivers.insert("veracrypt".to_owned(), 0);
+    assert_eq!(hazard().await, Some(Hazard::OtherProduct("VeraCrypt")));
+}
+
+#[tokio::test]
+async fn forced_recovery_is_not_repaired_while_the_servers_accept_no_report() {
+    let windows = FakeWindows::new();
+    let (provider, new_key) = protected(&windows).await;
+    windows.with(C, |volume| volume.protectors.truncate(1));
+    let mut demands = Demands { now: NOW.plus_days(1), ..demands() };
+    demands.rules.tpm = Some(TpmRequirement::Required);
+    demands.history.observe(&provider.inspect(Path::new(C)).await.unwrap(), NOW);
+    for (is_current, changes) in [(false, &[][..]), (true, &["ProtectKeyWithTPM"])] {
+        enforce(&provider, C, &new_key, &Demands { is_current, ..demands.clone() }).await.unwrap();
+        assert_eq!(windows.0.lock().changes, changes);
+    }
 }
 
 #[tokio::test]

@@ -59,10 +59,12 @@ async fn windows_machine_is_protected_and_rotated_without_user_input() {
     let mut reconciler = start(&fs, &windows, &servers);
     let report = round(&mut reconciler).await;
     assert_eq!(report.opened_by, ["TPM"]);
-    assert_protected(&windows, &servers, &report, 1);
+    // The key from before the encryption has been replaced by one with a key package.
+    assert!(servers.0.lock().sealed_package.is_some());
+    assert_protected(&windows, &servers, &report, 2);
 
     assert!(reconciler.request_rotation(report.volume_id.unwrap()).unwrap());
-    assert_protected(&windows, &servers, &round(&mut reconciler).await, 2);
+    assert_protected(&windows, &servers, &round(&mut reconciler).await, 3);
     // The key package of an encrypted volume is escrowed with its key.
     let package = servers.0.lock().sealed_package.clone();
     let is_key = |found: &&FakeProtector| found.kind == NUMERICAL_PASSWORD;
@@ -70,7 +72,7 @@ async fn windows_machine_is_protected_and_rotated_without_user_input() {
     assert_eq!(package, Some(id.into_bytes()));
     // No work remains, even after a restart.
     drop(reconciler);
-    assert_protected(&windows, &servers, &round(&mut start(&fs, &windows, &servers)).await, 2);
+    assert_protected(&windows, &servers, &round(&mut start(&fs, &windows, &servers)).await, 3);
 }
 
 #[tokio::test]
@@ -87,13 +89,15 @@ async fn agent_resumes_monitoring_windows_encryption_after_a_crash() {
     drop(reconciler);
     windows.0.lock().percent_per_poll = 40;
     let report = round(&mut start(&fs, &windows, &servers)).await;
-    assert_protected(&windows, &servers, &report, 1);
+    assert_protected(&windows, &servers, &report, 2);
 }
 
 #[tokio::test]
 async fn rejected_key_is_not_logged_as_escrowed() {
     let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
     servers.0.lock().set_newest_version(4);
+    // Without key packages, the key from before the encryption stays.
+    servers.0.lock().rules.escrow_key_packages = Some(false);
     let log = tempfile::NamedTempFile::new().unwrap();
     // With only one subscriber, `tracing` caches a call site as disabled if another test's thread
     // reaches it first.
@@ -114,7 +118,7 @@ async fn rejected_key_is_not_logged_as_escrowed() {
 async fn foreign_recovery_password_is_removed_once_disclosed() {
     let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
     let mut reconciler = start(&fs, &windows, &servers);
-    assert_protected(&windows, &servers, &round(&mut reconciler).await, 1);
+    assert_protected(&windows, &servers, &round(&mut reconciler).await, 2);
     let password = "427438-052107-078254-570911-549054-504603-100254-219252";
     let theirs = FakeProtector::new(NUMERICAL_PASSWORD, "MBAM", password);
     let id = theirs.id.trim_matches(['{', '}']).parse().unwrap();
@@ -123,6 +127,33 @@ async fn foreign_recovery_password_is_removed_once_disclosed() {
     assert_eq!(windows.with(C, |volume| volume.passwords().len()), 2, "nobody has it yet");
     let told = UploadEvent::Reported { rotation_due: vec![], newest: vec![], exposed: vec![id] };
     reconciler.handle_event(&told).unwrap();
+    assert_protected(&windows, &servers, &round(&mut reconciler).await, 3);
+}
+
+#[tokio::test]
+async fn foreign_recovery_password_is_removed_only_with_a_fresh_receipt() {
+    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let mut reconciler = start(&fs, &windows, &servers);
+    round(&mut reconciler).await;
+    let password = "427438-052107-078254-570911-549054-504603-100254-219252";
+    windows.with(C, |it| it.protectors.push(FakeProtector::new(NUMERICAL_PASSWORD, "", password)));
+    for (removes, refuses, is_finished, passwords) in [
+        (false, true, false, 2),
+        (false, false, true, 2),
+        (false, true, true, 2),
+        (true, true, false, 2),
+        (true, false, true, 1),
+    ] {
+        servers.0.lock().rules.remove_foreign_keys = Some(removes);
+        servers.0.lock().refuses_all = refuses;
+        if passwords == 1 {
+            // The servers must get the agent's own key back before the removal.
+            servers.0.lock().restore_to(0);
+        }
+        let report = round(&mut reconciler).await;
+        assert_eq!((is_done(&report), report.version), (is_finished, 2), "{}", report.summary());
+        assert_eq!(windows.with(C, |volume| volume.passwords().len()), passwords);
+    }
     assert_protected(&windows, &servers, &round(&mut reconciler).await, 2);
 }
 

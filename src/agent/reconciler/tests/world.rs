@@ -69,6 +69,7 @@ pub(super) struct Inner {
     pub(super) rotation_due: bool,
     /// The servers' classification of other systems' keys.
     pub(super) other_keys: crate::other_keys::OtherKeys,
+    pub(super) rules: holdfast_core::domain::Rules,
     pub(super) secret_known: bool,
     /// True if the TPM should unlock the volume, but cannot be enrolled.
     pub(super) no_tpm: bool,
@@ -120,6 +121,7 @@ impl World {
             claimed: None,
             rotation_due: false,
             other_keys: Default::default(),
+            rules: Default::default(),
             secret_known: true,
             no_tpm: false,
             no_secret: false,

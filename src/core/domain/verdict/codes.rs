@@ -55,6 +55,7 @@ const REASONS: [(Effect, &str); ReasonCodes::COUNT as usize] = [
     (Effect::DeviceUnknown, "the device is marked as lost"),
     (Effect::DeviceUnknown, "several running machines act as the device"),
     (Effect::VolumeUnknown, "another device has reported a volume since this device did"),
+    (Effect::Violation, "only a recovery key unlocks a volume"),
 ];
 
 /// A set of reason codes, which explain a compliance status.
@@ -63,7 +64,7 @@ pub struct ReasonCodes(u32);
 
 impl ReasonCodes {
     /// Number of reason codes.
-    pub const COUNT: u32 = 30;
+    pub const COUNT: u32 = 31;
     /// The escrowed key is not on its volume.
     pub const KEY_LOST: u32 = 17;
     /// A key that unlocks a volume can be read from the device.
@@ -90,6 +91,8 @@ impl ReasonCodes {
     pub const ID_CONFLICT: u32 = 28;
     /// Another device has claimed a volume.
     pub const MOVED: u32 = 29;
+    /// An encrypted volume has no regular unlock method.
+    pub const RECOVERY_ONLY: u32 = 30;
 
     pub(super) fn add(&mut self, code: u32, applies: bool) {
         self.0 |= u32::from(applies) << code;

@@ -26,7 +26,7 @@ const CIPHERS: &[(&str, &str)] = &[
 ];
 
 /// The field of each rule. Its name is the rule's key in the policy file.
-pub(super) const FIELDS: [Field; 12] = [
+pub(super) const FIELDS: [Field; 14] = [
     Field::select("encrypt_operating_system", "Encrypt the system drive", REQUIREMENT),
     Field::select("encrypt_fixed_data", "Encrypt fixed data drives", REQUIREMENT),
     Field::select("encrypt_removable_data", "Encrypt removable drives", REQUIREMENT),
@@ -40,9 +40,13 @@ pub(super) const FIELDS: [Field; 12] = [
     Field::new(
         Control::Number,
         "disclosed_key_hours",
-        "Hours until a disclosed Linux key is replaced",
+        "Hours until a disclosed key is replaced",
     )
-    .hint("0 to 720. The default is 72. A new passphrase ends this period early."),
+    .hint("0 to 720. The default is 72. It applies to Linux and to Windows with a PIN, and ends with a new passphrase or PIN."),
+    Field::select("enforce_on_windows", "Enforce the policy on Windows", YES_OR_NO)
+        .hint("The default is No: the agent escrows and reports, but encrypts nothing."),
+    Field::select("remove_foreign_keys", "Remove foreign recovery passwords", YES_OR_NO)
+        .hint("The default is No. With Yes, the keys in MBAM, Active Directory and Entra ID stop working."),
     Field::select("used_space_only", "BitLocker encrypts only the used space", YES_OR_NO)
         .hint("The default is No."),
     Field::select("escrow_key_packages", "Escrow BitLocker key packages", YES_OR_NO)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use holdfast_client::{ErrorKind, NewEscrow, Receipt, Refusal, SealedEscrow};
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::ProtectorId;
+use holdfast_core::domain::{ProtectorId, Rules, Timestamp};
 use holdfast_proto::v1;
 
 use super::super::super::*;
@@ -68,6 +68,10 @@ impl Inner {
 }
 
 impl Servers for World {
+    fn policy(&self) -> Option<(Rules, Timestamp)> {
+        Some((self.0.lock().rules.clone(), Timestamp::default()))
+    }
+
     fn other_keys(&self) -> crate::other_keys::OtherKeys {
         self.0.lock().other_keys.clone()
     }
@@ -115,6 +119,9 @@ impl Servers for World {
         }
         if inner.refuses_all || inner.of_lost_epoch.contains(&name.id) {
             return Err(refusal("UNKNOWN_EPOCH", None));
+        }
+        if name.version.is_foreign() {
+            return Ok(receipt(sealed));
         }
         if let Some(claimed) = inner.claimed.take() {
             return Err(refusal("STALE_VERSION", Some(claimed)));

@@ -1,0 +1,125 @@
+//! Escrows the recovery passwords that other tools have added to a BitLocker volume, and removes
+//! them if the policy requires that.
+//!
+//! These passwords bypass the spool: they can be read from the volume again, and their receipts must
+//! never be mistaken for those of the agent's own key.
+
+use std::collections::BTreeSet;
+
+use holdfast_client::with_causes;
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+
+use super::encrypting::has_elapsed;
+use super::{ReconcileError, Reconciler, UnlockProvider, WaitReason};
+use crate::uploader::Servers;
+use crate::volume::{ProtectorType, Volume, VolumeProvider, VolumeState};
+
+fn foreign_keys(volume: &Volume) -> BTreeSet<ProtectorId> {
+    let ids = volume.protectors.iter().filter_map(|protector| match protector.kind {
+        ProtectorType::RecoveryPassword(id) => Some(id),
+        _ => None,
+    });
+    ids.collect()
+}
+
+impl<P, S, U> Reconciler<P, S, U>
+where
+    P: VolumeProvider + 'static,
+    S: Servers + Sync,
+    U: UnlockProvider,
+{
+    /// Escrows each foreign password that has no recent receipt. The repetition returns a password
+    /// to servers that were restored from an older backup.
+    ///
+    /// # Errors
+    /// Fails, after all were tried, if a password has never had a receipt.
+    pub(super) async fn escrow_foreign_keys(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<(), ReconcileError> {
+        if volume.state == VolumeState::Locked {
+            return Ok(());
+        }
+        let (present, now) = (foreign_keys(volume), self.parts.clock.now());
+        let (mut record, mut outcome) = (self.record(id, None), Ok(()));
+        record.foreign_receipts.retain(|key, _| present.contains(key));
+        for key in present {
+            let last = record.foreign_receipts.get(&key).copied();
+            if last.is_some_and(|at| !has_elapsed(at, self.options.verify_interval, now)) {
+                continue;
+            }
+            match self.escrow_foreign_key(volume, id, key).await {
+                Ok(()) => drop(record.foreign_receipts.insert(key, now.as_millis())),
+                Err(error) if last.is_none() => outcome = Err(error),
+                Err(error) => tracing::info!(%error, "the next round renews the receipt"),
+            }
+        }
+        self.parts.volume_store.put(record)?;
+        outcome
+    }
+
+    /// Reads a foreign password, sends it, and verifies the receipt.
+    async fn escrow_foreign_key(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+        key: ProtectorId,
+    ) -> Result<(), ReconcileError> {
+        let password = self.parts.provider.read_foreign_key(&volume.path, key).await?;
+        let escrow = self.new_escrow(volume, id, key, KeyVersion::before_foreign(self.device.id));
+        let failed = |error| ReconcileError::NoReceipt(key, with_causes(&error));
+        let servers = &self.parts.servers;
+        let sealed = servers.encrypt_key(&escrow, &password, None).await.map_err(failed)?;
+        servers.escrow(&sealed).await.map(drop).map_err(failed)
+    }
+
+    /// Removes the foreign passwords if the policy requires that, and returns what keeps the agent
+    /// from doing so permanently.
+    pub(super) async fn remove_foreign_keys(
+        &mut self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<WaitReason, ReconcileError> {
+        let (demands, present) = (self.demands(volume, id), foreign_keys(volume));
+        let mut record = self.record(id, None);
+        if demands.rules.remove_foreign_keys != Some(true) {
+            if demands.is_current && record.foreign_removal.take().is_some() {
+                self.parts.volume_store.put(record)?;
+            }
+            return Ok(WaitReason::Nothing);
+        }
+        let removal = record.foreign_removal.get_or_insert_with(|| present.clone());
+        if let Some(added) = present.difference(removal).next() {
+            return Ok(WaitReason::Person(format!(
+                "another tool has added the recovery password {} after the agent removed the earlier ones, so it stays: stop that tool, and remove the password (manage-bde -protectors -delete)",
+                added.prefix()
+            )));
+        }
+        // A user who has no other way to unlock the volume may depend on one of the passwords.
+        let is_due = demands.is_current
+            && !demands.is_key_disclosed
+            && volume.state == VolumeState::Protected
+            && !volume.lacks_regular_unlock()
+            && !present.is_empty();
+        let Some(own) = self.escrowed_key(id)?.filter(|_| is_due) else {
+            return Ok(WaitReason::Nothing);
+        };
+        // Earlier receipts may be from before a restore, so all keys are sent again.
+        let Some(request) = self.parts.spool.kept(id, own.protector()) else {
+            self.request_rotation(id)?;
+            let why = "its key can't be sent again, so it gets a new one before others are removed";
+            return Ok(WaitReason::Retry(why.to_owned()));
+        };
+        let receipt = self.parts.servers.escrow(&request).await;
+        receipt.map_err(|error| ReconcileError::NoReceipt(own.protector(), with_causes(&error)))?;
+        self.parts.volume_store.put(record)?;
+        for key in present {
+            self.escrow_foreign_key(volume, id, key).await?;
+            self.parts.provider.remove_foreign_key(&volume.path, key, own).await?;
+            tracing::info!(path = %volume.path.display(), key = %key.prefix(), "removed a foreign recovery password");
+            self.finish_unlock_change(&volume.path).await;
+        }
+        Ok(WaitReason::Nothing)
+    }
+}
