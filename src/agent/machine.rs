@@ -3,8 +3,8 @@
 //! The servers assign the device id, and the agent reads it from its certificate.
 //!
 //! The firmware UUID and a hash of the machine id (on Windows, the `MachineGuid`) are saved with
-//! it. If either differs later, this is another machine with a copy of the disk, or the same machine
-//! with a new mainboard. No program can tell which, so both have to enrol as a new device.
+//! it. If either differs later, this is another machine with a copy of the disk, or the same
+//! machine with a new mainboard. No program can tell which, so both have to enrol as a new device.
 
 use std::path::Path;
 

@@ -43,8 +43,8 @@ pub enum DeviceCommand {
         /// List only the devices in this state [default: all except merged records]
         #[arg(long)]
         state: Option<StateFilter>,
-        /// List only the devices with this host name, former host name, serial number, firmware UUID or
-        /// volume id
+        /// List only the devices with this host name, former host name, serial number, firmware
+        /// UUID or volume id
         #[arg(long, value_name = "TERM")]
         search: Option<String>,
         /// Maximum number of devices to list; 0 means no limit

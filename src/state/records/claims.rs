@@ -56,8 +56,8 @@ pub(crate) struct Claim(pub(crate) [u8; 16]);
 
 impl Claim {
     /// Returns the index hash under which devices that have this user are found. It ignores
-    /// case as [`User::is_same`] does. It also ignores the domain, so that the index does not depend
-    /// on the setting `user.domains`.
+    /// case as [`User::is_same`] does. It also ignores the domain, so that the index does not
+    /// depend on the setting `user.domains`.
     pub(crate) fn user(user: &User) -> Self {
         Self::new(b"user", user.name().to_ascii_lowercase().as_bytes())
     }
