@@ -183,6 +183,7 @@ fn key_holder(source: &impl Source, device: &Device) -> Result<Option<DeviceId>,
         unread.extend(
             volumes_of_device(source, &record, None, usize::MAX)?.iter().filter_map(|one| one.key),
         );
+        unread.extend(record.foreign_key);
         while let Some(at) = unread.pop() {
             let key = referenced_key(source, at)?;
             unread.extend(key.previous);

@@ -79,16 +79,21 @@ pub(crate) fn restriction_kinds(
     id: DeviceId,
 ) -> Result<BTreeSet<RestrictionKind>, StoreError> {
     let (mut all, mut kinds) = (vec![device_restrictions(source, id)?], BTreeSet::new());
-    // Removable volumes and imported keys can have restrictions that their device lacks.
+    // Removable volumes, imports and foreign keys can have restrictions that their device lacks.
     if let Some(device) = device_from(source, id)? {
         let limit = limits::MAX_EXAMINED_KEYS;
         let volumes = volumes_of_device(source, &device, None, limit + 1)?;
         let imports = imports_from(source, id, None, limit + 1)?;
-        kinds
-            .extend((volumes.len().max(imports.len()) > limit).then_some(RestrictionKind::Unknown));
+        let (mut foreign, mut next) = (Vec::new(), device.foreign_key);
+        while let Some(at) = next.filter(|_| foreign.len() <= limit) {
+            next = referenced_key(source, at)?.previous;
+            foreign.push(at);
+        }
+        let longest = volumes.len().max(imports.len()).max(foreign.len());
+        kinds.extend((longest > limit).then_some(RestrictionKind::Unknown));
         let imported = |protector| KeyRef { protector, version: KeyVersion::IMPORTED };
-        for at in volumes.iter().filter_map(|one| one.key).chain(imports.into_iter().map(imported))
-        {
+        let own = volumes.iter().filter_map(|one| one.key).chain(foreign);
+        for at in own.chain(imports.into_iter().map(imported)) {
             all.push(restrictions(source, &referenced_key(source, at)?)?);
         }
     }

@@ -90,6 +90,7 @@ fn foreign_key_has_no_self_service_and_the_restrictions_of_every_device_that_lis
     let refused = send_with_roles(&mut rig, person("eve@provider"), &[], 1, request);
     assert_eq!(refused, Err(Rejection::UnknownKey));
     rig.accept(operator(ROOT), change_state(1, Transition::MarkLost));
+    assert!(!query::restriction_kinds(rig.store(), device(2)).unwrap().is_empty());
     let refused = rig.refuse(operator(HUGO), disclose_of(9, 0, Some("eve")));
     assert_eq!(refused, rig.refuse(operator(HUGO), disclose_of(1, 0, Some("eve"))));
 }

@@ -76,6 +76,20 @@ fn a_deletion_removes_every_record_in_steps_and_names_each_key() {
 }
 
 #[test]
+fn a_deletion_includes_the_foreign_keys() {
+    let mut rig = rig_with_keys();
+    let expected = holdfast_core::domain::KeyVersion::before_foreign(device(1)).get();
+    for p in [8, 9] {
+        rig.escrow(escrow_of(1, 1, p, expected, p));
+        assert!(has_key(&rig, p));
+    }
+    schedule(&mut rig, 1);
+    wait(&mut rig, 30);
+    step(&mut rig, AdvanceDeletion(device(1)));
+    assert!(!has_key(&rig, 8) && !has_key(&rig, 9));
+}
+
+#[test]
 fn a_deleted_key_is_neither_a_fault_nor_unknown() {
     let mut rig = rig_with_keys();
     let escrow = || CommandBody::Escrow(escrow_of(3, 3, 6, 0, 1));
