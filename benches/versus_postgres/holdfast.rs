@@ -89,6 +89,8 @@ fn report(n: u32) -> Result<ReportCompliance> {
             recovery_keys: Default::default(),
             recovery_keys_complete: false,
             stale_tpm_digest: 0,
+            findings: Vec::new(),
+            volume_key_hash: 0,
             failure: None,
             verified_key: None,
         })

@@ -12,7 +12,6 @@ mod reporting;
 mod request;
 mod unlock_changes;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +36,9 @@ use super::reconciler::{
 use super::servers::ServerLink;
 use super::spool::{self, Spool, SpoolError, SpooledEscrow};
 use super::state_fs::{self, StateFs};
-use super::status::{ProtectionStatus, SpoolStatus, SpooledKey, Status, VolumeStatus};
+use super::status::{
+    ProtectionStatus, ServerVerdict, SpoolStatus, SpooledKey, Status, VolumeStatus,
+};
 use super::uploader::DeliveryError;
 use super::volume::{Volume, VolumeProvider as _};
 use super::volume_store::{self, VolumeStateStore};
@@ -102,7 +103,7 @@ pub(super) struct Agent {
     reconciler: Reconciler<platform::Provider, ServerLink, platform::PlatformUnlocks>,
     managed: ManagedVolumes,
     /// The milestones in the last compliance report; `None` before the first one of this run.
-    reported: Option<BTreeSet<reporting::Milestone>>,
+    reported: Option<reporting::Milestones>,
     logins: Arc<LoginHistory>,
     events: EventTracker,
     /// The questions for users, as of the last round.
@@ -292,7 +293,6 @@ impl Agent {
         self.update_delivery_fault(self.reconciler.delivery_error().or(unsent.as_ref()));
         self.update_report_fault(self.reconciler.last_report_outcome());
         self.update_spool_fault();
-        self.fault(Component::UnassessedStorage, self.unassessed_storage(&reports, &found));
         if report {
             self.update_notice().await;
         }
@@ -344,6 +344,10 @@ impl Agent {
             status.served_at_ms = Some(at.as_millis());
         }
         status.server_addresses = self.link.learned_addresses();
+        if let Some(verdict) = self.link.verdict() {
+            let named = (!self.config.manage_system_volumes).then_some(reports);
+            status.verdict = Some(ServerVerdict::of(&verdict, named));
+        }
         status.spool = spool;
         status.logins_note = self.logins.note();
         let changed = status.update_volumes(reports, found, now);

@@ -4,7 +4,7 @@
 //!   actions and exit codes. `program` and `tpm` run systemd's programs.
 //! - `metadata` parses a header's JSON, `header` and `ext` read the raw bytes of a volume, and
 //!   `disks` follows mounts down to the block devices, which `discovery` describes as volumes.
-//!   `unmounted` finds data on the remaining disks.
+//!   `unmounted` finds data on the remaining disks, and `bitlocker` examines those of Windows.
 //! - `token` and `own` identify the agent's slots. `keys` adds, verifies and removes keys.
 //!   `encrypt` encrypts in place, `abandon` rolls that back, and `finish` does what cryptsetup 2.6
 //!   cannot.
@@ -19,6 +19,7 @@
 //! `docs/develop/agent-luks2.md` covers every point at which the agent or cryptsetup can be killed.
 
 mod abandon;
+mod bitlocker;
 mod boot_order;
 mod crypttab;
 mod detached;
@@ -89,6 +90,8 @@ pub struct Luks2Options {
     pub stall_timeout: Duration,
     /// Key derivation time for an added passphrase. Recovery keys need no slow derivation.
     pub unlock_iteration_time: Duration,
+    /// The niceness that is added for the key tests that no user has asked for.
+    pub examination_niceness: u8,
     /// Path of systemd-cryptenroll, for volumes that the TPM should unlock.
     pub cryptenroll: PathBuf,
     /// The TPM device, as for `systemd-cryptenroll --tpm2-device`.
@@ -121,6 +124,7 @@ impl Default for Luks2Options {
             deadline: Duration::from_secs(180),
             stall_timeout: Duration::from_secs(600),
             unlock_iteration_time: Duration::from_secs(2),
+            examination_niceness: 19,
             cryptenroll: "/usr/bin/systemd-cryptenroll".into(),
             tpm2_device: "auto".to_owned(),
             pcr_signatures: "/run/systemd/tpm2-pcr-signature.json".into(),
@@ -139,6 +143,8 @@ pub struct Luks2 {
     options: Luks2Options,
     tool: Cryptsetup,
     examinations: exposure::ExaminationCache,
+    /// The content of the installer's file while it exists, with the results of its tests.
+    installer_key: parking_lot::Mutex<Option<UnlockSecret>>,
     /// The key that snapd generated last, and snapd's id for it.
     snapd_pending: parking_lot::Mutex<Option<(ProtectorId, String)>>,
 }
@@ -189,6 +195,7 @@ impl Luks2 {
         Self {
             tool: Cryptsetup::new(options.clone()),
             examinations: Default::default(),
+            installer_key: Default::default(),
             options,
             snapd_pending: Default::default(),
         }
@@ -264,7 +271,7 @@ impl Luks2 {
             Content::Luks1(header) => {
                 return Err(VolumeError::Unsupported { path, why: luks1(&disk, &header) });
             }
-            Content::BitLocker => {
+            Content::BitLocker { .. } => {
                 return Err(VolumeError::Unsupported { path, why: Unsupported::BitLocker });
             }
             Content::Ext(_) | Content::Other => {
@@ -459,7 +466,7 @@ impl VolumeProvider for Luks2 {
         if unlock.origin() == UnlockOrigin::System && self.snapd_volume(path).await?.is_some() {
             return Ok(());
         }
-        self.try_secret(path, unlock).await
+        self.test_unlock(&self.read_volume(path).await?, unlock).await
     }
 
     async fn add_tpm(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {

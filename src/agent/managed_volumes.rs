@@ -121,7 +121,12 @@ impl ManagedVolumes {
         found: &[Volume],
         volume_store: &VolumeStateStore,
     ) -> Vec<PathBuf> {
-        let ours = |volume: &&Volume| volume.id.is_some_and(|id| volume_store.get(id).is_some());
+        let ours = |volume: &&Volume| {
+            // While the earlier id is present too, the volume is a copy.
+            let earlier = volume_store.under_earlier_id(volume).map(|record| record.volume);
+            volume.id.is_some_and(|id| volume_store.get(id).is_some())
+                || (earlier.is_some() && found.iter().all(|other| other.id != earlier))
+        };
         let ours = found.iter().filter(ours).map(|volume| volume.path.clone());
         self.record_seen(found);
         let seen = self.seen.lock();

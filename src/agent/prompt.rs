@@ -86,8 +86,10 @@ impl PromptKind {
 pub(crate) struct Prompt {
     pub(crate) kind: PromptKind,
     pub(crate) volume: VolumeId,
-    /// The volume's path, for display.
     pub(crate) path: PathBuf,
+    /// The name by which the user knows the volume.
+    #[serde(default)]
+    pub(crate) name: String,
     /// When the chance to answer ends, in milliseconds since the Unix epoch; `None` if never. For a
     /// missing PIN, when the chance to postpone ends; `None` if it has ended.
     pub(crate) until_ms: Option<u64>,

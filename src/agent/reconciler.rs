@@ -4,6 +4,7 @@
 //! the volume is protected by it. All other state is on the volume, in the spool or in the volume
 //! state store, so the process may exit at any moment.
 
+mod changed_id;
 mod encrypting;
 mod enforcing;
 mod foreign_keys;
@@ -126,6 +127,11 @@ pub enum ReconcileError {
         "the agent has no secret that opens it: give its passphrase or key file once, or its recovery key from the help desk if it has no other (holdfast-agent protect)"
     )]
     NoSecret,
+    /// No available secret unlocks the volume, and all of its key slots belong to tokens.
+    #[error(
+        "the agent has no secret that opens it, and it has no ordinary passphrase: give the secret of a token or a recovery key once (holdfast-agent protect), or first add a passphrase with a token (cryptsetup luksAddKey --token-only)"
+    )]
+    NoPassphrase,
     /// The secret that a user supplied does not unlock the volume.
     #[error(
         "the secret given does not open it, with or without a line end: give its passphrase or key file again, or its recovery key from the help desk (holdfast-agent protect). If it is right, its key slot is damaged"
@@ -153,6 +159,7 @@ impl ReconcileError {
             | Self::NoReceipt(..)
             | Self::NoUnlockMethod
             | Self::NoSecret
+            | Self::NoPassphrase
             | Self::TooManyUnlockChanges
             | Self::WrongSecret => true,
             Self::VolumeStore(_) | Self::Bug(_) => false,
@@ -488,6 +495,7 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<Option<WaitReason>, ReconcileError> {
+        self.follow_changed_id(volume, id).await?;
         match self.encryption_status(volume, id).await? {
             None => Ok(self.wait_for_owner(volume)),
             waiting => Ok(waiting),
@@ -564,9 +572,9 @@ where
                     if !matches!(step, Step::AddAdminKey | Step::AddUnlockMethod) {
                         // No secret is available because an unlock method could not be added, so
                         // report that cause.
-                        let cause = failed_unlock_steps
-                            .first()
-                            .filter(|_| matches!(error, ReconcileError::NoSecret));
+                        let cause = failed_unlock_steps.first().filter(|_| {
+                            matches!(error, ReconcileError::NoSecret | ReconcileError::NoPassphrase)
+                        });
                         let waiting = WaitReason::after(cause.map_or(&error, |(_, cause)| cause));
                         self.save_input(&volume, id, &waiting).await;
                         return Ok(self.report(&volume, id, waiting));

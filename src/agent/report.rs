@@ -2,7 +2,9 @@
 //! decide whether they comply.
 //!
 //! The report includes every managed volume, and all other volumes that hold data or are encrypted,
-//! except boot partitions.
+//! except boot partitions and foreign volumes.
+
+mod findings;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -11,6 +13,7 @@ use holdfast_client::{new_request_id, wire};
 use holdfast_core::domain::{DeviceId, Login, VolumeFailure, VolumeId, limits};
 use holdfast_proto::v1;
 
+pub(crate) use self::findings::reported_findings;
 use super::machine::DeviceProfile;
 use super::reconciler::VolumeReport;
 use super::run_id;
@@ -141,6 +144,8 @@ fn compliance_of(
             && is_identified
             && keys.len() <= limits::MAX_VOLUME_RECOVERY_KEYS,
         stale_tpm_digest: report.and(volume.stale_tpm_digest()).unwrap_or(0),
+        findings: reported_findings(volume),
+        volume_key_hash: volume.volume_key_hash.unwrap_or(0),
         failure: failure(volume, report).map(|failure| v1::VolumeFailure {
             code: failure.code,
             text: failure.text.to_string(),
@@ -158,13 +163,7 @@ fn unlock_methods(volume: &Volume) -> BTreeSet<v1::UnlockMethod> {
             && (one.own.is_some() || !volume.has_finding_for(one.slot))
     };
     let declared = volume.protectors.iter().filter(is_as_declared);
-    let found = volume.findings.iter().map(|finding| match finding.kind {
-        FindingKind::ExposedKey => v1::UnlockMethod::ExposedKey,
-        FindingKind::EmptyPassphrase | FindingKind::InstallerPassphrase => {
-            v1::UnlockMethod::KnownPassword
-        }
-        FindingKind::Unexamined => v1::UnlockMethod::Other,
-    });
+    let found = volume.findings.iter().map(|finding| findings::method(finding.kind));
     declared.map(|one| unlock_method(&one.kind)).chain(found).collect()
 }
 
@@ -173,7 +172,7 @@ fn failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailu
     let problem = || volume.state.problem().map(|why| VolumeFailure::lossy(0, &why));
     let waiting = report.and_then(|report| report.waiting.failure()).or_else(problem);
     let waiting = waiting.or_else(|| Some(VolumeFailure::lossy(0, &volume.tpm_finding()?)));
-    match volume.findings.first() {
+    match volume.findings.iter().min_by_key(|finding| finding.is_remembered) {
         Some(finding) if finding.kind != FindingKind::Unexamined || waiting.is_none() => {
             Some(VolumeFailure::lossy(0, &finding.text))
         }
@@ -186,7 +185,7 @@ fn failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailu
 fn is_subject_to_policy(volume: &Volume) -> bool {
     let is_boot = |at: &PathBuf| BOOT_MOUNT_POINTS.iter().any(|boot| at.starts_with(boot));
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
-    !is_plain || !volume.mount_points.iter().all(is_boot)
+    !volume.is_foreign && (!is_plain || !volume.mount_points.iter().all(is_boot))
 }
 
 /// Returns the cipher strength. XTS uses two keys, which LUKS2 counts together and BitLocker does
@@ -295,6 +294,8 @@ mod tests {
                 identity: None,
             }],
             findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
             slots: Slots::default(),
         }
     }

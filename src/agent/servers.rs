@@ -46,6 +46,8 @@ struct Inner {
     /// The last report that the servers stored, without its request id, and the digest with which a
     /// check-in refers to it.
     last_report: Mutex<Option<(v1::ReportComplianceRequest, u64)>>,
+    /// The last verdict that the servers sent since the agent started.
+    verdict: Mutex<Option<v1::DeviceVerdict>>,
     cache: ServerCache,
     /// The last good addresses of the servers' names, for a start without name servers.
     resolved: SavedAddresses,
@@ -96,6 +98,7 @@ impl ServerLink {
             config,
             client: Mutex::default(),
             reusable: Mutex::default(),
+            verdict: Mutex::default(),
             last_report: Mutex::default(),
             deferral_reason: Mutex::default(),
             foreign_certificate_reason: Mutex::default(),
@@ -174,10 +177,19 @@ impl ServerLink {
             }
             None => None,
         };
+        let is_unchanged = checked_in.is_some();
         let response = match checked_in {
             Some(response) => response,
             None => self.record_outcome(client.report_compliance(request.clone()).await)?,
         };
+        // The verdict on an earlier report says nothing about a changed one.
+        if response.verdict.is_some() || !is_unchanged {
+            let summary = "the server sent none: run holdfast-agent report".to_owned();
+            let failing_volume_ids =
+                request.volumes.iter().map(|it| it.volume_id.clone()).collect();
+            let none = v1::DeviceVerdict { summary, failing: true, failing_volume_ids };
+            *self.0.verdict.lock() = Some(response.verdict.clone().unwrap_or(none));
+        }
         *self.0.last_report.lock() = Some((content, response.digest));
         let (offered, responder) = (&response.server_addresses, client.current_address());
         let configured = &self.0.config.servers;
@@ -245,6 +257,11 @@ impl ServerLink {
             Err(_) => {}
         }
         outcome
+    }
+
+    /// Returns the last verdict that the servers sent; `None` if there was none since the start.
+    pub fn verdict(&self) -> Option<v1::DeviceVerdict> {
+        self.0.verdict.lock().clone()
     }
 
     /// Returns the cluster's policy rules for this device.

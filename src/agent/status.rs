@@ -3,6 +3,7 @@
 //! The daemon keeps the status in memory for control requests, and on disk for when no agent is
 //! running. It contains no secrets.
 
+mod verdict;
 mod view;
 
 use std::io;
@@ -20,6 +21,7 @@ use super::state_fs::StateFs;
 use super::volume::{Volume, VolumeState};
 use super::volume_store::KeyEvent;
 
+pub use verdict::ServerVerdict;
 pub(super) use view::StatusView;
 
 /// The protection status of a volume.
@@ -139,7 +141,6 @@ named_enum! {
         Spool = "spool",
         State = "state",
         StateDirectory = "state directory",
-        UnassessedStorage = "unassessed storage",
         Volumes = "volumes",
         Watchdog = "watchdog",
     }
@@ -188,6 +189,8 @@ pub struct Status {
     /// The reason why logins at the console may be missing from the reports. This is not a fault,
     /// because the volumes are protected all the same.
     pub logins_note: Option<String>,
+    /// The servers' verdict on the last report; `None` before the first one.
+    pub verdict: Option<ServerVerdict>,
     /// The status of each volume.
     pub volumes: Vec<VolumeStatus>,
 }
@@ -279,7 +282,9 @@ impl Status {
     pub(super) fn set_other_owner(&mut self, volume: &Volume, owner: OtherOwner) {
         for one in self.volumes.iter_mut().filter(|one| one.path == volume.path) {
             one.summary = owner.summary(&volume.path);
-            one.finished = owner == OtherOwner::Active || volume.kind == VolumeKind::RemovableData;
+            one.finished = owner == OtherOwner::Active
+                || volume.kind == VolumeKind::RemovableData
+                || volume.is_foreign;
             one.needs_person = None;
         }
     }
@@ -293,8 +298,8 @@ impl Status {
         }
     }
 
-    /// Returns true if there are no faults or findings, and every volume that the agent should
-    /// protect is protected.
+    /// Returns true if the servers' verdict needs no attention, there are no faults, and every
+    /// volume that the agent should protect is protected.
     pub fn is_healthy(&self) -> bool {
         let managed = |volume: &&VolumeStatus| {
             volume.status != ProtectionStatus::NotManaged || !volume.finished
@@ -305,7 +310,7 @@ impl Status {
                 || (volume.status == ProtectionStatus::Protected && !volume.opened_by.is_empty())
         };
         self.faults.is_empty()
-            && self.volumes.iter().all(|volume| volume.findings.is_empty())
+            && self.verdict.as_ref().is_some_and(|verdict| !verdict.needs_attention)
             && self.volumes.iter().filter(managed).all(is_healthy)
     }
 
@@ -384,7 +389,7 @@ impl VolumeStatus {
         // An agent has protected this volume. `Status::set_other_owner` replaces the advice unless
         // no other system relies on its keys.
         let has_key = volume.protectors.iter().any(|protector| protector.own.is_some());
-        let is_lost = has_key && volume.kind != VolumeKind::RemovableData;
+        let is_lost = has_key && volume.kind != VolumeKind::RemovableData && !volume.is_foreign;
         let but = if is_lost { ", though it has a recovery key of an agent" } else { "" };
         Self {
             path: volume.path.clone(),
@@ -392,6 +397,11 @@ impl VolumeStatus {
             status: ProtectionStatus::NotManaged,
             since_ms: 0,
             summary: match &volume.state {
+                state if volume.is_foreign && !matches!(state, VolumeState::Plain { .. }) => {
+                    format!(
+                        "{path} is not managed or reported: it is an image, a container or a protected volume of Windows"
+                    )
+                }
                 VolumeState::Unknown(why) => format!("{path} is reported as unknown: {why}"),
                 VolumeState::Unsupported(why) => format!("{path} can't be protected: {why}"),
                 VolumeState::Plain { .. } if !volume.mount_points.is_empty() => format!(
@@ -432,13 +442,19 @@ mod tests {
     }
 
     #[test]
-    fn finding_is_shown_and_makes_the_status_unhealthy() {
+    fn finding_is_shown_and_the_verdict_of_the_servers_decides() {
         let mut volume = Volume::bare("/dev/vdb1".as_ref(), None, VolumeState::Locked);
         volume.add_finding(crate::volume::Finding::exposed(None, "key\x1b[0m in /boot".to_owned()));
         let mut status = Status::default();
         status.update_volumes(&[], &[volume], Timestamp::default());
         assert_eq!(status.volumes[0].findings, ["key [0m in /boot"]);
-        assert!(!status.is_healthy());
+        assert!(!status.is_healthy(), "there is no verdict yet");
+        assert!(!Status { verdict: Some(verdict(true)), ..status.clone() }.is_healthy());
+        assert!(Status { verdict: Some(verdict(false)), ..status }.is_healthy(), "it is exempt");
+    }
+
+    fn verdict(needs_attention: bool) -> ServerVerdict {
+        ServerVerdict { summary: String::new(), needs_attention }
     }
 
     #[test]
@@ -447,7 +463,7 @@ mod tests {
         let mut volume = Volume::bare("/dev/vdb1".as_ref(), id, VolumeState::Locked);
         let is_healthy = |volume: &Volume| {
             let volumes = vec![VolumeStatus::unmanaged(volume)];
-            Status { volumes, ..Status::default() }.is_healthy()
+            Status { volumes, verdict: Some(verdict(false)), ..Status::default() }.is_healthy()
         };
         assert!(is_healthy(&volume), "somebody has encrypted it without the agent");
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
@@ -480,7 +496,7 @@ mod tests {
         };
         let is_healthy = |report| {
             let volumes = vec![VolumeStatus::of(&report)];
-            Status { volumes, ..Status::default() }.is_healthy()
+            Status { volumes, verdict: Some(verdict(false)), ..Status::default() }.is_healthy()
         };
         assert!(is_healthy(report(WaitReason::Nothing, &["passphrase"])));
         assert!(is_healthy(report(WaitReason::Escrow(None), &["passphrase"])));

@@ -98,6 +98,11 @@ pub(crate) struct UnlockHistory {
 }
 
 impl UnlockHistory {
+    /// Returns the unlock methods that were last seen, for a record that continues this one.
+    pub(crate) fn without_pending(&self) -> Self {
+        Self { seen: self.seen.clone(), ..Self::default() }
+    }
+
     /// Makes the next observation report every unlock method as added, if there has been none. The
     /// loss of a volume's record must not hide a change.
     pub(crate) fn assume_none_seen(&mut self) {

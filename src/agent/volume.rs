@@ -47,6 +47,12 @@ pub(crate) fn plain_id(device: DeviceId, mount_point: &Path) -> VolumeId {
     VolumeId::new(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
+/// Returns a 63-bit hash of the concatenated parts, which is never zero.
+pub(crate) fn short_hash(parts: &[&[u8]]) -> u64 {
+    let digest = Sha256::digest(parts.concat());
+    digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)) | 1
+}
+
 /// Identifies a recovery key of a volume by the id and version under which it was escrowed. The
 /// agent's admin key is never escrowed, and has the version [`KeyVersion::NONE`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -123,6 +129,8 @@ pub enum ProtectorType {
         has_pin: bool,
         /// True if snapd manages the enrolment.
         by_snapd: bool,
+        /// The name by which the policy can accept the enrolment.
+        name: &'static str,
         /// The reason and the remedy, for the user.
         why: String,
     },
@@ -202,7 +210,7 @@ pub enum Unsupported {
     )]
     NullCipher,
     /// The volume is encrypted with BitLocker, and the agent is not running on Windows.
-    #[error("it is a BitLocker volume: protect it from Windows")]
+    #[error("it is a BitLocker volume: turn its protection on and escrow its key from Windows")]
     BitLocker,
     /// The volume has Ubuntu's TPM-backed encryption from before snapd could add recovery keys.
     #[error(
@@ -345,6 +353,12 @@ pub struct Volume {
     pub findings: Vec<Finding>,
     /// The numbers of used and free LUKS2 key slots; both 0 for other volumes.
     pub slots: Slots,
+    /// A hash that all copies of a LUKS2 volume share until they are re-encrypted.
+    pub volume_key_hash: Option<u64>,
+    /// True if the volume is no part of this system, and shows a thief nothing: an image or a
+    /// container on storage that is judged itself, or the protected volume of a Windows beside it.
+    /// Such a volume is reported only if the agent manages it.
+    pub is_foreign: bool,
 }
 
 impl Volume {
@@ -388,6 +402,8 @@ impl Volume {
             key_bits: None,
             protectors: Vec::new(),
             findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
             slots: Slots::default(),
         }
     }

@@ -16,7 +16,7 @@ use super::state_file::{State, StateFile};
 use super::state_fs::unless_unwritable;
 use super::tpm_history::TpmHistory;
 use super::unlock_changes::{Author, UnlockHistory};
-use super::volume::{KeyName, ProtectionHistory, Volume};
+use super::volume::{KeyName, KeyStatus, ProtectionHistory, Volume};
 
 /// The name of the store's directory in the state directory.
 pub(crate) const DIRECTORY: &str = "volumes";
@@ -282,6 +282,18 @@ impl VolumeStateStore {
     /// Returns the record of a volume.
     pub fn get(&self, volume: VolumeId) -> Option<&VolumeRecord> {
         self.records.get(&volume)
+    }
+
+    /// Returns the record, under another id than a volume has now, whose verified key the volume's
+    /// header names.
+    pub(crate) fn under_earlier_id(&self, volume: &Volume) -> Option<&VolumeRecord> {
+        self.records().filter(|record| volume.id.is_some_and(|id| id != record.volume)).find(
+            |record| {
+                let status =
+                    record.verification.as_ref().and_then(|it| volume.key_status(it.protector));
+                status == Some(KeyStatus::Present)
+            },
+        )
     }
 
     /// Returns all records.

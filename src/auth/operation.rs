@@ -69,6 +69,7 @@ operations! {
     ListCompliancePolicies: Has(ReadPolicy);
     RequestExemption: OwnAgentOr(RequestExemptions);
     DecideExemption: Has(ChangeCompliance);
+    DismissFindings: Has(ChangeCompliance);
     ListExemptions: Has(ReadDevices);
     RunReport: Has(ReadDevices);
     ExportReports: Has(ReadDevices);

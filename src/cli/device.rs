@@ -2,6 +2,7 @@
 //! device.
 
 pub(crate) mod enrol;
+mod findings;
 
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput};
@@ -82,6 +83,12 @@ pub enum DeviceCommand {
         #[arg(long, value_name = "ID", value_parser = guid::<VolumeId>)]
         volume: Option<VolumeId>,
     },
+    /// Dismiss a shared volume key, and findings that can no longer be seen
+    ///
+    /// Nothing is repaired, and the findings that the agent still sees remain.
+    ///
+    /// Example: `holdfast device dismiss-findings laptop-0042 --reason "disk destroyed, INC-7"`
+    DismissFindings(findings::DismissArgs),
     /// Merge two records of the same machine
     ///
     /// Both records get the restrictions of both, and searches for NEW also cover OLD. Escrowed
@@ -171,6 +178,7 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             Ok(Exit::Ok)
         }
         DeviceCommand::Register(args) => enrol::register(context, args).await,
+        DeviceCommand::DismissFindings(args) => findings::dismiss(context, args).await,
         DeviceCommand::Merge(args) => merge::run(context, args).await,
         DeviceCommand::Unmerge(args) => merge::unmerge(context, args).await,
         DeviceCommand::EndInheritance(args) => inheritance::end(context, args).await,

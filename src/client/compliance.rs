@@ -1,6 +1,6 @@
 //! Device compliance reports, the compliance policy, and exemptions from it.
 
-use holdfast_core::domain::{DeviceId, ExemptionSubject};
+use holdfast_core::domain::{DeviceId, ExemptionSubject, VolumeId};
 use holdfast_proto::v1;
 
 use super::error::ClientError;
@@ -113,6 +113,23 @@ impl Client {
             reason: reason.to_owned(),
         };
         self.call(message).await.map(drop)
+    }
+
+    /// Dismisses the findings of a device, or of one volume, that no report can end. Returns false
+    /// if there were none.
+    pub async fn dismiss_findings(
+        &self,
+        device: DeviceId,
+        volume: Option<VolumeId>,
+        reason: &str,
+    ) -> Result<bool, ClientError> {
+        let message = v1::DismissFindingsRequest {
+            request_id: new_request_id(),
+            device_id: device.to_string(),
+            volume_id: volume.map(|id| id.to_string()).unwrap_or_default(),
+            reason: reason.to_owned(),
+        };
+        Ok(self.call(message).await?.changed)
     }
 
     /// Returns all exemptions from the compliance policy, ordered by user.

@@ -43,7 +43,8 @@ pub use audit::{
 };
 pub use claims::{LoginClaims, UserCertificate, display_name};
 pub use compliance::{
-    CipherStrength, EncryptionState, UnlockMethod, VerifiedKey, VolumeCompliance, VolumeFailure,
+    CipherStrength, EncryptionState, Finding, UnlockMethod, VerifiedKey, VolumeCompliance,
+    VolumeFailure,
 };
 pub use denial::{
     DenialSubject, Fingerprint, PresentedCertificate, ca_withdrawn_message, denied_message,
@@ -77,5 +78,5 @@ pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};
 pub use user_domains::{SelfServiceUsers, UserDomains, may_be_same_domain};
 pub use verdict::{
     ComplianceStatus, DevicePosture, Exemption, KeyEvidence, MAX_SILENT_DAYS, MAX_UNVERIFIED_DAYS,
-    ReasonCodes, UnlockMethodSet, Verdict, VolumePosture,
+    ReasonCodes, UnlockMethodSet, Verdict, VolumeNote, VolumePosture,
 };

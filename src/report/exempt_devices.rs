@@ -2,10 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{DeviceId, Exemption, ExemptionSubject, Timestamp, VolumeId};
+use holdfast_core::domain::{
+    DeviceId, Exemption, ExemptionSubject, ReasonCodes, Timestamp, VolumeId,
+};
 
 use holdfast_state::query::{self, DeviceExemptions};
-use holdfast_state::{Device, ExemptionRecord, Store, StoreError};
+use holdfast_state::{Device, ExemptionRecord, FindingRecord, Store, StoreError};
 
 /// The devices that have an exemption of their own or of a volume.
 #[derive(Debug, Default)]
@@ -14,8 +16,9 @@ pub(crate) struct ExemptDevices(BTreeMap<DeviceId, ExemptDevice>);
 #[derive(Debug, Default)]
 struct ExemptDevice {
     exemptions: DeviceExemptions,
-    /// The volumes of the device's last report. Its row has no ids, which few devices need.
-    reported: Vec<VolumeId>,
+    /// The volumes of the device's last report, with their findings. Its row has neither, because
+    /// few devices need them.
+    reported: Vec<(VolumeId, Vec<FindingRecord>)>,
 }
 
 impl ExemptDevices {
@@ -39,7 +42,7 @@ impl ExemptDevices {
     /// Records the reported volumes of a device, if it is in the table.
     pub(crate) fn update_volumes(&mut self, device: &Device) {
         if let Some(known) = self.0.get_mut(&device.id) {
-            known.reported = device.reported().map(|volume| volume.id).collect();
+            known.reported = device.reported().map(|it| (it.id, it.present_findings())).collect();
         }
     }
 
@@ -48,13 +51,18 @@ impl ExemptDevices {
         self.0.get(&device).map(|known| &known.exemptions)
     }
 
-    /// Returns the exemption of a whole device, and that of each volume in its last report. The list
-    /// is empty if the device is not in the table.
-    pub(crate) fn at(&self, device: DeviceId, now: Timestamp) -> (Exemption, Vec<Exemption>) {
+    /// Returns the exemption of a whole device, and for each volume in its last report the
+    /// exemption and the covered findings. The lists are empty if the device is not in the table.
+    pub(crate) fn at(
+        &self,
+        device: DeviceId,
+        now: Timestamp,
+    ) -> (Exemption, Vec<Exemption>, Vec<ReasonCodes>) {
         let Some(ExemptDevice { exemptions, reported }) = self.0.get(&device) else {
             return Default::default();
         };
-        let volumes = exemptions.of_volumes(reported.iter().copied(), now);
-        (exemptions.of(&ExemptionSubject::Device, now), volumes)
+        let volumes = exemptions.of_volumes(reported.iter().map(|(id, _)| *id), now);
+        let covered = reported.iter().map(|(id, findings)| exemptions.covered(*id, findings, now));
+        (exemptions.of(&ExemptionSubject::Device, now), volumes, covered.collect())
     }
 }

@@ -198,10 +198,12 @@ impl Fleet {
             }
         };
         self.exempt_devices.update_volumes(device);
-        let query::ReportedDrives { drives, depends_on } = query::reported_drives(store, device)?;
+        let query::ReportedDrives { drives, notes, depends_on } =
+            query::reported_drives(store, device)?;
         self.key_owners.set(device.id, &depends_on);
         let row = Row::of(device, groups, drives.iter().any(|drive| drive.lacks_key()));
-        let (slot, old) = self.rows.put(row, &text_of(device), attributes_of(device, drives));
+        let (slot, old) =
+            self.rows.put(row, &text_of(device), attributes_of(device, drives, notes));
         if let Some(old) = old {
             self.count(&old, -1);
         }
@@ -249,10 +251,11 @@ impl Fleet {
         now: Timestamp,
     ) -> (Verdict, Exemption) {
         let users = entry.users().take(entry.main_users.into());
-        let (own, volume_exemptions) = self.exempt_devices.at(entry.id, now);
+        let (own, volume_exemptions, covered) = self.exempt_devices.at(entry.id, now);
         let exemption = own.max(self.exemptions.for_device(entry.id, users, now));
-        let volume_exemptions = &volume_exemptions;
-        let posture = DevicePosture { exemption, volume_exemptions, ..entry.compliance_inputs() };
+        let (volume_exemptions, covered) = (&volume_exemptions, &covered);
+        let posture =
+            DevicePosture { exemption, volume_exemptions, covered, ..entry.compliance_inputs() };
         let verdict = posture.evaluate(policy, now);
         (verdict, verdict.exemption(exemption))
     }

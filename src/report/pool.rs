@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::{Text, VolumePosture};
+use holdfast_core::domain::{Text, VolumeNote, VolumePosture};
 use memchr::memmem;
 
 use super::idle::yield_periodically;
@@ -43,6 +43,7 @@ pub(crate) struct DeviceAttributes {
     pub(crate) is_portable: Option<bool>,
     pub(crate) has_tpm: Option<bool>,
     pub(crate) drives: Vec<VolumePosture>,
+    pub(crate) notes: Vec<(usize, VolumeNote)>,
 }
 
 impl DeviceAttributes {
@@ -50,7 +51,10 @@ impl DeviceAttributes {
         let texts = [&self.operating_system, &self.manufacturer, &self.model, &self.agent_version];
         let texts: usize = texts.iter().map(|text| text.as_str().len()).sum();
         // Each value is stored twice.
-        2 * (size_of::<Self>() + texts + size_of_val(self.drives.as_slice()))
+        2 * (size_of::<Self>()
+            + texts
+            + size_of_val(self.drives.as_slice())
+            + size_of_val(self.notes.as_slice()))
     }
 }
 

@@ -7,7 +7,7 @@ use std::ops::Deref;
 
 use holdfast_core::domain::{
     ComplianceStatus, DAY_MS, DeviceId, DevicePosture, Exemption, ReasonCodes, Timestamp, User,
-    UserDomains, Verdict, VolumePosture,
+    UserDomains, Verdict, VolumeNote, VolumePosture,
 };
 
 use super::pool::{DeviceAttributes, Pool};
@@ -123,7 +123,11 @@ pub(crate) fn text_of(device: &Device) -> String {
         .collect()
 }
 
-pub(crate) fn attributes_of(device: &Device, drives: Vec<VolumePosture>) -> DeviceAttributes {
+pub(crate) fn attributes_of(
+    device: &Device,
+    drives: Vec<VolumePosture>,
+    notes: Vec<(usize, VolumeNote)>,
+) -> DeviceAttributes {
     DeviceAttributes {
         operating_system: device.operating_system.clone(),
         manufacturer: device.manufacturer.clone(),
@@ -132,6 +136,7 @@ pub(crate) fn attributes_of(device: &Device, drives: Vec<VolumePosture>) -> Devi
         is_portable: device.is_portable,
         has_tpm: device.has_tpm,
         drives,
+        notes,
     }
 }
 
@@ -216,6 +221,7 @@ impl<'a> Entry<'a> {
         let has_tpm = attributes.and_then(|attributes| attributes.has_tpm);
         DevicePosture {
             drives,
+            notes: attributes.map(|attributes| attributes.notes.as_slice()).unwrap_or_default(),
             has_tpm,
             first_seen,
             last_report,

@@ -2,6 +2,7 @@
 
 mod device_exemption;
 mod device_state;
+mod findings;
 mod key_evidence;
 mod key_status;
 mod replaced;

@@ -1,5 +1,7 @@
 //! Compliance: agents report the state of their volumes.
 
+use std::time::Duration;
+
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
     Actor, DeviceId, EncryptionState, Exemption, ExemptionSubject, ProtectorId, RequestId,
@@ -10,6 +12,10 @@ use holdfast_state::{
 };
 
 use super::{Context, ServiceError};
+
+/// Timeout for this server to apply a report that the leader has stored. A server that lags further
+/// responds without a verdict, because the rest of the response must not wait.
+const VERDICT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The response to a compliance report: what the agent should do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,6 +47,8 @@ pub struct ReportResponse {
     pub device_exempt: bool,
     /// The device's volumes that are exempt individually, which the agent does not encrypt.
     pub exempt_volumes: Vec<VolumeId>,
+    /// The verdict on the report; `None` if this server has not applied it in time.
+    pub verdict: Option<query::DeviceEvaluation>,
     /// Position of the Raft log entry that stored the compliance report.
     pub position: Position,
     /// The digest for the device's next check-in; `None` if it has to send a full report.
@@ -130,15 +138,25 @@ impl Context {
         if may_encrypt || !rotation_due.is_empty() {
             self.wait_applied(position).await?;
         }
+        let is_applied =
+            self.consensus().wait_applied(position.index, VERDICT_TIMEOUT).await.is_ok();
         let moves = query::needs_ca_migration(
             self.consensus().state_store(),
             permit.caller().certificate(),
         )?;
         let exemptions = query::device_exemptions(self.consensus().state_store(), device)?;
         let now = self.cluster_time();
-        let (policy, grace_remaining_ms) = self.policy_of(device, now)?;
+        // A stale policy is corrected by the next report.
+        let view = self.consensus().state_store();
+        let ((_, policy), groups) =
+            (query::compliance_policy(view)?, query::groups_of(view, device)?);
+        let (rules, record) = (policy.for_groups(&groups).rules, query::device(view, device)?);
+        let first_seen = record.as_ref().map_or(now, |record| record.first_seen);
+        let judge = |record| query::verdict(view, &record, (&policy, &groups), now);
+        let lines = rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n"));
         Ok(ReportResponse {
-            grace_remaining_ms,
+            verdict: record.filter(|_| is_applied).map(judge).transpose()?,
+            grace_remaining_ms: rules.grace_remaining_ms(first_seen, now),
             device_exempt: exemptions.of(&ExemptionSubject::Device, now) != Exemption::None,
             exempt_volumes: exemptions.volumes(now),
             deferred: self.deferred_rotations(device, &rotation_due, now)?,
@@ -149,7 +167,7 @@ impl Context {
             replaceable,
             tpm_orders,
             renew: moves,
-            policy,
+            policy: lines.collect(),
             position,
             digest,
         })
@@ -171,21 +189,6 @@ impl Context {
         let volumes = volumes.iter().filter(|volume| due.contains(&volume.id));
         let deferred = volumes.filter_map(|it| Some((it.id, it.rotation_deferred_until(hours)?)));
         Ok(deferred.filter(|(_, until)| *until > now).collect())
-    }
-
-    /// Returns the policy rules for `device` from the locally applied state, and the milliseconds
-    /// that remain of its grace period. A stale policy is corrected by the next report.
-    fn policy_of(&self, device: DeviceId, now: Timestamp) -> Result<(String, u64), ServiceError> {
-        let view = self.consensus().state_store();
-        let (_, policy) = query::compliance_policy(view)?;
-        let rules = policy.for_groups(&query::groups_of(view, device)?).rules;
-        let lines = rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n"));
-        // The device's record is read only if there is a grace period.
-        let first_seen = match rules.grace_days {
-            None | Some(0) => None,
-            Some(_) => query::device(view, device)?.map(|device| device.first_seen),
-        };
-        Ok((lines.collect(), rules.grace_remaining_ms(first_seen.unwrap_or(now), now)))
     }
 }
 

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::EvidenceFields;
 use holdfast_core::domain::{
-    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, MatchKind, NodeId, RequestId,
-    Timestamp, Verdict, limits,
+    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, MatchKind, NodeId, ReasonCodes,
+    RequestId, Timestamp, limits,
 };
 use holdfast_state::query::{self, DeviceEvidence, SimilarRecord};
 use holdfast_state::{CommandBody, KeyRef, Mark, Volume};
@@ -116,7 +116,7 @@ fn text_of(
     lines.push("\nCOMPLIANCE AT THE LAST REPORT".to_owned());
     lines.push(field("Rule", "all fixed volumes are encrypted; no exemption applies"));
     lines.push(field("Last report", date(device.last_report())));
-    lines.push(field("Status", status(facts.last_verdict.verdict)));
+    lines.push(field("Status", facts.last_verdict.verdict.summary()));
     lines.push("\nVOLUMES, AS THE DEVICE LAST REPORTED THEM".to_owned());
     lines.extend(device.volumes.iter().flat_map(|volume| volume_lines(facts, volume)));
     if device.volumes.is_empty() {
@@ -164,9 +164,8 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         vec![format!("  Volume {} ({})", volume.id, holdfast_report::kind(volume.kind))];
     let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
     if let Some((reported, at)) = &volume.compliance {
-        let is_present = facts.device.reported().any(|one| one.id == volume.id);
         let methods: Vec<_> = reported.unlocks.iter().map(|method| method.as_str()).collect();
-        let absent = if is_present { "" } else { " (missing from the device's last report)" };
+        let absent = if volume.gone { " (missing from the device's last report)" } else { "" };
         add("Reported", format!("{}{absent}", date(*at)));
         add("Mounted at", reported.mount_point.to_string());
         add("Encryption", holdfast_report::encryption(reported.encryption).to_owned());
@@ -174,7 +173,21 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         add("Cipher", holdfast_report::cipher(reported).to_owned());
         add("Unlocked by", methods.join(", "));
         if let Some(verdict) = facts.last_verdict.volumes.get(&volume.id) {
-            add("Status", status(*verdict));
+            add("Status", verdict.summary());
+        }
+        for name in reported.findings.iter().map(|it| it.name.as_str()).filter(|it| !it.is_empty())
+        {
+            let policy = match facts.accepted.contains(name) {
+                true => "accepted by the policy for the device's present groups",
+                false => "not accepted at the time of the last report",
+            };
+            add("Not examined", format!("{name} ({policy})"));
+        }
+        for finding in volume.present_findings().iter().filter(|finding| finding.is_dismissed) {
+            add("Dismissed", ReasonCodes::from_iter([finding.code]).to_string());
+        }
+        if volume.gone && !volume.is_remembered && volume.has_lasting_finding() {
+            add("Not counted", "it had a finding, and was dismissed or replaced".to_owned());
         }
         if let Some(other) = volume.moved_to {
             add("Later claimed by", format!("device {other}"));
@@ -201,13 +214,6 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         add("Also unlocks it", stored.unwrap_or_else(|| format!("{id} (NOT escrowed)")));
     }
     lines
-}
-
-fn status(verdict: Verdict) -> String {
-    match verdict.codes.is_empty() {
-        true => verdict.status.as_str().to_owned(),
-        false => format!("{}: {}", verdict.status.as_str(), verdict.details()),
-    }
 }
 
 fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {

@@ -27,6 +27,7 @@ mod escrow;
 mod expired_renewal;
 mod fence;
 mod find;
+mod findings;
 mod grants;
 mod groups;
 mod id_conflict;
@@ -375,6 +376,9 @@ impl<'a, S: Store> Batch<'a, S> {
             CommandBody::Retention(step) => self.retention_step(context, step),
             CommandBody::SetCompliancePolicy(set) => self.set_compliance_policy(context, set),
             CommandBody::RequestExemption(request) => self.request_exemption(context, request),
+            CommandBody::DismissFindings { device, volume, .. } => {
+                self.dismiss_findings(context, *device, *volume)
+            }
             CommandBody::DecideExemption(decide) => self.decide_exemption(context, decide),
             CommandBody::NoteTotal(total) => self.store_day_total(context, total),
             CommandBody::NoteForwarded(note) => self.update_forwarding_progress(context, note),

@@ -308,6 +308,13 @@ pub enum CommandBody {
     RequestExemption(RequestExemption),
     /// Approves or refuses an exemption from the compliance policy.
     DecideExemption(DecideExemption),
+    /// Dismisses the findings of a device that no report can end.
+    DismissFindings {
+        device: DeviceId,
+        /// The only volume whose findings are dismissed; `None` for all volumes.
+        volume: Option<VolumeId>,
+        reason: Text,
+    },
     /// Stores one day's compliance totals. The actor is the leader, which counted the devices.
     NoteTotal(DayTotal),
     /// Stores how far the audit log has been forwarded. The actor is the leader, which forwards it.

@@ -48,9 +48,9 @@ pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, DiscardedLog, RestoreStatus, StateMeta};
 pub use records::{
     AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, DeletedKey, Deletion,
-    Denial, Device, DeviceState, DeviceUser, Enrolment, ExemptionRecord, ExemptionState, Grant,
-    KeyRef, Keyring, Mark, MassRecovery, PendingChange, PolicyRecord, PolicyVersion, Seal,
-    SealedKey, Session, StoredKey, Token, Volume,
+    Denial, Device, DeviceState, DeviceUser, Enrolment, ExemptionRecord, ExemptionState,
+    FindingRecord, Grant, KeyRef, Keyring, Mark, MassRecovery, PendingChange, PolicyRecord,
+    PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
 pub use records::{FenceStep, FormerServer, FormerServers};

@@ -9,6 +9,7 @@ mod deletion;
 mod enrolment;
 mod erasure;
 mod fence;
+mod findings;
 mod groups;
 mod inheritance;
 mod key_status;
@@ -50,6 +51,7 @@ pub use deletion::{DeletedKey, Deletion};
 pub use enrolment::{Enrolment, Token};
 pub use erasure::{Erasure, ErasureStage};
 pub use fence::{FenceStep, FormerServer, FormerServers};
+pub use findings::FindingRecord;
 pub(super) use groups::DeviceGroups;
 pub(super) use inheritance::{Extent, Inheritance, MarkKind};
 pub use mark::{DeviceState, Mark};
@@ -162,6 +164,14 @@ pub struct Volume {
     /// Whether an administrator has ordered a new TPM enrolment for the state that `compliance`
     /// reports. A report of any other state ends the order.
     pub tpm_ordered: bool,
+    /// The volume's present findings, and the most recent earlier ones.
+    pub findings: Vec<FindingRecord>,
+    /// Whether the volume is gone, and still counts for the verdict because it had a finding.
+    pub is_remembered: bool,
+    /// The last hash of the volume key that was reported for this system volume; 0 if none was.
+    pub volume_key_hash: u64,
+    /// Whether another machine has begun to report that hash since this device's last report.
+    pub is_key_contested: bool,
     /// The volume's last reported compliance state and when it was received; `None` if never
     /// reported.
     pub compliance: Option<(VolumeCompliance, Timestamp)>,
@@ -309,6 +319,10 @@ impl Volume {
             rotation_deferrable: false,
             rotation_deferred_at: Timestamp::from_millis(0),
             tpm_ordered: false,
+            findings: Vec::new(),
+            is_remembered: false,
+            volume_key_hash: 0,
+            is_key_contested: false,
             compliance: None,
             exposed: BTreeSet::new(),
             moved_to: None,

@@ -98,6 +98,9 @@ pub enum Table {
     /// Volume ids of cloned images, through which nothing is inherited; key: volume id (16 bytes).
     /// The values are empty.
     ClonedVolumes = 42,
+    /// Index of the devices by the volume keys of their system volumes; key: the reported hash (8
+    /// bytes, big-endian), device id (16 bytes). The values are empty.
+    VolumeKeys = 44,
     /// Index of the devices that are lost or under a legal hold; key: 1 for lost or 2 for a hold,
     /// device id (16 bytes). The values are empty. The table also has the records of devices whose
     /// enrolment or certificate a restore has lost (`apply/placement.rs`).
@@ -106,7 +109,7 @@ pub enum Table {
 
 impl Table {
     /// All tables, in the order of their tags.
-    pub const ALL: [Self; 31] = [
+    pub const ALL: [Self; 32] = [
         Self::Meta,
         Self::Devices,
         Self::Keys,
@@ -135,6 +138,7 @@ impl Table {
         Self::Inheritances,
         Self::ClonedVolumes,
         Self::MarkedDevices,
+        Self::VolumeKeys,
         Self::Deletions,
         Self::DeletedKeys,
         Self::RemovedUsers,

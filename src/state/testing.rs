@@ -191,6 +191,8 @@ pub fn compliance(v: u8, encryption: EncryptionState) -> VolumeCompliance {
         recovery_keys: [protector(v)].into(),
         recovery_keys_complete: true,
         stale_tpm_digest: 0,
+        findings: Vec::new(),
+        volume_key_hash: 0,
         failure: None,
         verified_key: None,
     }

@@ -3,13 +3,17 @@
 
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 
+use holdfast_agent::volume::KeyName;
 use holdfast_core::fs::private::{create_private_dir, replace_private};
 use serde_json::Value;
 
 use crate::end_to_end::TestEnvironment;
-use crate::fixture::{PASSPHRASE, add_key, assert_success, cryptsetup, damage, dump, opens};
+use crate::fixture::{
+    PASSPHRASE, add_key, assert_success, cryptsetup, damage, dump, import_token, mark, new_name,
+    opens, own_token, slots,
+};
 
 /// An enrolled device with its own state directory.
 pub(crate) struct Machine {
@@ -52,6 +56,23 @@ impl Machine {
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{args:?}: {output:?}");
         serde_json::from_slice(&output.stdout).unwrap_or_default()
+    }
+
+    /// Runs `holdfast` as the administrator.
+    pub(crate) fn administer(&self, args: &[&str]) -> Output {
+        let cluster = &self.world.cluster;
+        let admin = cluster.operator(&"admin".parse().unwrap()).unwrap();
+        let mut command = Command::new(cluster.program());
+        command
+            .env("HOLDFAST_ADDR", cluster.endpoints())
+            .env("HOLDFAST_CACERT", cluster.client_ca());
+        command.env("HOLDFAST_CERT", admin.certificate).env("HOLDFAST_KEY", admin.private_key);
+        command.args(args).output().unwrap()
+    }
+
+    pub(crate) fn set_policy(&self, text: &str) {
+        replace_private(&self.world.rig.path("policy.toml"), text.as_bytes()).unwrap();
+        assert_success(&self.administer(&["policy", "set", &self.path("policy.toml")]));
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
@@ -160,4 +181,29 @@ async fn spool_lists_items_waiting_for_quorum_until_delivered() {
     machine.run(&["report"], b"", 0);
     let shown = machine.run(&["spool"], b"", 0);
     assert_eq!((&shown["keys"], &shown["report"]), (&serde_json::json!([]), &false.into()));
+}
+
+#[tokio::test]
+async fn volume_with_a_new_uuid_gets_a_key_under_it_but_a_copied_token_is_not_followed() {
+    let machine = Machine::start(&["volume"]).await;
+    let (volume, path) = (machine.world.rig.path("volume"), machine.path("volume"));
+    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, 0);
+    let id = uuid::Uuid::new_v4().to_string();
+    assert_success(&cryptsetup(&["luksUUID", "-q", "--uuid", &id, &path], b""));
+    let status = machine.volume(&machine.run(&["report"], b"", 0), "volume");
+    assert!(status["volume_id"] == id && status["needs_person"].is_null(), "{status}");
+    let key = machine.world.disclosed(id.parse().unwrap()).await;
+    assert!(opens(&volume, None, key.expose_secret().as_bytes()));
+    assert_eq!(slots(&volume).len(), 3, "both earlier keys are removed");
+
+    let rotated = machine.volume(&machine.run(&["rotate"], b"", 0), "volume");
+    let id = rotated["key_id"].as_str().unwrap().parse().unwrap();
+    let name = KeyName { id, ..new_name(2) };
+    machine.world.rig.luks2("volume");
+    add_key(&volume, 1, b"forged", mark(name), "sha256");
+    import_token(&volume, &own_token(name, &["1"]));
+    assert_success(&cryptsetup(&["config", "--priority", "prefer", "-S", "1", &path], b""));
+    let before = dump(&volume);
+    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, 7);
+    assert_eq!(dump(&volume), before);
 }

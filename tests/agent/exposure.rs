@@ -62,6 +62,7 @@ struct Case {
 
 struct Laptop {
     root: PathBuf,
+    options: Luks2Options,
     provider: Luks2,
 }
 
@@ -69,14 +70,18 @@ impl Laptop {
     /// Creates a laptop from the volumes that [`template`] has formatted.
     fn new(rig: &Fixture, name: &str, program: PathBuf, deadline: Duration) -> Self {
         let root = rig.path(name);
-        let provider = Luks2::new(Luks2Options {
+        let options = Luks2Options {
             kernel: recreate(&root, LAPTOP),
             root: root.clone(),
             crypttab: root.join("etc/crypttab"),
             deadline,
             ..options(&root, program)
-        });
-        Self { root, provider }
+        };
+        Self { root, provider: Luks2::new(options.clone()), options }
+    }
+
+    fn restart(&mut self) {
+        self.provider = Luks2::new(self.options.clone());
     }
 
     async fn run(&self, script: &str) {
@@ -141,21 +146,23 @@ async fn unlock_methods_are_reported_as_they_were_found_to_be() {
 #[tokio::test]
 async fn each_key_is_tested_once_per_slot_and_a_change_is_noticed() {
     let rig = template();
-    let laptop = Laptop::new(&rig, "laptop", rig.path("laptop/counting-cryptsetup"), USUAL_TIMEOUT);
+    let mut laptop =
+        Laptop::new(&rig, "laptop", rig.path("laptop/counting-cryptsetup"), USUAL_TIMEOUT);
     let script =
         "install_system; count_tests; cp ../root.key etc/k; root /etc/k; initrd gzip etc/k";
     laptop.run(script).await;
-    let tests = || std::fs::read_to_string(laptop.root.join("tests")).unwrap().lines().count();
+    let tests = || std::fs::read_to_string(rig.path("laptop/tests")).unwrap().lines().count();
     assert_eq!(laptop.report().await.0[0], "Password ExposedKey");
     let first = tests();
+    laptop.restart();
     assert_eq!(laptop.report().await.0[0], "Password ExposedKey");
     assert_eq!(tests(), first);
     laptop.run("initrd gzip").await;
-    assert_eq!(laptop.report().await.0[0], "Password ExternalKey");
+    assert_eq!(laptop.report().await.0[0], "Password ExposedKey", "the old image can be recovered");
     laptop
         .run("cryptsetup luksKillSlot -q dev/vda 0 </dev/null; touch e; add_key vda root e")
         .await;
-    assert_eq!(laptop.report().await.0[0], "ExternalKey KnownPassword");
+    assert_eq!(laptop.report().await.0[0], "ExposedKey KnownPassword");
 }
 
 #[tokio::test]
@@ -169,5 +176,40 @@ async fn key_test_that_hangs_is_reported_and_not_repeated_in_the_next_round() {
         assert_eq!(methods, ["Password Other", "Password"]);
         assert!(failures.contains("key slot 0 has timed out"), "{failures}");
         assert_eq!(std::fs::read_to_string(laptop.root.join("tests")).unwrap().lines().count(), 4);
+    }
+}
+
+#[tokio::test]
+async fn deleted_key_stays_exposed_until_its_slot_is_removed_unless_it_was_on_a_stick() {
+    let rig = template();
+    let on_stick =
+        "echo 1 >sys/class/block/vdd/removable; mount_vdd /s; cp ../root.key s/k; root /s/k";
+    for (name, script, later) in [
+        ("file", "cp ../root.key boot/k; root /boot/k", "Password ExposedKey"),
+        ("untested", "root /k:LABEL=KEYS", "Password ExposedKey"),
+        ("stick", on_stick, "Password"),
+    ] {
+        let mut laptop = Laptop::new(&rig, name, CRYPTSETUP.into(), USUAL_TIMEOUT);
+        laptop.run(&format!("install_system; {script}")).await;
+        assert_eq!(laptop.report().await.0[0], "Password ExposedKey", "{name}");
+        laptop.run("rm -f boot/k s/k etc/crypttab").await;
+        laptop.restart();
+        assert_eq!(laptop.report().await.0[0], later, "{name}");
+        laptop.run("cryptsetup luksKillSlot -q dev/vda 1 </dev/null").await;
+        assert_eq!(laptop.report().await.0[0], "Password", "{name}");
+    }
+}
+
+#[tokio::test]
+async fn key_test_has_the_lowest_priority_and_is_not_repeated_while_memory_is_short() {
+    let rig = template();
+    let mut laptop =
+        Laptop::new(&rig, "laptop", rig.path("laptop/counting-cryptsetup"), USUAL_TIMEOUT);
+    laptop.options.examination_niceness = Luks2Options::default().examination_niceness;
+    laptop.restart();
+    laptop.run("install_system; count_tests; touch short").await;
+    for _ in 0..2 {
+        assert_eq!(laptop.report().await.0, ["Password Other"; 2]);
+        assert_eq!(std::fs::read_to_string(laptop.root.join("tests")).unwrap(), "19\n".repeat(4));
     }
 }

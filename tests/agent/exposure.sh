@@ -92,11 +92,12 @@ null_cipher_slot() {
         seek F, $at, 0; print F $copy }'
 }
 
-# Creates a cryptsetup that logs each key test. If the file `hang` exists, tests of slot 0 of / hang.
+# Creates a cryptsetup that logs the niceness of each key test. If the file `hang` exists, tests of
+# slot 0 of / hang, and if `short` exists, all tests lack memory.
 count_tests() {
     cat >counting-cryptsetup <<SCRIPT
 #!/bin/sh
-case "\$*" in *--test-passphrase*) echo "\$*" >>$PWD/tests ;; esac
+case "\$*" in *--test-passphrase*) nice >>$PWD/tests; [ -e $PWD/short ] && exit 3 ;; esac
 case "\$*" in *"--key-slot 0 "*vda) [ -e $PWD/hang ] && exec tail -f /dev/null ;; esac
 exec cryptsetup "\$@"
 SCRIPT

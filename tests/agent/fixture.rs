@@ -96,6 +96,8 @@ pub(crate) fn options(dir: &Path, program: PathBuf) -> Luks2Options {
         installer_key: dir.join("install.key"),
         deadline: Duration::from_secs(120),
         stall_timeout: Duration::from_secs(120),
+        // Other tests keep the CPUs busy.
+        examination_niceness: 0,
         unlock_iteration_time: Duration::from_millis(1),
         ..Luks2Options::default()
     }

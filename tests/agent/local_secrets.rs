@@ -147,7 +147,7 @@ async fn enrolled_tpm2_is_the_first_secret() {
     assert_found(&provider, &volume).await;
     assert!(installer_slot_stays(&rig, &provider, &volume).await, "the boot does not use the TPM");
     write_crypttab(&rig, &volume, "none tpm2-device=auto");
-    assert!(!installer_slot_stays(&rig, &provider, &volume).await);
+    assert!(installer_slot_stays(&rig, &provider, &volume).await, "no boot was seen to use it");
     drop(relay);
     std::fs::remove_file(device).unwrap();
     assert!(provider.find_local_secret(&volume).await.unwrap().is_none());
@@ -206,12 +206,8 @@ async fn clevis_binding_is_the_first_secret() {
     bind.args(["luks", "bind", "-y", "-k", path_str(&key_file), "-d", path_str(&volume), "tang"]);
     assert_success(&bind.arg(format!(r#"{{"url":"http://{address}"}}"#)).output().unwrap());
     while_slow(tang.0.id(), assert_found(&rig.provider, &volume)).await;
-    if !["/usr/share/initramfs-tools/hooks/clevis", "/usr/lib/dracut/modules.d/60clevis"]
-        .iter()
-        .any(|hook| Path::new(hook).exists())
-    {
-        let stays = installer_slot_stays(&rig, &as_root_volume, &volume).await;
-        assert!(stays, "the initramfs cannot use the binding");
+    for provider in [&as_root_volume, &rig.provider] {
+        assert!(installer_slot_stays(&rig, provider, &volume).await, "no boot was seen to use it");
     }
     drop(tang);
     assert!(rig.provider.find_local_secret(&volume).await.unwrap().is_none());

@@ -14,8 +14,11 @@ use holdfast_core::fs::private::replace_private;
 use serde_json::Value;
 
 use crate::commands::Machine;
-use crate::fixture::{PASSPHRASE, add_key, assert_success, cryptsetup, dump, opens, path_str};
+use crate::fixture::{
+    PASSPHRASE, add_key, assert_success, cryptsetup, dump, import_token, opens, path_str,
+};
 use crate::require;
+use crate::stock_layouts::install_script;
 
 const AGENT: &str = env!("CARGO_BIN_EXE_holdfast-agent");
 const LOGINCTL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/agent/fake-loginctl.sh");
@@ -250,4 +253,52 @@ async fn changes_during_an_outage_survive_a_restart_and_are_audited_once() {
         "unknown automatic=true removed_methods=password removed_slots=5",
     ];
     assert_eq!(laptop.unlock_changes().await, expected);
+}
+
+#[tokio::test]
+async fn one_answer_serves_all_volumes_and_no_account_without_a_seat_can_block_it() {
+    let laptop = Laptop::of(Machine::start(&["volume", "second"]).await).await;
+    for code in [5, 5, 5, 5, 5, 3] {
+        laptop.run_as(REMOTE, "prompt", &[b"wrong"], code);
+    }
+    laptop.run_as(USER, "prompt", &[PASSPHRASE], 0);
+    laptop.report(0);
+    laptop.machine.run(&["status", "--check"], b"", 0);
+
+    // The check follows the servers' verdict in both directions.
+    let token = serde_json::json!({ "type": "grub-tpm2", "keyslots": ["0"] });
+    import_token(&laptop.machine.world.rig.path("second"), &token);
+    let accept = "accept_unexamined = ['token:grub-tpm2']";
+    for (rules, code) in [("", 7), (accept, 0), (&format!("{accept}\npassword = 'forbidden'"), 7)] {
+        laptop.machine.set_policy(&format!("[all]\nencrypt_fixed_data = 'required'\n{rules}"));
+        laptop.report(0);
+        laptop.machine.run(&["status", "--check"], b"", code);
+    }
+}
+
+#[tokio::test]
+async fn costly_slot_is_derived_twice_for_the_first_key_and_never_for_a_start_or_a_rotation() {
+    require::tool("/usr/bin/time");
+    let machine = Machine::start(&["volume"]).await;
+    let (volume, log) = (machine.path("volume"), machine.path("peak-memory"));
+    let convert = "luksConvertKey --pbkdf argon2id --pbkdf-memory 65536 --pbkdf-force-iterations 4";
+    assert_success(&cryptsetup(
+        &convert.split(' ').chain([&*volume]).collect::<Vec<_>>(),
+        PASSPHRASE,
+    ));
+    let wrapper = machine.world.rig.path("cryptsetup");
+    replace_private(&wrapper, b"").unwrap();
+    install_script(&wrapper, &format!(r#"exec /usr/bin/time -qao {log} -f %M cryptsetup "$@""#));
+    let config = std::fs::read_to_string(&machine.config).unwrap();
+    let config = format!("{config}[luks2]\ncryptsetup = {wrapper:?}\n");
+    replace_private(&machine.config, config.as_bytes()).unwrap();
+    let mut laptop = Laptop::of(machine).await;
+    laptop.run_as(USER, "prompt", &[PASSPHRASE], 0);
+    laptop.report(0);
+    laptop.service.kill().await.unwrap();
+    laptop.service = start_service(&laptop.machine).await;
+    laptop.machine.run(&["rotate"], b"", 0);
+    laptop.machine.run(&["status", "--check"], b"", 0);
+    let peaks = std::fs::read_to_string(log).unwrap();
+    assert_eq!(peaks.lines().filter(|kib| kib.parse::<u32>().unwrap() >= 65536).count(), 2);
 }

@@ -131,6 +131,12 @@ async fn only_a_policy_that_holds_at_boot_counts_as_working_or_stale() {
     enrol(&laptop.tpm, &volumes[0], "--tpm2-pcrs=0+7");
     laptop.repair(&volumes[0]).await.unwrap();
     assert_eq!(laptop.found(&volumes[0]).await, WORKING);
+    edit_token(&volumes[1], "tpm2_argon2id_lanes", 4.into());
+    assert_eq!(laptop.found(&volumes[1]).await, STALE, "systemd 262 adds this field");
+    for (volume, found) in volumes.iter().zip([WORKING, UNTESTED]) {
+        edit_token(volume, "tpm2_of_a_later_systemd", 1.into());
+        assert_eq!(laptop.found(volume).await, found, "only a matching policy is evidence");
+    }
     edit_token(&volumes[0], "tpm2_pcrlock", true.into());
     assert_eq!(laptop.found(&volumes[0]).await, UNTESTED);
     let Laptop { tpm, rig: _rig, provider } = laptop;
@@ -246,13 +252,10 @@ fn problem(machine: &Machine) -> String {
 
 /// Orders a new enrolment on the command line, and returns the exit code.
 fn order(machine: &Machine) -> Option<i32> {
-    let cluster = &machine.world.cluster;
-    let admin = cluster.operator(&"admin".parse().unwrap()).unwrap();
-    let mut order = Command::new(cluster.program());
-    order.args(["device", "enrol-tpm", &cluster.device().to_string()]);
-    order.env("HOLDFAST_ADDR", cluster.endpoints()).env("HOLDFAST_CACERT", cluster.client_ca());
-    order.env("HOLDFAST_CERT", admin.certificate).env("HOLDFAST_KEY", admin.private_key);
-    order.status().unwrap().code()
+    machine
+        .administer(&["device", "enrol-tpm", &machine.world.cluster.device().to_string()])
+        .status
+        .code()
 }
 
 async fn reported_methods(machine: &Machine) -> Vec<UnlockMethod> {
@@ -303,6 +306,8 @@ async fn stale_enrolment_is_reported_and_replaced_only_on_request_and_only_once(
 async fn stale_enrolment_with_a_pin_is_replaced_only_with_a_pin_from_the_user() {
     let tpm = SoftTpm::start();
     let (machine, volume) = protected_machine(&tpm, "--tpm2-pcrs=7 --tpm2-with-pin=yes").await;
+    // The default policy forbids a TPM for a data volume beside this host's unencrypted system.
+    machine.set_policy("[all]");
     let protect = ["protect", "--tpm2", path_str(&volume), "--key-file", "-"];
     extend(&tpm, 7);
     edit_token(&volume, "tpm2-pin", false.into());

@@ -162,6 +162,13 @@ async fn stock_installations_have_an_encrypted_and_managed_system_volume() {
     let overlay = (base().mount("/", "overlay", "overlayroot"))
         .replace("overlayroot rw", "overlayroot rw,upperdir=/media/root-rw/overlay")
         .mount("/media/root-rw", "ext4", "/dev/dm-0");
+    let in_memory = (base().mount("/", "overlay", "overlayroot"))
+        .replace(
+            "overlayroot rw",
+            "overlayroot rw,lowerdir=/media/root-ro,upperdir=/media/root-rw/o",
+        )
+        .mount("/media/root-ro", "ext4", "/dev/dm-0")
+        .mount("/media/root-rw", "tmpfs", "tmpfs-root");
     let stratis = (base().mapping("dm-1", "stratis-1-private-thinpool", "dm-0"))
         .mapping("dm-2", "stratis-1-thin-fs", "dm-1")
         .mount("/", "xfs", "/dev/dm-2");
@@ -177,6 +184,7 @@ async fn stock_installations_have_an_encrypted_and_managed_system_volume() {
         ("dm-verity", verity),
         ("erofs", erofs.mount("/var", "xfs", "/dev/dm-0")),
         ("overlayroot", overlay),
+        ("overlayroot in memory", in_memory),
         ("Stratis", stratis),
         ("Arch with XBOOTLDR", xbootldr),
         ("bcachefs", bcachefs.mount("/", "bcachefs", "/dev/dm-0")),
@@ -195,6 +203,46 @@ async fn root_without_a_disk_is_judged_by_its_state_or_is_unknown() {
     plain.mount("/var", "ext4", "/dev/dm-0").build().assert("plain", &reported, &["luks"]).await;
     let reported = ["/ OperatingSystem Unknown", "/data FixedData Encrypted"];
     overlay.mount("/data", "ext4", "/dev/dm-0").build().assert("none", &reported, &["luks"]).await;
+}
+
+#[tokio::test]
+async fn container_or_image_counts_only_if_the_system_uses_it() {
+    let system = || Layout::encrypted().mount("/", "ext4", "/dev/dm-0");
+    let attached = (system().device("virtual/block", "loop0", LUKS2))
+        .line("sys/class/block/loop0/loop/backing_file: /home/alice.img");
+    let open = |at| {
+        attached.clone().mapping("dm-1", "CRYPT-LUKS2-2-c", "loop0").mount(at, "ext4", "/dev/dm-1")
+    };
+    let served = |content| system().device("virtual/block", "nbd0", content);
+    for (name, layout) in [
+        ("locked image", attached.clone()),
+        ("container", open("/home/alice/vault")),
+        (
+            "container without a header",
+            open("/media/a").replace(&format!("loop0 is {LUKS2}"), "loop0 is other"),
+        ),
+        ("qemu-nbd", served("ext4").mount("/mnt", "ext4", "/dev/nbd0")),
+        ("qemu-nbd with LUKS2", served(LUKS2)),
+    ] {
+        layout.build().assert(name, &[SYSTEM], &["luks"]).await;
+    }
+    let reported = [SYSTEM, "/home/alice FixedData Encrypted"];
+    open("/home/alice").build().assert("homed", &reported, &["loop0", "luks"]).await;
+}
+
+#[tokio::test]
+async fn windows_partition_does_not_count_while_bitlocker_protects_it() {
+    let images = require::file("bitlk/bitlk-images");
+    let replay =
+        Layout::encrypted().mount("/", "ext4", "/dev/dm-0").disk("windows", "other").build();
+    for (image, volumes) in
+        [("aes-xts-128", 1), ("aes-xts-128-eow", 1), ("clearkey-aes-cbc-128", 2)]
+    {
+        std::fs::remove_file(replay.device("windows")).unwrap();
+        let image = images.join(format!("bitlk-{image}.img")).canonicalize().unwrap();
+        std::os::unix::fs::symlink(&image, replay.device("windows")).unwrap();
+        assert_eq!(report(&replay.provider.discover().await.unwrap()).len(), volumes, "{image:?}");
+    }
 }
 
 /// Returns the layout that Ubuntu's installer creates for encrypted ZFS.
@@ -333,7 +381,7 @@ async fn unmounted_data_is_reported_unless_it_is_a_boot_partition() {
     }
 }
 
-fn install_script(path: &Path, commands: &str) {
+pub(crate) fn install_script(path: &Path, commands: &str) {
     std::fs::remove_file(path).unwrap();
     // A child writes the file, because a descriptor that another test's fork inherits from this
     // process would make the script busy (ETXTBSY).
@@ -391,5 +439,6 @@ async fn status_check_fails_for_an_open_volume_outside_crypttab_and_for_untracea
     assert_eq!(status["volumes"][0]["path"], path_str(node.path()), "{status}");
     assert_eq!(status["volumes"][0]["status"], "waiting-for-person", "{status}");
     // The replayed sysfs lacks the disk of the host's root file system.
-    assert!(status["faults"].to_string().contains("unassessed storage"), "{status}");
+    assert!(status["verdict"]["summary"].to_string().contains("could not determine"), "{status}");
+    assert_eq!(status["verdict"]["needs_attention"], true, "{status}");
 }

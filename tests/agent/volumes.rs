@@ -56,6 +56,7 @@ async fn inspection_reports_the_cipher_and_protector_types() {
             ProtectorType::UntestedTpm {
                 has_pin: false,
                 by_snapd: false,
+                name: "token:systemd-tpm2",
                 why: "its token has an unknown format: enrol it again".to_owned()
             },
             ProtectorType::Fido2,

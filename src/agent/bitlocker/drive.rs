@@ -210,6 +210,8 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
             key_bits,
             protectors: protectors.iter().map(ProtectorInfo::describe).collect(),
             findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
             // BitLocker has no key slots.
             slots: Slots::default(),
         })
@@ -229,6 +231,8 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
             key_bits: None,
             protectors: Vec::new(),
             findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
             slots: Slots::default(),
         })
     }

@@ -10,6 +10,7 @@ use super::Schedule;
 use crate::engine::Agent;
 use crate::prompt::server::{SharedPrompts, UserTask};
 use crate::prompt::{AttemptLimiter, Peer, Prompt, Reply, UserRequest};
+use crate::unlock_changes::Author;
 
 /// Minimum interval between two reports that users cause by asking for the prompts.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -18,7 +19,9 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct UserChannel {
     pub(super) inbox: mpsc::Receiver<UserTask>,
     prompts: SharedPrompts,
-    attempts: AttemptLimiter,
+    seat_attempts: AttemptLimiter,
+    /// The limit for clients without a seat, which must not lock out the user at the computer.
+    other_attempts: AttemptLimiter,
     /// When a user last caused a report; `None` if none has.
     refreshed_at: Option<Instant>,
     /// True if the last round that could call the servers did not reach them.
@@ -27,8 +30,15 @@ pub(super) struct UserChannel {
 
 impl UserChannel {
     pub(super) fn new(inbox: mpsc::Receiver<UserTask>, prompts: SharedPrompts) -> Self {
-        let attempts = AttemptLimiter::default();
-        Self { inbox, prompts, attempts, refreshed_at: None, is_offline: false }
+        let (seat_attempts, other_attempts) = Default::default();
+        Self {
+            inbox,
+            prompts,
+            seat_attempts,
+            other_attempts,
+            refreshed_at: None,
+            is_offline: false,
+        }
     }
 
     /// Publishes the prompts after a round, without those that need unreachable servers.
@@ -64,26 +74,28 @@ impl UserChannel {
         // A new PIN is not a guess at a secret.
         let is_pin = matches!(request, UserRequest::Answer { kind, .. } if kind.is_pin());
         let is_limited = has_secret && !is_pin && peer == Peer::User;
-        let outcome = match (if is_limited { self.attempts.check() } else { Ok(()) }, request) {
-            (Err(error), _) => Err(error),
-            (_, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat) => {
-                Ok(self.refresh(agent, schedule).await)
-            }
-            (_, UserRequest::Answer { kind, volume }) => {
-                agent.answer(kind, volume, answer, author).await
-            }
-            (_, UserRequest::PlanPassphrase) => agent.plan_passphrase(answer).await,
-            (_, UserRequest::SetPassphrase { remove_slots }) => {
-                agent.set_passphrase(answer, &remove_slots, author).await
-            }
-        };
+        let (is_at_seat, author) = (author.is_some(), author.unwrap_or(Author::Unknown));
+        let outcome =
+            match (if is_limited { self.attempts(is_at_seat).check() } else { Ok(()) }, request) {
+                (Err(error), _) => Err(error),
+                (_, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat) => {
+                    Ok(self.refresh(agent, schedule).await)
+                }
+                (_, UserRequest::Answer { kind, volume }) => {
+                    agent.answer(kind, volume, answer, author).await
+                }
+                (_, UserRequest::PlanPassphrase) => agent.plan_passphrase(answer).await,
+                (_, UserRequest::SetPassphrase { remove_slots }) => {
+                    agent.set_passphrase(answer, &remove_slots, author).await
+                }
+            };
         // Every failure of the test counts: cryptsetup also fails if it is short of memory, which a
-        // user can arrange.
+        // user can arrange. An answer to no pending prompt is not tested.
         if is_limited
             && let Err(error) = &outcome
-            && error.exit() != Exit::Unavailable
+            && !matches!(error.exit(), Exit::Unavailable | Exit::NotFound)
         {
-            self.attempts.record_failure();
+            self.attempts(is_at_seat).record_failure();
             tracing::warn!(%error, event = "agent.user_secret_refused", "a user's answer was refused");
         }
         // The servers also learn at once why Windows has refused a PIN.
@@ -99,6 +111,10 @@ impl UserChannel {
         if is_done {
             self.report(agent, schedule).await;
         }
+    }
+
+    const fn attempts(&mut self, is_at_seat: bool) -> &mut AttemptLimiter {
+        if is_at_seat { &mut self.seat_attempts } else { &mut self.other_attempts }
     }
 
     /// Returns the prompts to show. The last report may be hours old, so a new one must reach the

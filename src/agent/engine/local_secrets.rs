@@ -32,22 +32,6 @@ impl Agent {
         wanted
     }
 
-    /// Describes the unmanaged storage that is reported as unknown, and so keeps the device from
-    /// being compliant. The status of a managed volume shows such a problem itself.
-    pub(super) fn unassessed_storage(
-        &self,
-        reports: &[VolumeReport],
-        found: &[Volume],
-    ) -> Option<String> {
-        let describe = |volume: &Volume| {
-            let is_managed = reports.iter().any(|report| report.path == volume.path);
-            let why = volume.state.problem().filter(|_| !is_managed && !volume.state.is_luks1())?;
-            Some(format!("{}: {why}", volume.mount_points.first()?.display()))
-        };
-        let problems: Vec<String> = found.iter().filter_map(describe).collect();
-        (self.config.manage_system_volumes && !problems.is_empty()).then(|| problems.join("; "))
-    }
-
     /// Returns true if an encrypted volume waits because the agent has no secret that unlocks it.
     pub(super) fn lacks_secret(&self, report: &VolumeReport, volume: &Volume) -> bool {
         let unlocks = self.reconciler.unlocks();

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use holdfast_client::console::{CliError, Exit};
 use holdfast_core::domain::{ProtectorId, VolumeId, VolumeKind};
 
-use super::prompts::typed_secret;
+use super::prompts::{name_of, typed_secret};
 use super::{Agent, volume_cli_error};
 use crate::VolumeError;
 use crate::control::secret_of;
@@ -392,11 +392,4 @@ fn kept_slot(target: &Target) -> Option<LeftOut> {
         "it has the new passphrase, but the old one stays in key slot {slot}, because the key in /etc/crypttab may need that slot: an administrator has to remove it (cryptsetup luksKillSlot)"
     );
     Some(LeftOut { name: name_of(&target.volume), why, needs_secret: false })
-}
-
-/// Returns the name by which a user knows a volume.
-fn name_of(volume: &Volume) -> String {
-    let path = volume.path.display();
-    let at = volume.mount_points.iter().min_by_key(|at| (!at.is_absolute(), at.as_os_str().len()));
-    at.map_or_else(|| path.to_string(), |at| format!("{} ({path})", at.display()))
 }

@@ -35,10 +35,11 @@ impl Agent {
             if report.waiting == WaitReason::Pin {
                 let until_ms = self.reconciler.grace_ends().map(Timestamp::as_millis);
                 let (kind, path) = (PromptKind::NewPin, volume.path.clone());
-                return Some(Prompt { kind, volume: id, path, until_ms });
+                return Some(Prompt { kind, volume: id, path, name: name_of(volume), until_ms });
             }
             let record = self.reconciler.volume_store().get(id);
             let until_ms = record.and_then(|record| self.reconciler.deferred_until(record));
+            let until_ms = until_ms.or_else(|| self.reconciler.earlier_key_deferred_until(volume));
             let has_passphrase =
                 volume.protectors.iter().any(|one| one.kind == ProtectorType::Passphrase);
             let kind = if until_ms.is_some() && platform::Provider::ENFORCES_POLICY {
@@ -56,7 +57,13 @@ impl Agent {
             } else {
                 return None;
             };
-            Some(Prompt { kind, volume: id, path: volume.path.clone(), until_ms })
+            Some(Prompt {
+                kind,
+                volume: id,
+                path: volume.path.clone(),
+                name: name_of(volume),
+                until_ms,
+            })
         };
         self.prompts = reports.iter().filter_map(prompt).collect();
     }
@@ -97,9 +104,27 @@ impl Agent {
             }
             error => volume_cli_error(error),
         })?;
-        self.supply(&volume, secret).await?;
+        self.supply(&volume, secret.duplicate()).await?;
         self.prompts.retain(|prompt| prompt.volume != id);
+        self.answer_for_other_volumes(&secret).await?;
         Ok(Reply::Done)
+    }
+
+    /// Uses an accepted passphrase for all other volumes that wait for one and that it unlocks.
+    async fn answer_for_other_volumes(&mut self, secret: &UnlockSecret) -> Result<(), CliError> {
+        let mut waiting = self.prompts.clone();
+        waiting.retain(|prompt| prompt.kind == PromptKind::CurrentPassphrase);
+        for prompt in waiting {
+            // After a failure the prompt stays, and its own answer shows the user what is wrong.
+            if let Ok(volume) = self.finder.inspect(&prompt.path).await
+                && volume.id == Some(prompt.volume)
+                && self.finder.test_secret(&prompt.path, secret).await.is_ok()
+            {
+                self.supply(&volume, secret.duplicate()).await?;
+                self.prompts.retain(|other| *other != prompt);
+            }
+        }
+        Ok(())
     }
 
     /// Sets the PIN. Only an invalid PIN, which fails with [`Exit::Usage`], leaves the prompt
@@ -167,4 +192,11 @@ pub(super) fn typed_secret(typed: Typed) -> Result<UnlockSecret, CliError> {
     let secret = secret_of(typed)?;
     let key = secret.recovery_key(ProtectorKind::Luks2RecoveryKey);
     Ok(key.map_or(secret, |key| UnlockSecret::of_recovery_key(&key)))
+}
+
+/// Returns the name by which a user knows a volume.
+pub(super) fn name_of(volume: &Volume) -> String {
+    let path = volume.path.display();
+    let at = volume.mount_points.iter().min_by_key(|at| (!at.is_absolute(), at.as_os_str().len()));
+    at.map_or_else(|| path.to_string(), |at| format!("{} ({path})", at.display()))
 }

@@ -9,7 +9,7 @@ use super::{Agent, DiscoveredVolumes, is_encrypting};
 use crate::other_keys::OtherOwner;
 use crate::platform;
 use crate::reconciler::{ReconcileError, VolumeReport, WaitReason};
-use crate::report::{compliance, set_boot_order};
+use crate::report::{compliance, reported_findings, set_boot_order};
 use crate::volume::{Volume, VolumeProvider as _};
 
 impl Agent {
@@ -70,7 +70,8 @@ impl Agent {
         }
         // The servers derive the status of a key and the verdict from the latest report, so a
         // milestone must not wait for the next scheduled one.
-        if self.reported.as_ref().is_some_and(|reported| *reported != milestones(&reports)) {
+        if self.reported.as_ref().is_some_and(|reported| *reported != milestones(&reports, &found))
+        {
             found = self.discover(None).await.volumes;
             self.spool_report(&found, &reports).await?;
             if self.reconciler.delivery_error().is_none_or(|error| error.partial) {
@@ -88,7 +89,7 @@ impl Agent {
         self.logins.refresh().await;
         let mut report = compliance(&self.profile, &self.logins.logins(), found, reports);
         set_boot_order(&mut report, &self.finder.boot_order(found));
-        self.reported = Some(milestones(reports));
+        self.reported = Some(milestones(reports, found));
         Ok(self.reconciler.put_report(report)?)
     }
 }
@@ -105,7 +106,12 @@ pub(super) struct Milestone {
     protectors: Option<Vec<String>>,
 }
 
-fn milestones(reports: &[VolumeReport]) -> BTreeSet<Milestone> {
+/// The milestones of the managed volumes, and the ids of their findings.
+pub(super) type Milestones = (BTreeSet<Milestone>, BTreeSet<u64>);
+
+fn milestones(reports: &[VolumeReport], found: &[Volume]) -> Milestones {
+    let managed = found.iter().filter(|volume| reports.iter().any(|it| it.path == volume.path));
+    let findings = managed.flat_map(reported_findings).map(|finding| finding.id);
     let milestone = |report: &VolumeReport| Milestone {
         key: report.key_id,
         is_protected: report.protected || report.key_lost,
@@ -114,5 +120,5 @@ fn milestones(reports: &[VolumeReport]) -> BTreeSet<Milestone> {
         protectors: platform::Provider::ENFORCES_POLICY.then(|| report.opened_by.clone()),
     };
     let is_news = |one: &Milestone| one.key.is_some() || one.failure_code.is_some();
-    reports.iter().map(milestone).filter(is_news).collect()
+    (reports.iter().map(milestone).filter(is_news).collect(), findings.collect())
 }

@@ -63,6 +63,8 @@ impl SimulatedVolume {
             key_bits: Some(512),
             protectors,
             findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
             slots: Slots::default(),
         }
     }

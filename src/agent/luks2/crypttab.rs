@@ -138,6 +138,25 @@ pub(super) fn entries_of(crypttab: &Path, path: &Path, id: VolumeId) -> io::Resu
     Ok(read(crypttab)?.into_iter().filter(|entry| entry.is_for(path, Some(id))).collect())
 }
 
+fn is_system_directory(path: &Path) -> bool {
+    SYSTEM_MOUNT_POINTS.map(Path::new).contains(&path)
+}
+
+/// Returns true if a volume holds a part of the system, or the home directory of a user.
+pub(super) fn holds_system_directory(volume: &Volume) -> bool {
+    let is_home =
+        |at: &Path| ["/home", "/var/home"].map(|it| Some(Path::new(it))).contains(&at.parent());
+    volume.mount_points.iter().any(|at| is_system_directory(at) || is_home(at))
+}
+
+/// Returns true if crypttab lists a volume or its image file, or cannot be read.
+pub(super) fn lists(crypttab: &Path, volume: &Volume, file: Option<&Path>) -> bool {
+    let is_its = |entry: &Entry| {
+        entry.is_for(&volume.path, volume.id) || file.is_some_and(|file| entry.is_for(file, None))
+    };
+    read(crypttab).ok().is_none_or(|entries| entries.iter().any(is_its))
+}
+
 /// Returns the paths of the LUKS volumes that the system uses or unlocks at boot. crypttab is
 /// only one way to unlock a volume, beside the kernel command line, ZFS, Stratis and others.
 pub(super) fn system_volumes(crypttab: &Path, found: &[Volume]) -> Vec<PathBuf> {
@@ -147,8 +166,6 @@ pub(super) fn system_volumes(crypttab: &Path, found: &[Volume]) -> Vec<PathBuf> 
     });
     let is_system = |volume: &&Volume| {
         let points = &volume.mount_points;
-        let is_system_dir =
-            |at: &PathBuf| SYSTEM_MOUNT_POINTS.iter().any(|dir| at == Path::new(dir));
         let is_open =
             volume.state == VolumeState::Protected || points.iter().any(|at| at.has_root());
         let is_fixed = volume.kind != VolumeKind::RemovableData;
@@ -160,7 +177,7 @@ pub(super) fn system_volumes(crypttab: &Path, found: &[Volume]) -> Vec<PathBuf> 
             entry.option("noauto").is_none() && entry.is_for(&volume.path, volume.id)
         };
         volume.kind == VolumeKind::OperatingSystem
-            || points.iter().any(is_system_dir)
+            || points.iter().any(|at| is_system_directory(at))
             || ((is_fixed || is_open) && entries.iter().any(unlocks))
             || (is_fixed && is_open && !may_be_foreign)
     };
@@ -169,7 +186,8 @@ pub(super) fn system_volumes(crypttab: &Path, found: &[Volume]) -> Vec<PathBuf> 
         volume.id.is_some()
             || matches!(volume.state, VolumeState::Unsupported(_) | VolumeState::Damaged)
     };
-    found.iter().filter(is_luks).filter(is_system).map(|volume| volume.path.clone()).collect()
+    let own = found.iter().filter(|volume| !volume.is_foreign);
+    own.filter(is_luks).filter(is_system).map(|volume| volume.path.clone()).collect()
 }
 
 #[cfg(test)]

@@ -72,11 +72,15 @@ impl Luks2 {
             key_bits: None,
             protectors: Vec::new(),
             findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
             slots: Slots::default(),
         };
         match &probed.content {
             Content::Luks1(header) => describe_luks1(&mut volume, disk, header),
-            Content::BitLocker => volume.state = VolumeState::Unsupported(Unsupported::BitLocker),
+            Content::BitLocker { .. } => {
+                volume.state = VolumeState::Unsupported(Unsupported::BitLocker)
+            }
             Content::Ext(_) | Content::Other if disk.unlocked => {
                 let why = "dm-crypt is built on it, but it has no LUKS header for a recovery key";
                 volume.state = VolumeState::Unknown(why.to_owned());
@@ -98,6 +102,16 @@ impl Luks2 {
                 }
             }
         }
+        let is_of_windows = matches!(probed.content, Content::BitLocker { is_protected: true });
+        let is_nested = disk.is_nested && disk.role != Role::Plaintext;
+        volume.is_foreign = !crypttab::holds_system_directory(&volume)
+            && (is_of_windows
+                || (is_nested
+                    && !crypttab::lists(
+                        &self.options.crypttab,
+                        &volume,
+                        disk.backing_file.as_deref(),
+                    )));
         self.name_unmounted_data(disk, &mut volume).await;
         Ok(volume)
     }
@@ -181,6 +195,7 @@ fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metada
         (None, None) if disk.unlocked => VolumeState::Protected,
         (None, None) => VolumeState::Locked,
     };
+    volume.volume_key_hash = metadata.volume_key_hash();
     volume.cipher = metadata.cipher().map(str::to_owned);
     volume.key_bits = metadata.key_bytes().and_then(|bytes| bytes.checked_mul(8));
     volume.protectors = own::protectors(metadata, header);
@@ -202,6 +217,8 @@ fn unknown(path: &Path, kind: VolumeKind, mount_points: Vec<PathBuf>, why: Strin
         key_bits: None,
         protectors: Vec::new(),
         findings: Vec::new(),
+        volume_key_hash: None,
+        is_foreign: false,
         slots: Slots::default(),
     }
 }

@@ -68,6 +68,11 @@ pub(super) struct Disk {
     pub(super) holds_boot: bool,
     /// True if no mount accounts for the disk's content, and nothing beneath the disk encrypts it.
     pub(super) is_unassessed: bool,
+    /// True if the disk is an image in a file, or lies inside encrypted volumes. The storage beneath
+    /// the disk then has a verdict of its own.
+    pub(super) is_nested: bool,
+    /// The file behind a loop device.
+    pub(super) backing_file: Option<PathBuf>,
 }
 
 /// Mounts or swap areas of which the agent cannot tell whether they are encrypted.
@@ -137,7 +142,7 @@ impl<'a> Usage<'a> {
         let root: &'a Path = Path::new("/");
         let Some(mount) = graph.mount_of(root) else { return };
         let states = SYSTEM_STATE_DIRECTORIES.into_iter().map(Path::new);
-        for directory in mount.upper_directory().into_iter().chain(states) {
+        for directory in mount.layers().chain(states) {
             if !self.has_assigned(root)
                 && let Some(state) = graph.mount_of(directory)
             {
@@ -246,6 +251,8 @@ fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
                 && mounts.is_empty()
                 && !graph.is_in_files(name)
                 && graph.backing(name).is_exposed,
+            backing_file: device.backing_path.clone(),
+            is_nested: graph.is_in_files(name) || !graph.backing(name).is_exposed,
             mounts,
             users,
             unlocked,
@@ -299,6 +306,8 @@ fn file(graph: &Graph, path: PathBuf, about: &std::fs::Metadata) -> Disk {
         has_helper_devices: false,
         holds_boot: false,
         is_unassessed: false,
+        is_nested: false,
+        backing_file: None,
     }
 }
 

@@ -350,7 +350,7 @@ fn encryptable_file_system(probed: &ProbedDisk) -> Result<FileSystem, VolumeErro
         Content::Luks1(header) => {
             return Err(VolumeError::Unsupported { path, why: super::luks1(&probed.disk, header) });
         }
-        Content::BitLocker => {
+        Content::BitLocker { .. } => {
             return Err(VolumeError::Unsupported { path, why: Unsupported::BitLocker });
         }
         Content::Ext(file_system) => Some(*file_system),

@@ -8,25 +8,28 @@
 //!   boot partitions. `survey` combines them with `disks::places`, which determines who can read a
 //!   file or a device.
 //! - `tokens` evaluates the TPM2 and Clevis tokens of a header.
+//! - `key_tests` tests each key once per slot, and `memory` keeps results across restarts.
 //!
 //! `docs/operate/unlock-methods.md` lists every case.
 
 mod boot_files;
 mod initramfs;
+mod key_tests;
+mod memory;
 mod references;
 mod survey;
 mod tokens;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use holdfast_core::domain::VolumeKind;
 use parking_lot::Mutex;
-use sha2::{Digest as _, Sha256};
 
 use self::boot_files::BootFileCache;
+use self::key_tests::{KeyTests, TestedKey};
+use self::memory::Memory;
 use self::survey::{Candidate, Survey};
 pub(crate) use self::tokens::has_secure_boot;
 use super::Luks2;
@@ -37,22 +40,22 @@ use crate::volume::{Finding, FindingKind, KeyStatus, Protector, ProtectorType, V
 
 /// Time after which one discovery starts no further key test. The next discovery continues.
 const TEST_TIME_LIMIT: Duration = Duration::from_secs(60);
-/// Interval before a test that has timed out is repeated. The header of any attached disk chooses
-/// the cost of its key derivation, and must not delay every round.
-const TIMEOUT_RETRY_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The results of costly examinations, which are kept for as long as the agent runs.
+/// The results of costly examinations.
 #[derive(Default)]
 pub(super) struct ExaminationCache {
-    /// The results of key tests, by the identity of the key slot and the hash of the key.
-    tests: Mutex<BTreeMap<[[u8; 32]; 2], TestResult>>,
+    tests: Mutex<KeyTests>,
     boot_files: Arc<Mutex<BootFileCache>>,
+    memory: Arc<Mutex<Memory>>,
 }
 
-#[derive(Clone, Copy)]
-enum TestResult {
-    Opens(bool),
-    TimedOut(Instant),
+/// Returns true if the unlock methods of a volume can affect the device's verdict.
+fn needs_examination(volume: &Volume) -> bool {
+    volume.depends_on_unlock_methods() && (!volume.is_foreign || has_agent_key(volume))
+}
+
+fn has_agent_key(volume: &Volume) -> bool {
+    volume.protectors.iter().any(|protector| protector.own.is_some())
 }
 
 /// Records a finding for each key slot that stores the volume key without encrypting it.
@@ -70,18 +73,23 @@ pub(super) fn note_null_cipher_slots(volume: &mut Volume, metadata: &Metadata) {
 impl Luks2 {
     /// Records the findings of all volumes, and corrects the types of their protectors.
     pub(super) async fn examine_unlock_methods(&self, volumes: &mut [Volume]) {
+        self.examinations.tests.lock().retain_slots_of(volumes);
+        let saved = self.load_memory();
+        self.find_exposures(volumes).await;
+        // A remembered key exposes no other volume, so that its dismissal ends all of its effects.
+        self.examinations.memory.lock().add_remembered_findings(volumes);
+        self.save_memory(&saved);
+    }
+
+    async fn find_exposures(&self, volumes: &mut [Volume]) {
         let stop_at = Instant::now() + TEST_TIME_LIMIT;
-        let identities = volumes.iter().flat_map(|volume| &volume.protectors);
-        let identities: BTreeSet<_> =
-            identities.filter_map(|one| Some(*one.identity?.as_bytes())).collect();
-        self.examinations.tests.lock().retain(|[slot, _], _| identities.contains(slot));
-        for volume in volumes.iter_mut().filter(|volume| volume.depends_on_unlock_methods()) {
+        for volume in volumes.iter_mut().filter(|volume| needs_examination(volume)) {
             if let Err(error) = self.examine_tokens(volume).await {
                 note_failure(volume, &error.to_string());
             }
             volume.note_unknown_protectors();
         }
-        if !volumes.iter().any(Volume::depends_on_unlock_methods) {
+        if !volumes.iter().any(needs_examination) {
             return;
         }
         // The first search ignores the findings, and therefore finds the keys on plain volumes.
@@ -91,7 +99,7 @@ impl Luks2 {
         // for the volumes that the system uses.
         let (used, attached): (Vec<_>, Vec<_>) = volumes
             .iter_mut()
-            .filter(|volume| volume.depends_on_unlock_methods())
+            .filter(|volume| needs_examination(volume))
             .partition(|it| it.kind != VolumeKind::RemovableData && !it.mount_points.is_empty());
         for mut group in [used, attached].into_iter().filter(|group| !group.is_empty()) {
             for volume in &mut group {
@@ -132,12 +140,14 @@ impl Luks2 {
     ) -> Result<(), String> {
         // A token is only a claim about its slot, so only the agent's unchanged slots are skipped.
         let is_foreign = |one: &Protector| !matches!(one.own, Some((_, KeyStatus::Present)));
-        if let Some(slot) = self.slot_opened_by(volume, is_foreign, &[], stop_at).await? {
+        if let Some(slot) =
+            self.slot_opened_by(volume, is_foreign, TestedKey::EMPTY, stop_at).await?
+        {
             let text = format!(
                 "the empty passphrase opens key slot {slot}: set a passphrase (cryptsetup luksChangeKey --key-slot {slot})"
             );
             let kind = FindingKind::EmptyPassphrase;
-            volume.add_finding(Finding { kind, slot: Some(slot), text });
+            volume.add_finding(Finding::new(kind, Some(slot), text));
         }
         Ok(())
     }
@@ -146,9 +156,10 @@ impl Luks2 {
     async fn try_stored_keys(&self, known: &[Volume], volumes: Vec<&mut Volume>, stop_at: Instant) {
         let (options, known) = (self.options.clone(), known.to_vec());
         let cache = Arc::clone(&self.examinations.boot_files);
-        let run = move || Survey::run(&options, &known, &mut cache.lock());
+        let memory = Arc::clone(&self.examinations.memory);
+        let run = move || Survey::run(&options, &known, &mut cache.lock(), &memory);
         let survey = self.blocking(Path::new("the search for stored keys"), run).await;
-        for volume in volumes.into_iter().filter(|volume| volume.depends_on_unlock_methods()) {
+        for volume in volumes.into_iter().filter(|volume| needs_examination(volume)) {
             let survey = match &survey {
                 Ok(survey) => survey,
                 Err(error) => {
@@ -156,8 +167,8 @@ impl Luks2 {
                     continue;
                 }
             };
-            for finding in survey.findings.get(&volume.path).into_iter().flatten() {
-                volume.add_finding(finding.clone());
+            for (finding, access) in survey.findings.get(&volume.path).into_iter().flatten() {
+                self.note(volume, finding.clone(), *access);
             }
             for candidate in &survey.candidates {
                 if let Err(why) = self.try_candidate(volume, candidate, stop_at).await {
@@ -173,7 +184,9 @@ impl Luks2 {
         candidate: &Candidate,
         stop_at: Instant,
     ) -> Result<(), String> {
-        let (key, place) = (candidate.key.expose_secret(), &candidate.place);
+        let key =
+            TestedKey { bytes: candidate.key.expose_secret(), origin: candidate.origin.as_deref() };
+        let place = &candidate.place;
         if candidate.access == Access::Protected {
             if candidate.volume.as_ref() == Some(&volume.path) {
                 let has_no_token = |one: &Protector| one.kind == ProtectorType::Passphrase;
@@ -187,7 +200,7 @@ impl Luks2 {
         let Some(slot) = self.slot_opened_by(volume, |_| true, key, stop_at).await? else {
             return Ok(());
         };
-        volume.add_finding(if candidate.access == Access::Exposed {
+        let finding = if candidate.access.is_exposed() {
             let text = format!(
                 "anyone who has the device can read the key of slot {slot} in {place}: remove that slot (cryptsetup luksKillSlot), or detach the medium if it is removable"
             );
@@ -197,73 +210,17 @@ impl Luks2 {
                 "the key of slot {slot} is in {place}, and the agent cannot tell who can read it there: store the key on an encrypted volume"
             );
             Finding::unexamined(Some(slot), text)
-        });
+        };
+        self.note(volume, finding, candidate.access);
         Ok(())
     }
 
-    /// Returns the first of the selected slots that the key opens. If none does, fails with the
-    /// reason why a slot could not be tested, if any.
-    async fn slot_opened_by(
-        &self,
-        volume: &Volume,
-        is_selected: impl Fn(&Protector) -> bool,
-        key: &[u8],
-        stop_at: Instant,
-    ) -> Result<Option<u8>, String> {
-        let mut outcome = Ok(None);
-        for protector in &volume.protectors {
-            let Some(slot) = protector.slot.filter(|_| is_selected(protector)) else { continue };
-            let is_known =
-                |it: &Finding| it.kind == FindingKind::ExposedKey && it.slot == Some(slot);
-            if volume.findings.iter().any(is_known) {
-                continue;
-            }
-            let entry = protector.identity.map(|it| [*it.as_bytes(), Sha256::digest(key).into()]);
-            match self.test_once(&volume.path, slot, key, entry, stop_at).await {
-                Ok(true) => return Ok(Some(slot)),
-                Ok(false) => {}
-                Err(why) => outcome = Err(why),
-            }
+    /// Records the finding about a key that is in a place with this access.
+    fn note(&self, volume: &mut Volume, finding: Finding, access: Access) {
+        if access == Access::PlainDisk {
+            self.examinations.memory.lock().remember_exposure(volume, &finding);
         }
-        outcome
-    }
-
-    /// Tests a key against a slot, unless the cache has the result under `entry`.
-    async fn test_once(
-        &self,
-        path: &Path,
-        slot: u8,
-        key: &[u8],
-        entry: Option<[[u8; 32]; 2]>,
-        stop_at: Instant,
-    ) -> Result<bool, String> {
-        let timed_out = || format!("the test of key slot {slot} has timed out");
-        let known = entry.and_then(|entry| self.examinations.tests.lock().get(&entry).copied());
-        match known {
-            Some(TestResult::Opens(opens)) => return Ok(opens),
-            Some(TestResult::TimedOut(at)) if at.elapsed() < TIMEOUT_RETRY_INTERVAL => {
-                return Err(timed_out());
-            }
-            _ if Instant::now() >= stop_at => {
-                return Err("the remaining key slots are tested in the next round".to_owned());
-            }
-            _ => {}
-        }
-        let tested = if key.is_empty() {
-            self.tool.test_empty_passphrase(path, slot).await
-        } else {
-            self.tool.test_secret(path, Some(slot), key).await
-        };
-        let (result, outcome) = match tested {
-            Ok(()) => (TestResult::Opens(true), Ok(true)),
-            Err(VolumeError::WrongSecret { .. }) => (TestResult::Opens(false), Ok(false)),
-            Err(VolumeError::ToolTimedOut { .. }) => {
-                (TestResult::TimedOut(Instant::now()), Err(timed_out()))
-            }
-            Err(error) => return Err(error.to_string()),
-        };
-        self.examinations.tests.lock().extend(entry.map(|entry| (entry, result)));
-        outcome
+        volume.add_finding(finding);
     }
 }
 

@@ -10,11 +10,11 @@ use std::os::unix::fs::FileExt as _;
 
 use sha2::{Digest as _, Sha256};
 
+use super::bitlocker;
 use super::ext::{FileSystem, SUPERBLOCK_BYTES, SUPERBLOCK_OFFSET};
 
 const FIRST_MAGIC: &[u8] = b"LUKS\xba\xbe";
 const SECOND_MAGIC: &[u8] = b"SKUL\xba\xbe";
-const BITLOCKER_MAGIC: &[u8] = b"-FVE-FS-";
 /// The valid sizes of one LUKS2 header copy, in bytes. The second copy immediately follows the
 /// first.
 const HEADER_BYTES: [u64; 9] =
@@ -66,7 +66,10 @@ pub(super) enum Content {
     /// The device starts with the LUKS magic number, but has no intact copy of a LUKS2 header.
     DamagedLuks2,
     Luks1(Luks1Header),
-    BitLocker,
+    BitLocker {
+        /// True if the volume is completely encrypted, and has no clear key.
+        is_protected: bool,
+    },
     Ext(FileSystem),
     Other,
 }
@@ -81,8 +84,8 @@ pub(super) fn probe(file: &File) -> io::Result<Content> {
         }
         _ => {}
     }
-    if begin.get(3..11) == Some(BITLOCKER_MAGIC) {
-        return Ok(Content::BitLocker);
+    if begin.get(3..11) == Some(bitlocker::MAGIC) {
+        return Ok(Content::BitLocker { is_protected: has_bitlocker_protection(file, &begin)? });
     }
     let superblock = read(file, SUPERBLOCK_OFFSET, SUPERBLOCK_BYTES)?;
     if let Some(file_system) = FileSystem::read(&superblock) {
@@ -91,6 +94,11 @@ pub(super) fn probe(file: &File) -> io::Result<Content> {
     // Check this last: a second header copy may be left over inside a file system that was created
     // later.
     Ok(intact_header(file)?.map_or(Content::Other, Content::Luks2))
+}
+
+fn has_bitlocker_protection(file: &File, first_sector: &[u8]) -> io::Result<bool> {
+    let Some(at) = bitlocker::metadata_offset(first_sector) else { return Ok(false) };
+    Ok(bitlocker::is_protected(&read(file, at, bitlocker::METADATA_BYTES)?) == Some(true))
 }
 
 /// Returns the UUID in the first sector if a LUKS2 header starts there, even if the rest of the
@@ -249,6 +257,9 @@ mod tests {
         }
         assert!(matches!(probe(&file(&[b""])).unwrap(), Content::Other));
         assert!(matches!(probe(&file(&[b"LUKS\xba\xbe\x00\x01"])).unwrap(), Content::Luks1(_)));
-        assert!(matches!(probe(&file(&[b"\xeb\x58\x90-FVE-FS-"])).unwrap(), Content::BitLocker));
+        assert!(matches!(
+            probe(&file(&[b"\xeb\x58\x90-FVE-FS-"])).unwrap(),
+            Content::BitLocker { .. }
+        ));
     }
 }

@@ -122,10 +122,10 @@ impl Luks2 {
         let InstallerSlots { known, unexamined } = InstallerSlots::read(metadata, header, has_file);
         for slot in known {
             let text = format!(
-                "the installer's passphrase opens key slot {slot}: have the user replace it (holdfast-agent set-passphrase)"
+                "the installer's passphrase opens key slot {slot}: have the user replace it (holdfast-agent set-passphrase) or, once the machine has booted without it, remove the slot (cryptsetup luksKillSlot)"
             );
             let kind = FindingKind::InstallerPassphrase;
-            volume.add_finding(Finding { kind, slot: Some(slot), text });
+            volume.add_finding(Finding::new(kind, Some(slot), text));
         }
         for slot in unexamined {
             let text = format!(

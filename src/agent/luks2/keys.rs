@@ -124,15 +124,6 @@ impl Luks2 {
         Ok(taken)
     }
 
-    pub(super) async fn try_secret(
-        &self,
-        path: &Path,
-        unlock: &UnlockSecret,
-    ) -> Result<(), VolumeError> {
-        let volume = self.read_volume(path).await?;
-        self.tool.test_unlock(&volume.disk.path, unlock).await
-    }
-
     pub(super) async fn add_unlock_secret(
         &self,
         path: &Path,
@@ -224,9 +215,18 @@ impl Luks2 {
             }
             other => other?,
         }
-        // cryptsetup itself tests the key against the other slots again, and removes the slot from
-        // its token.
-        self.tool.kill_slot(path, old_slot, key).await?;
+        // cryptsetup repeats that test on every slot in the order of their numbers, whatever their
+        // priority. Where that is costly, the agent confirms instead that neither slot has changed.
+        if opening.iter().any(|slot| volume.metadata.is_memory_hard(*slot)) {
+            let now = self.read_volume(path).await?;
+            self.verified_slot(&now, verification).await.map_err(kept)?;
+            if now.own(old)? != old_key {
+                return Err(kept("its slot was changed outside the agent"));
+            }
+            self.tool.kill_slot_unchecked(path, old_slot).await?;
+        } else {
+            self.tool.kill_slot(path, old_slot, key).await?;
+        }
         let token = old_key.token.filter(|token| volume.metadata.slots_of(*token) == [old_slot]);
         match token {
             Some(token) => self.tool.remove_token(path, token).await,

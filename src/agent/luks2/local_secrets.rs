@@ -18,12 +18,6 @@ use crate::volume::{ProtectorType, UnlockOrigin, UnlockSecret};
 use crate::{VolumeError, dependencies};
 
 const CLEVIS: &str = "/usr/bin/clevis";
-/// Exists if initramfs-tools unlocks the root volume, which ignores `tpm2-device=` in crypttab.
-const INITRAMFS_TOOLS_HOOK: &str = "/usr/share/initramfs-tools/hooks/cryptroot";
-/// The directories in which Clevis's packages for initramfs-tools and for dracut install the hook
-/// that adds Clevis to the initramfs.
-const INITRAMFS_HOOK_DIRS: [&str; 2] =
-    ["/usr/share/initramfs-tools/hooks", "/usr/lib/dracut/modules.d"];
 /// Timeout for Clevis, whose Tang server may be out of reach.
 const CLEVIS_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -35,6 +29,16 @@ impl Luks2Volume {
             .filter(|it| it.kind == ProtectorType::Passphrase)
             .filter_map(|it| it.slot)
             .collect()
+    }
+
+    /// Returns true if the machine still boots without the installer's `slots`, given the slots of
+    /// the `others` passphrases. Only a passphrase counts, because every boot can ask for one. That
+    /// a token or a key file works in the running system does not show that the boot can use it.
+    fn boots_without(&self, slots: &BTreeSet<u8>, others: &BTreeSet<u8>) -> bool {
+        let others = others & &self.metadata.prompt_slots();
+        // GRUB may know no other key derivation than the installer's.
+        let needs_pbkdf2 = self.disk.holds_boot && self.pbkdf2_hash(slots).is_some();
+        !others.is_empty() && (!needs_pbkdf2 || self.pbkdf2_hash(&others).is_some())
     }
 }
 
@@ -86,7 +90,7 @@ impl Luks2 {
     ) -> Result<UnlockSecret, String> {
         let test = async {
             let secret = secret?;
-            let tested = self.tool.test_unlock(&volume.disk.path, &secret).await;
+            let tested = self.test_unlock(volume, &secret).await;
             tested.map(|()| secret).map_err(|error| error.to_string())
         };
         test.await.inspect_err(|why: &String| log_unusable(volume, source, why))
@@ -156,7 +160,14 @@ impl Luks2 {
             }
             read_key_file(File::open(path)?).map(Some)
         };
-        read().map_err(|error| VolumeError::io(path.display().to_string(), error))
+        let read = read().map_err(|error| VolumeError::io(path.display().to_string(), error))?;
+        let mut last = self.installer_key.lock();
+        if last.as_ref().map(UnlockSecret::expose_secret)
+            != read.as_ref().map(UnlockSecret::expose_secret)
+        {
+            *last = read;
+        }
+        Ok(last.as_ref().map(UnlockSecret::duplicate))
     }
 
     /// Returns true if the exact secret unlocks the given slot, or any slot.
@@ -166,10 +177,55 @@ impl Luks2 {
         slot: Option<u8>,
         secret: &UnlockSecret,
     ) -> Result<bool, VolumeError> {
-        match self.tool.test_secret(&volume.disk.path, slot, secret.expose_secret()).await {
-            Err(VolumeError::WrongSecret { .. }) => Ok(false),
-            other => other.map(|()| true),
+        let mut outcome = Ok(false);
+        // Each slot is tested by itself, because cryptsetup does not tell which one has opened.
+        for slot in slot.map_or_else(|| volume.metadata.prompt_slots(), |slot| [slot].into()) {
+            match self.opens_slot(volume, slot, secret).await {
+                Ok(true) => return Ok(true),
+                Ok(false) => {}
+                Err(error @ VolumeError::OutOfMemory { .. }) => outcome = Err(error),
+                Err(error) => return Err(error),
+            }
         }
+        outcome
+    }
+
+    /// Tests a secret against a slot, unless the secret has the result of an earlier test.
+    async fn opens_slot(
+        &self,
+        volume: &Luks2Volume,
+        slot: u8,
+        secret: &UnlockSecret,
+    ) -> Result<bool, VolumeError> {
+        let fingerprint = self.fingerprint_slot(volume, slot).await?;
+        if let Some(opens) = secret.test_result(fingerprint) {
+            return Ok(opens);
+        }
+        let path = &volume.disk.path;
+        let opens = match self.tool.test_secret(path, Some(slot), secret.expose_secret()).await {
+            Err(VolumeError::WrongSecret { .. }) => false,
+            other => other.map(|()| true)?,
+        };
+        secret.record_test(fingerprint, opens);
+        if opens {
+            self.note_secret_of_slot(&volume.metadata, slot);
+        }
+        Ok(opens)
+    }
+
+    /// Fails unless a secret, or the token that it refers to, unlocks the volume.
+    pub(super) async fn test_unlock(
+        &self,
+        volume: &Luks2Volume,
+        unlock: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let path = volume.disk.path.clone();
+        // The agent's own slots are cheap, and cryptsetup tries them first.
+        if !matches!(unlock.origin(), UnlockOrigin::Passphrase | UnlockOrigin::KeyFile) {
+            return self.tool.test_unlock(&path, unlock).await;
+        }
+        let opens = self.opens(volume, None, unlock).await?;
+        opens.then_some(()).ok_or(VolumeError::WrongSecret { path })
     }
 
     /// Returns the secret as it unlocks the given slot, or any slot: with or without a line ending.
@@ -222,6 +278,7 @@ impl Luks2 {
             return Ok(changed);
         }
         wipe(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
+        *self.installer_key.lock() = None;
         tracing::info!(file = %file.display(), "removed the installer's file");
         Ok(changed)
     }
@@ -234,48 +291,14 @@ impl Luks2 {
         if slots.is_empty() {
             return Ok(false);
         }
-        if !self.boots_without(volume, &slots, &others).await? {
-            tracing::warn!(path = %path.display(), ?slots, event = "agent.installer_slot_kept", "the installer's passphrase is the only way to boot, so its key slot stays until a user has replaced it");
+        if !volume.boots_without(&slots, &others) {
+            tracing::warn!(path = %path.display(), ?slots, event = "agent.installer_slot_kept", "the installer's passphrase may be the only way to boot, so its key slot stays until a user has replaced it");
             return Ok(false);
         }
         self.remove_slots(path, &slots).await?;
         tracing::info!(path = %path.display(), ?slots, "removed the installer's key slots");
         Ok(true)
     }
-
-    /// Returns true if the machine still boots without the installer's `slots`, given the slots of
-    /// the `others` passphrases. A key file does not count, because it may be inside the volume.
-    async fn boots_without(
-        &self,
-        volume: &Luks2Volume,
-        slots: &BTreeSet<u8>,
-        others: &BTreeSet<u8>,
-    ) -> Result<bool, VolumeError> {
-        if volume.disk.holds_boot {
-            // GRUB uses no token, and may know no other key derivation than the installer's.
-            let needs_pbkdf2 = volume.pbkdf2_hash(slots).is_some();
-            return Ok(
-                !others.is_empty() && (!needs_pbkdf2 || volume.pbkdf2_hash(others).is_some())
-            );
-        }
-        let entries = self.crypttab_entries(volume)?;
-        let is_root = volume.disk.mounts.iter().any(|mount| mount == Path::new("/"));
-        let is_ignored = is_root && Path::new(INITRAMFS_TOOLS_HOOK).exists();
-        let uses_tpm2 = !is_ignored && entries.iter().any(|it| it.option("tpm2-device").is_some());
-        let uses_clevis = !is_root || has_clevis_initramfs_hook();
-        Ok(!others.is_empty()
-            || (uses_tpm2 && self.tpm2_token(volume).await.is_some())
-            || (uses_clevis && self.clevis_secret(volume).await.is_some()))
-    }
-}
-
-/// Returns true if Clevis's initramfs hook is installed. It is a separate package, without which a
-/// binding works in the running system but not at boot. An unreadable directory counts as no hook,
-/// which keeps the installer's key slot.
-fn has_clevis_initramfs_hook() -> bool {
-    let hooks = INITRAMFS_HOOK_DIRS.into_iter().flat_map(std::fs::read_dir).flatten();
-    // The name of a dracut module starts with a number that determines its order.
-    hooks.flatten().any(|hook| hook.file_name().to_string_lossy().ends_with("clevis"))
 }
 
 fn log_unusable(volume: &Luks2Volume, source: &str, why: &str) {

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 
-use crate::volume::{Fingerprint, Progress};
+use crate::volume::{Fingerprint, Progress, short_hash};
 
 /// Maximum number of key slots in a LUKS2 header.
 pub(super) const MAX_SLOTS: u8 = 32;
@@ -25,6 +25,10 @@ const MAX_AREA_BYTES: u64 = 16 * 1024 * 1024;
 const MAX_HEADER_BYTES: usize = 128 * 1024 * 1024;
 /// The LUKS2 priority value of a key slot that is tried before others.
 const PREFERRED: u8 = 2;
+/// The LUKS2 priority value of a key slot that is tried only if it is named.
+const IGNORED: u8 = 0;
+/// The memory of a key derivation, in KiB, from which a test is worth avoiding.
+const MEMORY_HARD_KIB: u64 = 64 * 1024;
 /// Flag prefix of segments that describe the previous or final layout instead of the current one.
 const BACKUP: &str = "backup-";
 
@@ -86,6 +90,8 @@ pub(super) struct Kdf {
     pub(super) hash: Option<String>,
     pub(super) iterations: Option<u64>,
     pub(super) salt: Option<String>,
+    /// The memory that Argon2 uses, in KiB.
+    memory: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -127,6 +133,7 @@ impl Segment {
 
 #[derive(Debug, Deserialize)]
 struct Binding {
+    digest: Option<String>,
     keyslots: Vec<Number>,
     segments: Vec<Number>,
 }
@@ -233,6 +240,29 @@ impl Metadata {
             bound.flat_map(|digest| digest.keyslots.iter().map(|slot| slot.get())).collect();
         let slots = self.json.keyslots.iter().filter(|(_, slot)| slot.kind == "luks2");
         slots.map(|(number, _)| *number).filter(|n| bound.contains(&u64::from(*n))).collect()
+    }
+
+    /// Returns the slots on which a prompt tries a passphrase.
+    pub(super) fn prompt_slots(&self) -> BTreeSet<u8> {
+        let mut slots = self.opening_slots();
+        slots.retain(|slot| {
+            self.keyslots().get(slot).is_some_and(|it| it.priority != Some(IGNORED))
+        });
+        slots
+    }
+
+    /// Returns true if a test of the slot needs much memory, as with cryptsetup's default.
+    pub(super) fn is_memory_hard(&self, slot: u8) -> bool {
+        let memory = self.keyslots().get(&slot).and_then(|slot| slot.kdf.as_ref()?.memory);
+        memory.is_some_and(|kib| kib >= MEMORY_HARD_KIB)
+    }
+
+    /// Returns a hash of the volume key's digest, which only a re-encryption changes; `None` while
+    /// one is in progress.
+    pub(super) fn volume_key_hash(&self) -> Option<u64> {
+        let of_data = self.json.digests.values().find(|digest| !digest.segments.is_empty())?;
+        let digest = of_data.digest.as_ref().filter(|_| self.conversion().is_none())?;
+        Some(short_hash(&[b"holdfast volume key v1\0", digest.as_bytes()]))
     }
 
     /// Returns the number of free slots for which there is space, and the highest free slot. Users

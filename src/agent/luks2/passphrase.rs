@@ -130,6 +130,7 @@ impl Luks2 {
         let hash = volume.pbkdf2_hash(&like);
         self.tool.add_passphrase(path, unlock, new.expose_secret(), (slot, hash)).await?;
         self.tool.test_secret(path, Some(slot), new.expose_secret()).await?;
+        self.note_secret_of_slot(&self.tool.metadata(path).await?, slot);
         self.record_new_slot(path, slot).await
     }
 

@@ -118,7 +118,12 @@ impl Luks2 {
             let ProtectorType::SnapdTpm { needs_secret: has_pin } = protector.kind else {
                 continue;
             };
-            let untested = |why| ProtectorType::UntestedTpm { has_pin, by_snapd: true, why };
+            let untested = |why| ProtectorType::UntestedTpm {
+                has_pin,
+                by_snapd: true,
+                name: "token:ubuntu-fde",
+                why,
+            };
             protector.kind = match status.as_deref() {
                 Ok("active" | "degraded") => continue,
                 Ok("recovery") => ProtectorType::StaleTpm(StaleTpm {

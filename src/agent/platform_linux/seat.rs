@@ -61,7 +61,7 @@ pub(crate) async fn author_at_seat(stream: &Stream) -> Result<Author, CliError> 
     tracing::warn!(
         uid,
         event = "agent.user_not_at_seat",
-        "refused to change the unlock methods for an account without an active session at a seat"
+        "a request came from an account without an active session at a seat: it cannot change the unlock methods"
     );
     let what = "this needs a login at this computer's own screen and keyboard, as recorded by systemd-logind; SSH, cron and background sessions do not count: log in there, or run this command as root";
     Err(CliError::new(Exit::Denied, what))

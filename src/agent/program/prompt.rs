@@ -65,7 +65,11 @@ async fn ask_in_terminal(agent: &PromptClient) -> CommandResult {
         Terminal.inform("The agent needs nothing from you now.")?;
     }
     let mut exit = Exit::Ok;
-    for prompt in &prompts {
+    for (position, prompt) in prompts.iter().enumerate() {
+        // One answer can serve several volumes.
+        if position > 0 && !agent.current().await?.contains(prompt) {
+            continue;
+        }
         if (Conversation { agent, user: &mut Terminal }).ask(prompt).await? == Outcome::Postponed {
             exit = postponed()?;
         }

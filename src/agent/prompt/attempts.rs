@@ -12,8 +12,8 @@ const MAX_FAILURES: usize = 5;
 /// The sliding window in which wrong secrets are counted.
 const FAILURE_WINDOW: Duration = Duration::from_secs(15 * 60);
 
-/// The times of the latest wrong secrets. All users share the limit, because one user can act under
-/// many user ids.
+/// The times of the latest wrong secrets. Users share a limit, because one user can act under many
+/// user ids.
 #[derive(Debug, Default)]
 pub(crate) struct AttemptLimiter(VecDeque<Instant>);
 

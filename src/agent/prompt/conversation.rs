@@ -29,7 +29,7 @@ pub(crate) struct Conversation<'a> {
 impl Conversation<'_> {
     /// Asks the user for what the agent needs.
     pub(crate) async fn ask(&mut self, prompt: &Prompt) -> Result<Outcome, CliError> {
-        let path = prompt.path.display();
+        let path = &prompt.name;
         let text = match prompt.kind {
             PromptKind::NewPassphrase => return self.offer_passphrase(prompt).await,
             PromptKind::InstallerPassphrase => {
@@ -104,7 +104,7 @@ impl Conversation<'_> {
     }
 
     async fn offer_passphrase(&mut self, prompt: &Prompt) -> Result<Outcome, CliError> {
-        let (path, until) = (prompt.path.display(), time(prompt.until_ms.unwrap_or_default()));
+        let (path, until) = (&prompt.name, time(prompt.until_ms.unwrap_or_default()));
         let text = format!(
             "The recovery key of the disk {path} was given out, and will be replaced after {until}. If you have forgotten the passphrase, enter that recovery key now to set a new one. If nobody asked for the key, tell your help desk."
         );

@@ -33,8 +33,8 @@ pub(crate) struct UserTask {
     pub(crate) request: UserRequest,
     pub(crate) answer: Answer,
     pub(crate) peer: Peer,
-    /// The account of a client whose request needs a seat.
-    pub(crate) author: Author,
+    /// The account of a client that has sent a secret from a seat; `None` for any other client.
+    pub(crate) author: Option<Author>,
     pub(crate) reply: oneshot::Sender<Result<Reply, CliError>>,
 }
 
@@ -113,9 +113,11 @@ async fn forward(
     tasks: &mpsc::Sender<UserTask>,
 ) -> Result<Reply, CliError> {
     let author = if request.needs_seat() {
-        platform::author_at_seat(stream).await?
+        Some(platform::author_at_seat(stream).await?)
+    } else if matches!(request, UserRequest::Answer { .. }) {
+        platform::author_at_seat(stream).await.ok()
     } else {
-        Author::Unknown
+        None
     };
     if request == UserRequest::CheckSeat {
         return Ok(Reply::Done);

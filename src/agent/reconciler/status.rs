@@ -44,7 +44,7 @@ pub enum WaitReason {
     Person(String),
     /// A problem with the volume or its disk must be resolved.
     Volume(String),
-    /// A TPM enrolment no longer unlocks the volume or cannot be tested, as the message explains.
+    /// A TPM enrolment no longer unlocks the volume, as the message explains.
     Tpm(String),
     /// An operation on the volume failed with this error, and will be retried.
     Retry(String),
@@ -97,6 +97,7 @@ impl WaitReason {
         match error {
             ReconcileError::NoUnlockMethod
             | ReconcileError::NoSecret
+            | ReconcileError::NoPassphrase
             | ReconcileError::WrongSecret => Self::Person(error.to_string()),
             // Without the escrow key, the recovery key cannot be encrypted.
             ReconcileError::EncryptKey(_) => Self::Escrow(Some(error.to_string())),

@@ -9,8 +9,8 @@ use crate::planner::{ObservedState, Step};
 use crate::unlock_changes::Author;
 use crate::uploader::Servers;
 use crate::volume::{
-    EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, ProtectorType,
-    UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
+    EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, Protector,
+    ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
 use crate::volume_store::{RotationCause, VerificationRecord};
 
@@ -209,8 +209,12 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<UnlockSecret, ReconcileError> {
-        let is_wrong = self.wrong_secret.contains(&id);
-        let why = if is_wrong { ReconcileError::WrongSecret } else { ReconcileError::NoSecret };
+        let is_token = |one: &Protector| one.own.is_none() && one.kind != ProtectorType::Passphrase;
+        let why = match volume.protectors.iter().all(is_token) {
+            _ if self.wrong_secret.contains(&id) => ReconcileError::WrongSecret,
+            true => ReconcileError::NoPassphrase,
+            false => ReconcileError::NoSecret,
+        };
         self.parts.unlocks.unlock_secret(volume).await?.ok_or(why)
     }
 

@@ -9,7 +9,7 @@ use holdfast_core::domain::VolumeId;
 use super::{ReconcileError, Reconciler, UnlockProvider, WaitReason};
 use crate::unlock_changes::Author;
 use crate::uploader::Servers;
-use crate::volume::{Volume, VolumeProvider};
+use crate::volume::{ProtectorType, Volume, VolumeProvider};
 
 /// The digests for which a new TPM enrolment is requested.
 #[derive(Debug, Default)]
@@ -61,6 +61,14 @@ where
             }
             Some(Ok(_)) => WaitReason::after(&ReconcileError::NoSecret),
             Some(Err(objection)) => WaitReason::Tpm(objection.to_owned()),
+            // The servers decide whether an enrolment that cannot be tested needs attention.
+            None if !volume
+                .protectors
+                .iter()
+                .any(|it| matches!(it.kind, ProtectorType::StaleTpm(_))) =>
+            {
+                WaitReason::Nothing
+            }
             None => volume.tpm_finding().map_or(WaitReason::Nothing, WaitReason::Tpm),
         }
     }

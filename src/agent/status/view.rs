@@ -37,6 +37,7 @@ impl Show for StatusView {
             ("servers", self.servers()),
             ("addresses", dash(&status.server_addresses.join(", "))),
             ("waiting", self.spool()),
+            ("verdict", status.verdict.as_ref().map_or("none yet", |it| &it.summary).to_owned()),
         ]);
         for fault in &status.faults {
             output = output.line(format!(

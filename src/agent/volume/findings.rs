@@ -24,17 +24,34 @@ pub struct Finding {
     pub slot: Option<u8>,
     /// The description and the remedy. It never contains a secret.
     pub text: String,
+    /// The name by which the policy can accept an unexamined method; empty if it cannot.
+    pub name: String,
+    /// True if the key can no longer be seen, but its key slot is unchanged.
+    pub is_remembered: bool,
 }
 
 impl Finding {
+    /// Creates a finding that can be seen now, and that the policy cannot accept.
+    pub(crate) const fn new(kind: FindingKind, slot: Option<u8>, text: String) -> Self {
+        Self { kind, slot, text, name: String::new(), is_remembered: false }
+    }
+
     /// Creates a finding of the kind [`FindingKind::ExposedKey`].
     pub(crate) const fn exposed(slot: Option<u8>, text: String) -> Self {
-        Self { kind: FindingKind::ExposedKey, slot, text }
+        Self::new(FindingKind::ExposedKey, slot, text)
     }
 
     /// Creates a finding of the kind [`FindingKind::Unexamined`].
     pub(crate) const fn unexamined(slot: Option<u8>, text: String) -> Self {
-        Self { kind: FindingKind::Unexamined, slot, text }
+        Self::new(FindingKind::Unexamined, slot, text)
+    }
+
+    /// Creates the finding for an unexamined method that the policy can accept by `name`. The
+    /// remedy never is a removal, because the machine may have no other way to boot.
+    pub(crate) fn acceptable(slot: Option<u8>, what: &str, name: String) -> Self {
+        let text =
+            format!("{what}: if you trust it, add {name:?} to accept_unexamined in the policy");
+        Self { name, ..Self::unexamined(slot, text) }
     }
 }
 
@@ -51,12 +68,17 @@ impl Volume {
         for protector in self.protectors.clone() {
             let ProtectorType::Other(name) = protector.kind else { continue };
             if !self.has_finding_for(protector.slot) {
-                let slot = protector.slot.map(|slot| format!(" in key slot {slot}"));
-                let text = format!(
-                    "the agent cannot examine the unlock method {name:?}{}: remove it, or replace it with a supported method",
-                    slot.unwrap_or_default()
-                );
-                self.add_finding(Finding::unexamined(protector.slot, text));
+                let what = format!("the agent cannot examine the unlock method {name:?}");
+                self.add_finding(match protector.slot {
+                    Some(slot) => {
+                        let what = format!("{what} in key slot {slot}");
+                        Finding::acceptable(Some(slot), &what, format!("token:{name}"))
+                    }
+                    None => Finding::unexamined(
+                        None,
+                        format!("{what}: replace it with a supported method"),
+                    ),
+                });
             }
         }
     }

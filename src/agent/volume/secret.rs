@@ -1,7 +1,12 @@
 //! Secrets that unlock a volume.
 
+use std::sync::Arc;
+
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{FieldError, ProtectorKind, RecoveryKey};
+use parking_lot::Mutex;
+
+use super::Fingerprint;
 
 /// Maximum size in bytes of a secret that unlocks a volume: the largest key file that cryptsetup
 /// reads.
@@ -29,6 +34,9 @@ pub enum UnlockOrigin {
 pub struct UnlockSecret {
     origin: UnlockOrigin,
     bytes: Secret,
+    /// Whether the secret opens each key slot on which it or a copy was tested. A test can take
+    /// seconds and a gibibyte, and a cache elsewhere would need a hash of the secret.
+    tests: Arc<Mutex<Vec<(Fingerprint, bool)>>>,
 }
 
 impl UnlockSecret {
@@ -44,7 +52,7 @@ impl UnlockSecret {
                 "secret",
                 format!("has more than {MAX_UNLOCK_SECRET_BYTES} bytes"),
             )),
-            _ => Ok(Self { origin, bytes }),
+            _ => Ok(Self { origin, bytes, tests: Arc::default() }),
         }
     }
 
@@ -52,13 +60,13 @@ impl UnlockSecret {
     /// case are significant.
     pub fn of_recovery_key(key: &RecoveryKey) -> Self {
         let bytes = Secret::new(key.expose_secret().as_bytes().to_vec());
-        Self { origin: UnlockOrigin::RecoveryKey, bytes }
+        Self { origin: UnlockOrigin::RecoveryKey, bytes, tests: Arc::default() }
     }
 
     /// Returns a placeholder for a volume that the operating system unlocks itself, and whose
     /// provider ignores secrets.
     pub(crate) fn placeholder() -> Self {
-        Self { origin: UnlockOrigin::System, bytes: Secret::new(Vec::new()) }
+        Self { origin: UnlockOrigin::System, bytes: Secret::new(Vec::new()), tests: Arc::default() }
     }
 
     /// Parses the secret as a recovery key that a user typed, normalising its dashes and case.
@@ -74,7 +82,20 @@ impl UnlockSecret {
 
     /// Returns a copy of the secret. Both are zeroised on drop.
     pub(crate) fn duplicate(&self) -> Self {
-        Self { origin: self.origin, bytes: Secret::new(self.bytes.expose_secret().to_vec()) }
+        let bytes = Secret::new(self.bytes.expose_secret().to_vec());
+        Self { origin: self.origin, bytes, tests: Arc::clone(&self.tests) }
+    }
+
+    /// Returns whether the secret opens a key slot; `None` if that has not been tested.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn test_result(&self, slot: Fingerprint) -> Option<bool> {
+        self.tests.lock().iter().find(|(tested, _)| *tested == slot).map(|(_, opens)| *opens)
+    }
+
+    /// Records whether the secret opens a key slot.
+    #[cfg(target_os = "linux")]
+    pub(crate) fn record_test(&self, slot: Fingerprint, opens: bool) {
+        self.tests.lock().push((slot, opens));
     }
 
     /// Returns a user's secret with its line ending removed, or with one added if it has none.

@@ -1,8 +1,6 @@
 //! TPM enrolments that no longer unlock their volume, or that cannot be tested.
 
-use sha2::{Digest as _, Sha256};
-
-use super::{ProtectorType, Volume};
+use super::{ProtectorType, Volume, short_hash};
 
 /// A TPM enrolment that no longer unlocks its volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,9 +99,9 @@ impl Volume {
         });
         stale.or_else(|| {
             kinds().find_map(|kind| match kind {
-                ProtectorType::UntestedTpm { why, .. } => {
-                    Some(format!("its TPM enrolment can't be tested: {why}"))
-                }
+                ProtectorType::UntestedTpm { why, name, .. } => Some(format!(
+                    "its TPM enrolment can't be tested: {why}, or add {name:?} to accept_unexamined in the policy"
+                )),
                 _ => None,
             })
         })
@@ -114,7 +112,5 @@ impl Volume {
 /// there are none.
 pub(crate) fn stale_digest(states: impl Iterator<Item = [u8; 32]>) -> Option<u64> {
     let states: Vec<u8> = states.flatten().collect();
-    let digest = Sha256::digest(&states);
-    let number = digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte));
-    (!states.is_empty()).then_some(number | 1)
+    (!states.is_empty()).then(|| short_hash(&[&states]))
 }

@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 87] = [
+const ADMINISTRATOR: [&str; 88] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "ListHostNameMatches",
@@ -68,6 +68,7 @@ const ADMINISTRATOR: [&str; 87] = [
     "ListExemptions",
     "RequestExemption",
     "DecideExemption",
+    "DismissFindings",
     "RunReport",
     "ExportReports",
     "ConfirmRestore",

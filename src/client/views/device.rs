@@ -119,6 +119,12 @@ impl DeviceView {
         reported.any(|volume| volume.unlocked_by.contains(&UnlockMethod::StaleTpm.as_str()))
     }
 
+    /// Returns true if an administrator can dismiss a finding of one of the volumes.
+    pub fn has_dismissible_finding(&self) -> bool {
+        let reasons = self.volumes.iter().flat_map(|volume| &volume.reasons);
+        reasons.copied().collect::<ReasonCodes>().has_dismissible()
+    }
+
     /// Returns the warning that several running machines act as the device; empty if they do not.
     fn id_conflict_warning(&self) -> String {
         match self.id_conflict_at_ms {
@@ -176,7 +182,7 @@ impl DeviceView {
     /// Returns a summary line (mount point, encryption, policy violations) for each volume in the
     /// device's last report.
     pub fn volume_summaries(&self) -> Vec<String> {
-        let volumes = self.volumes.iter().filter(|volume| volume.in_last_report);
+        let volumes = self.volumes.iter().filter(|it| it.in_last_report || !it.reasons.is_empty());
         let line = |volume: &VolumeView| {
             let what = match volume.details() {
                 details if details.is_empty() => "nothing is wrong".to_owned(),

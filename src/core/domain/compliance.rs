@@ -230,6 +230,19 @@ impl std::fmt::Display for VolumeFailure {
     }
 }
 
+/// An unlock method that needs no secret of the user, or that the agent could not examine.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Finding {
+    /// An opaque number that stays the same for as long as the cause does.
+    pub id: u64,
+    /// An exposed key, a known password, or what an unexamined method declares itself to be.
+    pub method: UnlockMethod,
+    /// The name by which the policy can accept an unexamined method; empty if it cannot.
+    pub name: Text,
+    /// True if the agent can no longer see the cause, which has not been repaired either.
+    pub is_remembered: bool,
+}
+
 /// The encryption state of one volume, as its device reports it for compliance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeCompliance {
@@ -256,6 +269,12 @@ pub struct VolumeCompliance {
     /// An opaque digest of the stale TPM enrolments and of the present values of their PCRs; 0 if
     /// the agent can replace none. An order to enrol the TPM again is valid for one digest.
     pub stale_tpm_digest: u64,
+    /// The details of the exposed keys, known passwords and unexamined methods in `unlocks`. An
+    /// agent of 0.1.0 sends none.
+    pub findings: Vec<Finding>,
+    /// A hash of the digest of a LUKS2 volume key; 0 if unknown. Whoever knows it can make the
+    /// volume appear cloned, so it is never displayed or exported.
+    pub volume_key_hash: u64,
     /// The escrowed key that was verified to unlock the volume, if any.
     pub verified_key: Option<VerifiedKey>,
     /// Why the agent cannot protect the volume or replace its key; `None` if nothing prevents that.

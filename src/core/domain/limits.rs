@@ -238,6 +238,8 @@ pub const MAX_POLICY_VERSIONS: u64 = 100;
 pub const MAX_GRACE_DAYS: u16 = 365;
 /// Maximum number of recovery password ids that a device may report for a volume.
 pub const MAX_VOLUME_RECOVERY_KEYS: usize = 32;
+/// Maximum number of findings that a report lists for one volume.
+pub const MAX_VOLUME_FINDINGS: usize = 8;
 /// Maximum number of exemptions from the compliance policy. At the limit, finished exemptions are
 /// evicted for a new one.
 pub const MAX_EXEMPTIONS: u64 = 10_000;

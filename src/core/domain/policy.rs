@@ -65,6 +65,9 @@ pub struct Rules {
     pub password: Option<Requirement>,
     /// Whether automatic unlocking of data volumes is required or forbidden; `None` allows both.
     pub auto_unlock: Option<Requirement>,
+    /// The unlock methods that count as sound although the agent cannot examine them, each as
+    /// `token:TYPE` or `keyscript:PATH`.
+    pub accept_unexamined: Option<BTreeSet<String>>,
     /// Grace period from a device's first check-in until the policy is enforced, in days.
     pub grace_days: Option<u16>,
     /// Maximum interval between two compliance reports of a device, in minutes.
@@ -206,6 +209,11 @@ impl Rules {
         }
     }
 
+    /// Returns true if the rules accept the unexamined unlock method with this name.
+    pub fn accepts(&self, name: &str) -> bool {
+        self.accept_unexamined.as_ref().is_some_and(|names| names.contains(name))
+    }
+
     /// Returns the hours for which a disclosed key may wait for a new passphrase or PIN.
     pub fn effective_disclosed_key_hours(&self) -> u16 {
         self.disclosed_key_hours.unwrap_or(DEFAULT_DISCLOSED_KEY_HOURS)
@@ -225,7 +233,7 @@ impl Rules {
         table.into_iter().map(|(key, value)| (key, value.to_string())).collect()
     }
 
-    /// Rejects a number that is out of range. The error's field is the key of the rule.
+    /// Rejects a value that is out of range. The error's field is the key of the rule.
     pub fn check(&self) -> Result<(), FieldError> {
         let within = |key: &'static str, value: Option<u16>, min: u16, max: u16| match value {
             Some(value) if !(min..=max).contains(&value) => {
@@ -233,6 +241,14 @@ impl Rules {
             }
             _ => Ok(()),
         };
+        let is_valid = |name: &String| {
+            matches!(name.split_once(':'), Some(("token" | "keyscript", rest)) if !rest.is_empty())
+                && !name.contains(char::is_whitespace)
+        };
+        if !self.accept_unexamined.iter().flatten().all(is_valid) {
+            let what = "each name must be token:TYPE or keyscript:PATH, as the finding states it";
+            return Err(FieldError::new("accept_unexamined", what));
+        }
         within("grace_days", self.grace_days, 0, limits::MAX_GRACE_DAYS)?;
         within("disclosed_key_hours", self.disclosed_key_hours, 0, MAX_DISCLOSED_KEY_HOURS)?;
         within("report_minutes", self.report_minutes, 5, 1440)
@@ -262,6 +278,12 @@ impl Rules {
             enforce_on_windows: self.enforce_on_windows.max(other.enforce_on_windows),
             remove_foreign_keys: self.remove_foreign_keys.max(other.remove_foreign_keys),
             tpm: self.tpm.max(other.tpm),
+            // A group's section adds to the accepted methods, or it could accept none of its own.
+            accept_unexamined: [&self.accept_unexamined, &other.accept_unexamined]
+                .into_iter()
+                .flatten()
+                .cloned()
+                .reduce(|one, other| &one | &other),
             grace_days: stricter(self.grace_days, other.grace_days, u16::min),
             disclosed_key_hours: stricter(
                 self.disclosed_key_hours,
@@ -332,6 +354,7 @@ encrypt_operating_system = "forbidden"
             ("[all]\ndisclosed_key_hours = 721", "all.disclosed_key_hours: must be 0 to 720"),
             ("[all]\nreport_minutes = 4", "all.report_minutes: must be 5 to 1440"),
             ("[groups.lab]\ngrace_days = 366", "groups.lab.grace_days: must be 0 to 365"),
+            ("[all]\naccept_unexamined = ['pcrlock']", "all.accept_unexamined: each name"),
             ("nonsense", "line 1"),
         ] {
             let error = CompliancePolicy::parse(text).unwrap_err();

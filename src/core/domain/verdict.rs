@@ -14,7 +14,8 @@ pub use codes::ReasonCodes;
 
 use super::policy::{DevicePolicy, Requirement, Rules, TpmRequirement};
 use super::{
-    CipherStrength, DAY_MS, EncryptionState, Timestamp, UnlockMethod, VolumeCompliance, VolumeKind,
+    CipherStrength, DAY_MS, EncryptionState, Text, Timestamp, UnlockMethod, VolumeCompliance,
+    VolumeKind,
 };
 
 /// The number of days without a report after which the state of a device is unknown.
@@ -72,6 +73,11 @@ impl ComplianceStatus {
             Self::NoRecoveryKey => Self::NonCompliant.as_str(),
             other => other.as_str(),
         }
+    }
+
+    /// Returns true unless the policy is met, or an exemption or the grace period excuses that.
+    pub const fn is_failing(self) -> bool {
+        matches!(self, Self::NonCompliant | Self::NoRecoveryKey | Self::Unknown)
     }
 
     /// Returns the rank by which one status takes precedence over another.
@@ -165,6 +171,17 @@ impl VolumePosture {
     }
 }
 
+/// An input of a volume's verdict that few volumes have.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VolumeNote {
+    /// An unexamined unlock method, with its name and what it counts as if the policy accepts it.
+    Acceptable(Text, UnlockMethod),
+    /// Another machine has the same volume key.
+    SharedVolumeKey,
+    /// A finding is neither visible nor repaired.
+    Remembered,
+}
+
 /// Whether a device, a user or a volume is exempt from the compliance policy.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Exemption {
@@ -207,6 +224,11 @@ pub struct DevicePosture<'a> {
     pub exemption: Exemption,
     /// The exemption of each volume, in the order of `drives`; may be empty if there is none.
     pub volume_exemptions: &'a [Exemption],
+    /// Those of [`ReasonCodes::FINDINGS`] that an exemption covers on each volume, in the order of
+    /// `drives`; may be empty if there are none.
+    pub covered: &'a [ReasonCodes],
+    /// The notes on the volumes, each with its index in `drives`.
+    pub notes: &'a [(usize, VolumeNote)],
 }
 
 /// The compliance status of a device or a volume, and the reasons for it.
@@ -224,6 +246,14 @@ impl Verdict {
                 format!("there are days of grace left: {}", self.codes)
             }
             _ => self.codes.to_string(),
+        }
+    }
+
+    /// Returns the status, followed by its explanation if there is one.
+    pub fn summary(&self) -> String {
+        match self.codes.is_empty() {
+            true => self.status.as_str().to_owned(),
+            false => format!("{}: {}", self.status.as_str(), self.details()),
         }
     }
 
@@ -264,11 +294,45 @@ impl DevicePosture<'_> {
     pub fn evaluate_volumes(&self, rules: &Rules, now: Timestamp) -> impl Iterator<Item = Verdict> {
         let of_report = self.report_codes(now);
         self.drives.iter().enumerate().map(move |(index, drive)| {
-            let codes = of_report.union(evidence_codes(*drive, rules));
-            let codes = codes.union(self.violations(*drive, rules));
+            let (drive, of_notes) = self.with_notes(index, *drive, rules);
+            let codes = of_report.union(of_notes).union(evidence_codes(drive, rules, of_notes));
+            let codes = codes.union(self.violations(drive, rules));
             let exemption = self.volume_exemptions.get(index).copied().unwrap_or_default();
-            self.verdict(codes, exemption, rules, now)
+            let covered = self.covered.get(index).copied().unwrap_or_default();
+            let uncovered = codes.within(ReasonCodes::FINDINGS).without(covered);
+            let not_exempt = Self { exemption: Exemption::None, ..*self };
+            let of_uncovered = not_exempt.verdict(uncovered, Exemption::None, rules, now);
+            self.verdict(codes, exemption, rules, now).combine(of_uncovered)
         })
+    }
+
+    /// Returns a volume with the unlock methods of its notes, and the codes of its notes.
+    fn with_notes(
+        &self,
+        index: usize,
+        mut drive: VolumePosture,
+        rules: &Rules,
+    ) -> (VolumePosture, ReasonCodes) {
+        let mut codes = ReasonCodes::default();
+        for (_, note) in self.notes.iter().filter(|(of, _)| *of == index) {
+            match note {
+                VolumeNote::Acceptable(name, declared) => {
+                    let is_accepted = rules.accepts(name.as_str());
+                    codes.add(ReasonCodes::METHOD_ACCEPTED, is_accepted);
+                    let method = match is_accepted {
+                        true => Some(*declared).filter(|method| *method != UnlockMethod::Other),
+                        false => Some(UnlockMethod::Other),
+                    };
+                    drive.unlocks = drive.unlocks.iter().chain(method).collect();
+                }
+                VolumeNote::SharedVolumeKey => {
+                    let is_required = rules.encryption(drive.kind) == Some(Requirement::Required);
+                    codes.add(ReasonCodes::SHARED_VOLUME_KEY, is_required);
+                }
+                VolumeNote::Remembered => codes.add(ReasonCodes::REMEMBERED, true),
+            }
+        }
+        (drive, codes)
     }
 
     /// Returns the most severe status that the codes imply. `of_volume` is the exemption of the
@@ -372,7 +436,7 @@ impl DevicePosture<'_> {
 
 /// Returns the codes that apply to a volume under any policy, because they concern its recovery. A
 /// removable drive has none unless the policy has a rule for it, or its escrowed key is gone.
-fn evidence_codes(drive: VolumePosture, rules: &Rules) -> ReasonCodes {
+fn evidence_codes(drive: VolumePosture, rules: &Rules, of_notes: ReasonCodes) -> ReasonCodes {
     let mut codes = ReasonCodes::default();
     codes.add(ReasonCodes::KEY_LOST, drive.lacks_key() && drive.key == KeyEvidence::Lost);
     if drive.kind != VolumeKind::RemovableData || rules.encryption(drive.kind).is_some() {
@@ -380,7 +444,8 @@ fn evidence_codes(drive: VolumePosture, rules: &Rules) -> ReasonCodes {
         codes.add(ReasonCodes::NO_KEY, drive.lacks_key() && drive.key == KeyEvidence::None);
         let is_unverified = drive.is_encrypted() && drive.key == KeyEvidence::Unverified;
         codes.add(ReasonCodes::KEY_UNVERIFIED, is_unverified);
-        let is_recovery_only = drive.unlocks == [UnlockMethod::RecoveryKey].into_iter().collect();
+        let is_recovery_only = drive.unlocks == [UnlockMethod::RecoveryKey].into_iter().collect()
+            && !of_notes.contains(ReasonCodes::METHOD_ACCEPTED);
         codes.add(ReasonCodes::RECOVERY_ONLY, drive.is_encrypted() && is_recovery_only);
         codes.add(ReasonCodes::MOVED, drive.key == KeyEvidence::Moved);
         codes.add(ReasonCodes::STALE_TPM, drive.unlocks.has(&[UnlockMethod::StaleTpm]));

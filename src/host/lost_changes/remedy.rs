@@ -113,6 +113,8 @@ impl<'a> Remedy<'a> {
             ExemptionGrant => run("approval exemption approve")
                 .exemption()
                 .options("--days", details.get(Detail::Days)),
+            // A restore brings the finding back, and the device's page offers the dismissal again.
+            FindingsDismiss => return None,
             ExemptionDeny => run("approval exemption deny").exemption(),
             Escrow => run("key escrow")
                 .options("--device", record.device)

@@ -7,6 +7,7 @@ use holdfast_core::domain::{
     DeviceId, FieldError, Login, RequestId, Text, Timestamp, VolumeCompliance, VolumeId, limits,
 };
 use holdfast_proto::v1;
+use holdfast_state::query::DeviceEvaluation;
 use holdfast_state::{CommandBody, KeyRef, KeySlot, ReportCompliance, UnlockChange};
 
 use super::api::{Api, handlers};
@@ -47,6 +48,7 @@ fn report_response(
 ) -> v1::ReportComplianceResponse {
     v1::ReportComplianceResponse {
         server_addresses,
+        verdict: reported.verdict.as_ref().map(device_verdict),
         rotation_due_volume_ids: reported.rotation_due.iter().map(ToString::to_string).collect(),
         deferred_rotations: reported.deferred.iter().map(deferred_rotation).collect(),
         position: Some(encode::position(reported.position)),
@@ -61,6 +63,15 @@ fn report_response(
         device_exempt: reported.device_exempt,
         exempt_volume_ids: reported.exempt_volumes.iter().map(ToString::to_string).collect(),
         digest: reported.digest.unwrap_or_default(),
+    }
+}
+
+fn device_verdict(judged: &DeviceEvaluation) -> v1::DeviceVerdict {
+    let failing = judged.volumes.iter().filter(|(_, verdict)| verdict.status.is_failing());
+    v1::DeviceVerdict {
+        summary: judged.verdict.summary(),
+        failing: judged.verdict.status.is_failing(),
+        failing_volume_ids: failing.map(|(id, _)| id.to_string()).collect(),
     }
 }
 

@@ -6,8 +6,8 @@ use std::str::FromStr;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ApprovalId, DeviceScope, Epoch, FieldError, GroupName, KeyVersion, OperatorName, ProtectorId,
-    Reason, RequestId, Role, Sealed, Text, Timestamp, UnlockMethod, User, VerifiedKey,
+    ApprovalId, DeviceScope, Epoch, FieldError, Finding, GroupName, KeyVersion, OperatorName,
+    ProtectorId, Reason, RequestId, Role, Sealed, Text, Timestamp, UnlockMethod, User, VerifiedKey,
     VolumeCompliance, VolumeFailure, limits,
 };
 use holdfast_proto::v1;
@@ -193,12 +193,28 @@ pub(super) fn compliance(
         recovery_keys: recovery_keys(&part("recovery_key_ids"), &volume.recovery_key_ids)?,
         recovery_keys_complete: volume.recovery_keys_complete,
         stale_tpm_digest: volume.stale_tpm_digest,
+        findings: findings(&part("findings"), &volume.findings)?,
+        volume_key_hash: volume.volume_key_hash,
         failure: volume.failure.map(|failure| VolumeFailure::lossy(failure.code, &failure.text)),
         verified_key: volume
             .verified_key
             .map(|verified| verified_key(&part("verified_key"), &verified))
             .transpose()?,
     })
+}
+
+fn findings(path: &str, list: &[v1::Finding]) -> Result<Vec<Finding>, FieldError> {
+    check_max_len("findings", list, limits::MAX_VOLUME_FINDINGS).map_err(at(path.to_owned()))?;
+    let finding = |(i, finding): (usize, &v1::Finding)| {
+        Ok(Finding {
+            id: finding.id,
+            method: unlock_method(&format!("{path}[{i}].method"), finding.method)?,
+            // The name comes from a header, and an odd one must not cost the device its report.
+            name: VolumeFailure::lossy(0, &finding.name).text,
+            is_remembered: finding.remembered,
+        })
+    };
+    list.iter().enumerate().map(finding).collect()
 }
 
 fn unlock_methods(path: &str, list: &[i32]) -> Result<BTreeSet<UnlockMethod>, FieldError> {

@@ -50,6 +50,16 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
         recovery_key_ids: volume.recovery_keys.iter().map(ToString::to_string).collect(),
         recovery_keys_complete: volume.recovery_keys_complete,
         stale_tpm_digest: volume.stale_tpm_digest,
+        findings: (volume.findings.iter())
+            .map(|finding| v1::Finding {
+                id: finding.id,
+                method: unlock_method(finding.method).into(),
+                name: finding.name.to_string(),
+                remembered: finding.is_remembered,
+            })
+            .collect(),
+        // Whoever knows the hash can make the volume appear cloned.
+        volume_key_hash: 0,
         failure: volume.failure.as_ref().map(|failure| v1::VolumeFailure {
             code: failure.code,
             text: failure.text.to_string(),

@@ -20,6 +20,7 @@ handlers! {
     ListCompliancePolicies(ListCompliancePoliciesRequest) => policies;
     RequestExemption(RequestExemptionRequest);
     DecideExemption(DecideExemptionRequest);
+    DismissFindings(DismissFindingsRequest);
     ListExemptions(ListExemptionsRequest) => exemptions;
 }
 
@@ -146,6 +147,14 @@ parser!(v1::DecideExemptionRequest, ChangeRequest, |request| {
         reason: decode::required_reason(request.reason)?,
     };
     Ok((id, CommandBody::DecideExemption(decide)))
+});
+
+parser!(v1::DismissFindingsRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let device = decode::id("device_id", &request.device_id)?;
+    let volume = decode::optional_id("volume_id", &request.volume_id)?;
+    let reason = decode::required_reason(request.reason)?;
+    Ok((id, CommandBody::DismissFindings { device, volume, reason }))
 });
 
 parser!(v1::ListExemptionsRequest, (ExemptionFilter, ExemptionPage), |request| {

@@ -192,6 +192,11 @@ actions! {
             "While the exemption lasts, the device does not count as non-compliant and the agent \
              starts no encryption. Existing keys are still maintained.",
             "The exemption is in force.";
+        DISMISS_FINDINGS "dismiss-findings" DismissFindings dismiss_findings,
+            "Dismiss findings" / "Dismiss the findings", [REASON],
+            "A shared volume key, and findings that can no longer be seen, stop counting against \
+             the device. Nothing is repaired. Findings that the agent still sees remain.",
+            "The findings are dismissed.";
         EXEMPTION_REQUEST "exemption-request" RequestExemption request_exemption,
             "Request exemption" / "Request an exemption", [REASON],
             "The device is temporarily exempt until an administrator decides.",

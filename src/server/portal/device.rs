@@ -75,6 +75,7 @@ impl DevicePage {
         let fitting = [
             (Action::ROTATE, reports && has_key),
             (Action::ENROL_TPM, reports && self.device.has_stale_tpm()),
+            (Action::DISMISS_FINDINGS, self.device.has_dismissible_finding()),
             (if may_exempt { Action::EXEMPT } else { Action::EXEMPTION_REQUEST }, reports),
             (if lost.is_some() { Action::FOUND } else { Action::LOST }, true),
             (Action::RETIRE, matches!(state, DeviceState::Active | DeviceState::Unmanaged)),

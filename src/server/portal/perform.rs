@@ -69,6 +69,12 @@ impl Call<'_> {
         Ok(send!(self, OrderRotationRequest { device_id, volume_id, enrol_tpm: false }).changed)
     }
 
+    pub(super) async fn dismiss_findings(&self) -> Result<bool, Failure> {
+        let (device_id, volume_id, reason) =
+            (self.device_id(), String::new(), self.form.text("reason"));
+        Ok(send!(self, DismissFindingsRequest { device_id, volume_id, reason }).changed)
+    }
+
     pub(super) async fn enrol_tpm(&self) -> Result<bool, Failure> {
         let (device_id, volume_id) = (self.device_id(), String::new());
         Ok(send!(self, OrderRotationRequest { device_id, volume_id, enrol_tpm: true }).changed)

@@ -118,6 +118,7 @@ EscrowService/GetEscrowKey            . . . . X M . a o
 EscrowService/ImportKeys              . . . . X M . . .
 EscrowService/ListMissingImports      . . . . X M . . .
 PolicyService/DecideExemption         . . . . X . . . .
+PolicyService/DismissFindings         . . . . X . . . .
 PolicyService/ListCompliancePolicies  H A R U X . . . .
 PolicyService/ListExemptions          H A R U X . . . .
 PolicyService/RequestExemption        H A . . X . . a .

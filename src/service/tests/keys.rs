@@ -93,6 +93,8 @@ async fn a_report_names_the_volumes_that_have_to_rotate() {
             recovery_keys: Default::default(),
             recovery_keys_complete: false,
             stale_tpm_digest: 0,
+            findings: Vec::new(),
+            volume_key_hash: 0,
             failure: None,
             verified_key: None,
         }],

@@ -40,6 +40,8 @@ fn volume(encryption: EncryptionState, recovery_keys: &[u8]) -> VolumeCompliance
         recovery_keys: recovery_keys.iter().map(|n| ProtectorId::from_bytes([*n; 16])).collect(),
         recovery_keys_complete: !recovery_keys.is_empty(),
         stale_tpm_digest: 0,
+        findings: Vec::new(),
+        volume_key_hash: 0,
         failure: None,
         verified_key: None,
     }

@@ -209,6 +209,10 @@ table! {
         AuditFields { device: *device, volume: Some(*volume), ..AuditFields::default() };
 
     SetCompliancePolicy(set) => V1, Alone, Action::CompliancePolicy, of::compliance_policy(set);
+    DismissFindings { device, volume, reason } => V1, Alone, Action::FindingsDismiss,
+        AuditFields {
+            volume: *volume, ..(*device, AuditDetails::default().with_reason(reason)).into()
+        };
     RequestExemption(request) => V1, Alone, Action::ExemptionRequest,
         of::exemption(&request.subject, request.device, &request.reason, None);
     DecideExemption(decide) => V1, Alone,

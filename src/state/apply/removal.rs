@@ -134,6 +134,7 @@ impl<S: Store> Batch<'_, S> {
         let (id, key) = (device.id, keys::device(device.id));
         let audit_fields = AuditFields { device: Some(id), ..AuditFields::default() };
         self.record(context, AuditAction::DeviceDelete, AuditOutcome::Ok, audit_fields);
+        self.release_volume_keys(device)?;
         for volume in &device.volumes {
             self.release_volume(device, volume.id)?;
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use holdfast_core::domain::{VolumeCompliance, VolumeId, limits};
 
 use super::Batch;
+use super::findings::remember_missing_volumes;
 use crate::query::{read_record, referenced_key};
 use crate::records::{Device, Volume, keys};
 use crate::{Store, StoreError, Table, codec};
@@ -17,6 +18,7 @@ impl<S: Store> Batch<'_, S> {
         device: &mut Device,
         reports: &[VolumeCompliance],
     ) -> Result<(), StoreError> {
+        remember_missing_volumes(device, reports);
         device.volumes.iter_mut().for_each(|volume| volume.gone = true);
         for report in reports {
             self.restore_volume(device, report.volume)?;
@@ -25,13 +27,14 @@ impl<S: Store> Batch<'_, S> {
             (volume.kind, volume.gone, volume.moved_to) = (report.kind, false, None);
             volume.exposed.retain(|key| report.recovery_keys.contains(key));
             volume.tpm_ordered &= volume.stale_tpm_digest() == Some(report.stale_tpm_digest);
-            volume.compliance = Some((report.clone(), self.meta.time));
+            volume.set_report(report.clone(), self.meta.time, self.meta.audit.sequence);
             volume.key_missing = self.is_key_missing(volume)?;
             // The time runs from this report: a machine may stay offline for days after a recovery.
             if volume.rotation_deferrable && volume.rotation_deferred_at.as_millis() == 0 {
                 volume.rotation_deferred_at = self.meta.time;
             }
         }
+        self.track_volume_keys(device, reports)?;
         // Every USB stick is a volume, so volumes without a key are dropped and not archived.
         for volume in take_oldest(device, |volume| volume.key.is_none()) {
             self.release_volume(device, volume.id)?;
@@ -92,8 +95,10 @@ fn take_oldest(device: &mut Device, counts: fn(&Volume) -> bool) -> Vec<Volume> 
     if excess == 0 {
         return Vec::new();
     }
-    let mut oldest: Vec<Volume> = counted.filter(|volume| volume.gone).cloned().collect();
-    oldest.sort_by_key(|volume| (volume.compliance.as_ref().map(|(_, at)| *at), volume.id));
+    // A volume stays while the index of volume keys refers to it.
+    let unused = counted.filter(|volume| volume.gone && volume.volume_key_hash == 0);
+    let mut oldest: Vec<Volume> = unused.cloned().collect();
+    oldest.sort_by_key(|it| (it.is_remembered, it.compliance.as_ref().map(|(_, at)| *at), it.id));
     oldest.truncate(excess);
     device.volumes.retain(|volume| oldest.iter().all(|old| old.id != volume.id));
     oldest

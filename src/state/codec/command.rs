@@ -199,6 +199,8 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     SetCompliancePolicy(set) = SetCompliancePolicy,
     RequestExemption(request) = RequestExemption,
     DecideExemption(decide) = DecideExemption,
+    DismissFindings { device: device_id, volume: volume_id, reason: reason }
+        as DismissFindings = DismissFindings,
     NoteTotal(total) = NoteTotal,
     NoteForwarded(forwarded) = NoteForwarded,
     KeepSession(keep) = KeepSession,

@@ -12,8 +12,8 @@ use super::fields::*;
 use crate::clock::{ClockReading, ClockStep, ClusterClock, MAX_CLOCK_STEPS};
 use crate::records::{
     AgentRun, Approval, ApprovalState, AttemptCounter, BackupFailure, BackupRecord, Decision,
-    Denial, Device, DeviceClaims, DeviceGroups, Enrolment, ExemptionRecord, Grant, Inheritance,
-    KeyRecord, KeyRef, LoginAttempts, Mark, MassRecovery, PendingChange, PolicyRecord,
+    Denial, Device, DeviceClaims, DeviceGroups, Enrolment, ExemptionRecord, FindingRecord, Grant,
+    Inheritance, KeyRecord, KeyRef, LoginAttempts, Mark, MassRecovery, PendingChange, PolicyRecord,
     PolicyVersion, RememberedResponse, RequestRecord, Seal, Session, Tallies, Tally, Token, Volume,
     keys,
 };
@@ -127,7 +127,9 @@ message! {
         state_time: state_time_ms, backup_time: backup_time_ms,
     };
     DiscardedLog = DiscardedLog { after, before_term };
+    FindingRecord = FindingRecord { code, id, since, is_dismissed };
     Volume = Volume {
+        findings, is_remembered, volume_key_hash, is_key_contested,
         run_keys, has_clones, tpm_ordered,
         kind, key, rotation_due, rotation_deferrable, gone, key_imported, key_missing;
         rotation_deferred_at: rotation_deferred_at_ms,

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, CallerKind, CipherStrength,
     CipherSuite, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
-    EncryptionState, Epoch, ExemptionSubject, FieldError, Fingerprint, FirmwareUuid, Grantee,
-    GroupName, Issuer, KemPublicKey, KeyStatus, KeyVersion, Login, LoginClaims, MatchKind, NodeId,
-    OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind, ProviderGroup,
-    QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId, Text, Timestamp,
-    TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure, VolumeId,
-    VolumeKind, address_bytes, limits,
+    EncryptionState, Epoch, ExemptionSubject, FieldError, Finding, Fingerprint, FirmwareUuid,
+    Grantee, GroupName, Issuer, KemPublicKey, KeyStatus, KeyVersion, Login, LoginClaims, MatchKind,
+    NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind,
+    ProviderGroup, QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId,
+    Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure,
+    VolumeId, VolumeKind, address_bytes, limits,
 };
 use holdfast_proto::store::v1 as pb;
 
@@ -68,7 +68,7 @@ enums! {
         ChangePropose, ChangeApprove, ChangeCancel, ChangeDue,
         SettingChange, DeletionSchedule, DeletionCancel, KeyDelete, DeviceDelete, AuditArchive,
         MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
-        TpmOrder,
+        TpmOrder, FindingsDismiss,
         UnlockChange,
         ExemptionDeny, Login, Logout, LoginLink, LoginUnlock, Import, DeviceMerge, DeviceUnmerge,
         InheritanceBegin, InheritanceEnd, UserErase, Erasure, Unreadable,
@@ -362,10 +362,11 @@ message! {
         cluster_hour: cluster_per_hour, dual_control: dual_control_groups,
     };
     VerifiedKey = VerifiedKey { at; (protector, version): key };
+    Finding = Finding { id, method, name; is_remembered: remembered };
     VolumeFailure = VolumeFailure { code, text };
     VolumeCompliance = VolumeCompliance {
         mount_point, boot_order, encryption, protection_on, cipher, strength, unlocks, recovery_keys,
-        verified_key, recovery_keys_complete, stale_tpm_digest, failure;
+        verified_key, recovery_keys_complete, stale_tpm_digest, failure, findings, volume_key_hash;
         volume: volume_id, kind: volume_kind,
     };
 }

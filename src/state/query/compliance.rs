@@ -162,8 +162,12 @@ impl DeviceEvaluation {
         now: Timestamp,
     ) -> Result<Self, StoreError> {
         let ids = || device.reported().map(|volume| volume.id);
+        let reported = super::reported_drives(store, device)?;
+        let covered = device.reported().map(|it| own.covered(it.id, &it.present_findings(), now));
         let posture = DevicePosture {
-            drives: &super::reported_drives(store, device)?.drives,
+            drives: &reported.drives,
+            notes: &reported.notes,
+            covered: &covered.collect::<Vec<_>>(),
             has_tpm: device.has_tpm,
             first_seen: device.first_seen,
             last_report: device.last_report(),
@@ -191,10 +195,10 @@ impl ExemptionRecord {
 }
 
 impl Device {
-    /// Returns the volumes in the device's last report. The other volumes have been removed or
-    /// reformatted.
+    /// Returns the volumes in the device's last report, and the missing ones that still have a
+    /// finding. The other volumes have been removed or reformatted.
     pub fn reported(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.iter().filter(|volume| !volume.gone && volume.compliance.is_some())
+        self.volumes.iter().filter(|it| (!it.gone || it.is_remembered) && it.compliance.is_some())
     }
 
     /// Returns the time of the device's last report; zero if that report has no volume.

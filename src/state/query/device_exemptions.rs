@@ -1,9 +1,11 @@
 //! Queries of the exemptions of a device itself and of its volumes, as opposed to its users'.
 
-use holdfast_core::domain::{DeviceId, Exemption, ExemptionSubject, Timestamp, VolumeId};
+use holdfast_core::domain::{
+    DeviceId, Exemption, ExemptionSubject, ReasonCodes, Timestamp, VolumeId,
+};
 
 use super::{exemptions_from, keys};
-use crate::records::ExemptionRecord;
+use crate::records::{ExemptionRecord, FindingRecord};
 use crate::{Store, StoreError};
 
 /// The exemptions of one device and of its volumes, including refused and expired ones.
@@ -23,6 +25,28 @@ impl DeviceExemptions {
     pub fn of(&self, subject: &ExemptionSubject, now: Timestamp) -> Exemption {
         let record = self.0.iter().find(|record| record.subject == *subject);
         record.map(|record| record.grants(now)).unwrap_or_default()
+    }
+
+    /// Returns the codes of which an exemption covers all of a volume's `findings` at `now`, because
+    /// it was given after they had appeared.
+    pub fn covered(
+        &self,
+        volume: VolumeId,
+        findings: &[FindingRecord],
+        now: Timestamp,
+    ) -> ReasonCodes {
+        let covers = |record: &ExemptionRecord, code: u32| {
+            let mut open = findings.iter().filter(|it| it.code == code && !it.is_dismissed);
+            // Missing evidence needs an exemption of the volume itself.
+            record
+                .subject
+                .volume()
+                .map_or(code != ReasonCodes::METHOD_UNEXAMINED, |id| id == volume)
+                && record.grants(now) != Exemption::None
+                && open.all(|finding| finding.since < record.sequence)
+        };
+        let codes = ReasonCodes::FINDINGS.iter();
+        codes.filter(|code| self.0.iter().any(|record| covers(record, *code))).collect()
     }
 
     /// Returns the volumes that are individually exempt at `now`.

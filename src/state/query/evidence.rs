@@ -21,9 +21,12 @@ use crate::{KeySummary, StateMeta, Store, StoreError};
 pub struct DeviceEvidence {
     /// The device, with the last report of each volume.
     pub device: Device,
-    /// The verdict on the last report at its own time, under the default policy. Nothing that can
-    /// change after a loss affects it: the policy, exemptions, the lost mark or other devices' claims.
+    /// The verdict on the last report at its own time, under the default policy. It is not affected
+    /// by a later policy, by exemptions, by the lost mark or by other devices' claims to a volume.
     pub last_verdict: DeviceEvaluation,
+    /// The names of the unexamined methods that the policy accepted at the time of the last report.
+    /// The device's groups are the present ones. They count for `last_verdict`.
+    pub accepted: BTreeSet<String>,
     /// The other records of the same machine.
     pub merged: Vec<Device>,
     /// The other records with the device's firmware UUID, serial number or name.
@@ -50,12 +53,27 @@ pub struct DeviceEvidence {
 }
 
 /// Returns [`DeviceEvidence::last_verdict`].
-fn last_verdict(store: &impl Store, mut device: Device) -> Result<DeviceEvaluation, StoreError> {
+fn last_verdict(
+    store: &impl Store,
+    mut device: Device,
+    accepted: BTreeSet<String>,
+) -> Result<DeviceEvaluation, StoreError> {
     device.lost = None;
     device.volumes.iter_mut().for_each(|volume| volume.moved_to = None);
-    let policy = CompliancePolicy::built_in().for_groups(&BTreeSet::new());
+    let mut policy = CompliancePolicy::built_in().for_groups(&BTreeSet::new());
+    policy.rules.accept_unexamined = Some(accepted);
     let exemptions = (Default::default(), &Default::default());
     DeviceEvaluation::of(store, &device, &policy, exemptions, device.last_report())
+}
+
+/// Returns [`DeviceEvidence::accepted`]; empty if that version of the policy is no longer stored.
+fn accepted_methods(store: &impl Store, device: &Device) -> Result<BTreeSet<String>, StoreError> {
+    let versions = super::compliance_policies(store, None, usize::MAX)?;
+    let Some(version) = versions.iter().find(|it| it.set_at <= device.last_report()) else {
+        return Ok(BTreeSet::new());
+    };
+    let policy = super::parsed_policy(version)?.for_groups(&super::groups_of(store, device.id)?);
+    Ok(policy.rules.accept_unexamined.unwrap_or_default())
 }
 
 /// Returns the facts about a device, or `None` if it is unknown. The disclosures cover the keys of
@@ -94,13 +112,15 @@ pub fn device_evidence(
         }
     }
     let restrictions = device_restrictions(store, id)?;
-    let last_verdict = last_verdict(store, device.clone())?;
+    let accepted = accepted_methods(store, &device)?;
+    let last_verdict = last_verdict(store, device.clone(), accepted.clone())?;
     let (mut similar, truncated) = similar_records(store, &device)?;
     let has_more_similar = truncated || similar.len() > limits::MAX_REPLY_DEVICES;
     similar.truncate(limits::MAX_REPLY_DEVICES);
     Ok(Some(DeviceEvidence {
         device,
         last_verdict,
+        accepted,
         merged,
         similar,
         has_more_similar,

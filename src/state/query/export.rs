@@ -85,6 +85,7 @@ pub fn exported(
             | Table::VolumeHolders
             | Table::Inheritances
             | Table::ClonedVolumes
+            | Table::VolumeKeys
             | Table::MarkedDevices
             | Table::Claims => return Ok(None),
         }))

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
     DAY_MS, DeviceId, EncryptionState, KeyEvidence, KeyVersion, MAX_UNVERIFIED_DAYS, Timestamp,
-    VolumePosture,
+    VolumeNote, VolumePosture,
 };
 
 use super::{device_from, key_record};
@@ -19,6 +19,8 @@ use crate::{Store, StoreError};
 pub struct ReportedDrives {
     /// One item for each of [`Device::reported`], in the same order.
     pub drives: Vec<VolumePosture>,
+    /// The notes on the volumes, each with its index in `drives`.
+    pub notes: Vec<(usize, VolumeNote)>,
     /// The other devices whose records were used. A change of one of them can change `drives`.
     pub depends_on: BTreeSet<DeviceId>,
 }
@@ -49,7 +51,10 @@ pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDr
                 listed
             }
         };
-        found.drives.push(VolumePosture::new(report, key));
+        let (posture, index) = (VolumePosture::new(report, key), found.drives.len());
+        let (unlocks, notes) = volume.assess_findings(posture.unlocks);
+        found.drives.push(VolumePosture { unlocks, ..posture });
+        found.notes.extend(notes.into_iter().map(|note| (index, note)));
     }
     Ok(found)
 }

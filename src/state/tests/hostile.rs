@@ -206,6 +206,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::SetCompliancePolicy(_)
         | CommandBody::RequestExemption(_)
         | CommandBody::DecideExemption(_)
+        | CommandBody::DismissFindings { .. }
         | CommandBody::DecideApproval(_)
         | CommandBody::StartMassRecovery(_)
         | CommandBody::SetMode(_)

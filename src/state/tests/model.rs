@@ -222,6 +222,7 @@ impl Model {
                 CommandBody::SetCompliancePolicy(_)
                 | CommandBody::RequestExemption(_)
                 | CommandBody::DecideExemption(_)
+                | CommandBody::DismissFindings { .. }
                 | CommandBody::NoteTotal(_) => unreachable!("see tests/compliance"),
                 CommandBody::EditSettings(_)
                 | CommandBody::DeleteDevice { .. }

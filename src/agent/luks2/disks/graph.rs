@@ -368,7 +368,11 @@ impl Graph {
                 (Layer::Encryption, _) => Position::BeneathMapping,
                 (Layer::Transparent, _) => position,
             };
-            let is_disk = device.below.is_empty() && device.backing_path.is_none();
+            // The data of a network block device is on another machine, or in the image file of a
+            // program such as qemu-nbd.
+            let is_disk = device.below.is_empty()
+                && device.backing_path.is_none()
+                && !is_numbered(name, &["nbd"]);
             backing.is_exposed |= is_disk && position == Position::Plaintext;
             pending.extend(self.beneath(device).into_iter().map(|name| (name, next)));
         }

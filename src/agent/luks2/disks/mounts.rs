@@ -21,7 +21,7 @@ const REMOTE: &str = "9p afs ceph cifs fuse.glusterfs fuse.rclone fuse.s3fs fuse
     fuse.vmhgfs-fuse lustre nfs nfs4 smb3 vboxsf virtiofs";
 /// File systems that present the files of other mounts, which are judged themselves.
 const STACKED: &str = "ecryptfs fuse.bindfs fuse.fuse-overlayfs fuse.gvfsd-fuse fuse.lxcfs \
-    fuse.mergerfs fuse.portal fuse.snapfuse fuse.vmware-vmblock overlay";
+    fuse.mergerfs fuse.portal fuse.snapfuse fuse.veracrypt fuse.vmware-vmblock overlay";
 /// Mount options that name a further block device of the file system.
 const DEVICE_OPTIONS: [&str; 2] = ["logdev=", "rtdev="];
 
@@ -108,9 +108,12 @@ impl Mount {
         self.source.to_str().filter(|_| self.file_system == "zfs")?.split('@').next()
     }
 
-    /// Returns the directory to which an overlay writes.
-    pub(super) fn upper_directory(&self) -> Option<&Path> {
-        self.options.split(',').find_map(|option| option.strip_prefix("upperdir=")).map(Path::new)
+    /// Returns the directories of an overlay: the one to which it writes, and then the lower ones.
+    pub(super) fn layers(&self) -> impl Iterator<Item = &Path> {
+        let values =
+            move |name| self.options.split(',').filter_map(move |it| it.strip_prefix(name));
+        let lower = values("lowerdir=").flat_map(|list| list.split(':'));
+        values("upperdir=").chain(lower).chain(values("lowerdir+=")).map(Path::new)
     }
 
     pub(super) fn storage(&self) -> Storage {

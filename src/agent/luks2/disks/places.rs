@@ -3,6 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use holdfast_core::domain::VolumeKind;
+
 use super::KernelPaths;
 use super::graph::Graph;
 use crate::volume::{Volume, VolumeState};
@@ -19,11 +21,20 @@ pub(in crate::luks2) const TAGS: [(&str, &str); 5] = [
 /// Whether a thief who has the device can read a place, worst case first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::luks2) enum Access {
+    /// The place is on a fixed disk without encryption, which keeps a key after its deletion.
+    PlainDisk,
+    /// The place can be read until its medium is detached, or its volume is repaired.
     Exposed,
     /// The place is in memory, on another machine, or on storage that the agent cannot follow.
     Unknown,
     /// The place is entirely on encrypted volumes that have no exposed key.
     Protected,
+}
+
+impl Access {
+    pub(in crate::luks2) fn is_exposed(self) -> bool {
+        self <= Self::Exposed
+    }
 }
 
 /// An attached block device.
@@ -101,13 +112,20 @@ impl<'a> Places<'a> {
             mounts.find(|mount| self.graph.devices_of(mount).is_some_and(|it| it.contains(&found)));
         Ok(Some(KeyDevice {
             path: self.graph.path_of(found),
-            access: if backing.is_exposed { Access::Exposed } else { self.of_volumes(is_beneath) },
+            access: match (backing.is_exposed, self.graph.is_removable(found)) {
+                (true, false) => Access::PlainDisk,
+                (true, true) => Access::Exposed,
+                (false, _) => self.of_volumes(is_beneath),
+            },
             mount_point: mount.map(|mount| mount.point.clone()),
         }))
     }
 
     fn of_volumes(&self, holds: impl Fn(&Volume) -> bool) -> Access {
         let access = |volume: &Volume| match volume.state {
+            VolumeState::Plain { .. } if volume.kind != VolumeKind::RemovableData => {
+                Access::PlainDisk
+            }
             _ if volume.is_readable_without_secret() => Access::Exposed,
             VolumeState::Unknown(_) | VolumeState::Damaged => Access::Unknown,
             _ => Access::Protected,

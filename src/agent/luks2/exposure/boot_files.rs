@@ -4,16 +4,19 @@
 //! key long after `KEYFILE_PATTERN`, `install_items` or `FILES` has been corrected.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::initramfs::{self, Visitor, malformed, read_exactly};
+use super::memory::{KeylessImage, Memory, label};
+use super::references::{self, Source};
 use crate::volume::MAX_UNLOCK_SECRET_BYTES;
 
 /// Words in the name of a file, or of its directory, that suggest a key.
@@ -34,6 +37,8 @@ const U_BOOT_HEADER: (&[u8], u64) = (b"\x27\x05\x19\x56", 64);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct KnownKeys {
     pub(super) paths: BTreeSet<PathBuf>,
+    /// The [`version`] of each file that was read.
+    pub(super) versions: BTreeSet<String>,
     /// The SHA-256 hashes of the files, by their size in bytes.
     hashes: BTreeMap<u64, BTreeSet<[u8; 32]>>,
 }
@@ -79,14 +84,46 @@ pub(super) struct BootFile {
     pub(super) command_lines: Vec<Zeroizing<String>>,
     /// The reason why the file could not be searched completely, if any.
     pub(super) fault: Option<String>,
+    /// The file's [`version`]; `None` if another search may have a different result.
+    pub(super) version: Option<String>,
+}
+
+impl BootFile {
+    /// Returns the result in the form in which it is saved; `None` unless the file is an image that
+    /// was searched completely, and contains nothing that may be a key.
+    fn keyless_image(&self) -> Option<KeylessImage> {
+        let mut named =
+            self.command_lines.iter().flat_map(|it| references::in_command_line(it, &[]));
+        // The argument of a keyscript may be a passphrase.
+        let has_key = self.crypttabs.iter().any(|table| table.contains("keyscript"))
+            || !self.keys.is_empty()
+            || named.any(|it| matches!(it.source, Source::Literal(_)));
+        let plain = |texts: &[Zeroizing<String>]| texts.iter().map(|it| it.to_string()).collect();
+        (self.has_initramfs && self.fault.is_none() && !has_key).then(|| KeylessImage {
+            crypttabs: plain(&self.crypttabs),
+            command_lines: plain(&self.command_lines),
+        })
+    }
+
+    fn of_image(image: KeylessImage, version: Option<String>) -> Self {
+        let wrap = |texts: Vec<String>| texts.into_iter().map(Zeroizing::new).collect();
+        let (crypttabs, command_lines) = (wrap(image.crypttabs), wrap(image.command_lines));
+        Self { has_initramfs: true, crypttabs, command_lines, version, ..Self::default() }
+    }
+}
+
+/// Returns a text that changes whenever a file is written or replaced. It omits the inode number,
+/// which FAT does not keep across mounts.
+pub(super) fn version(path: &Path, about: &Metadata) -> String {
+    let times = [about.mtime(), about.mtime_nsec(), about.ctime(), about.ctime_nsec()];
+    format!("{} {} {times:?}", path.display(), about.len())
 }
 
 /// The results of searching files, which stay valid until a file or a known key changes.
 #[derive(Default)]
 pub(super) struct BootFileCache {
     known: KnownKeys,
-    /// The result for each file, with the file's size and times.
-    files: BTreeMap<PathBuf, ([i64; 5], Arc<BootFile>)>,
+    files: BTreeMap<PathBuf, Arc<BootFile>>,
 }
 
 impl BootFileCache {
@@ -96,28 +133,33 @@ impl BootFileCache {
         root: &Path,
         paths: Vec<PathBuf>,
         known: &KnownKeys,
+        memory: &Mutex<Memory>,
     ) -> Vec<(PathBuf, Arc<BootFile>)> {
         let mut earlier = std::mem::take(&mut self.files);
         if self.known != *known {
             earlier.clear();
             self.known = known.clone();
         }
-        let mut results = Vec::new();
+        let mut saved = memory.lock().images.clone();
+        let (mut results, mut images) = (Vec::new(), BTreeMap::new());
+        // A later agent may recognise more keys.
+        let inputs = (env!("CARGO_PKG_VERSION"), &known.paths, &known.versions);
         for path in paths {
             let actual = below(root, &path);
-            let stamp = actual.metadata().ok().map(|it| {
-                let bytes = i64::try_from(it.len()).unwrap_or(i64::MAX);
-                [bytes, it.mtime(), it.mtime_nsec(), it.ctime(), it.ctime_nsec()]
-            });
-            let (file, is_final) = match earlier.remove(&path) {
-                Some((then, file)) if Some(then) == stamp => (file, true),
-                _ => search_file(&actual, &path.to_string_lossy(), known),
+            let version = actual.metadata().ok().map(|about| version(&path, &about));
+            let name = label(&format!("{version:?} {inputs:?}"));
+            let file = match (earlier.remove(&path), saved.remove(&name)) {
+                (Some(file), _) if file.version == version => file,
+                (_, Some(image)) => Arc::new(BootFile::of_image(image, version)),
+                _ => Arc::new(search_file(&actual, &path.to_string_lossy(), known, version)),
             };
-            if let Some(stamp) = stamp.filter(|_| is_final) {
-                self.files.insert(path.clone(), (stamp, Arc::clone(&file)));
+            if file.version.is_some() {
+                images.extend(file.keyless_image().map(|image| (name, image)));
+                self.files.insert(path.clone(), Arc::clone(&file));
             }
             results.push((path, file));
         }
+        memory.lock().images = images;
         results
     }
 }
@@ -152,8 +194,8 @@ pub(super) fn list(root: &Path, top: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// Searches one file. Also returns false if another attempt may have a different result.
-fn search_file(actual: &Path, name: &str, known: &KnownKeys) -> (Arc<BootFile>, bool) {
+/// Searches one file, which has this [`version`].
+fn search_file(actual: &Path, name: &str, known: &KnownKeys, version: Option<String>) -> BootFile {
     let mut search = Search { known, found: BootFile::default(), small: Vec::new(), held: 0 };
     let error = File::open(actual).and_then(|file| search.read(file, name)).err();
     let Search { mut found, small, .. } = search;
@@ -163,7 +205,8 @@ fn search_file(actual: &Path, name: &str, known: &KnownKeys) -> (Arc<BootFile>, 
     let named: Vec<_> = small.into_iter().filter(|(name, _)| words.contains(&**name)).collect();
     found.keys.extend(named);
     found.fault = error.as_ref().map(ToString::to_string);
-    (Arc::new(found), error.is_none_or(|error| error.kind() == io::ErrorKind::InvalidData))
+    let is_final = error.is_none_or(|error| error.kind() == io::ErrorKind::InvalidData);
+    BootFile { version: version.filter(|_| is_final), ..found }
 }
 
 struct Search<'a> {

@@ -6,6 +6,7 @@
 use std::io::{self, BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
 
+use rustix::process::{Pid, setpriority_process};
 use zeroize::Zeroizing;
 
 /// The magic numbers of the kernel's compression formats, with the programs that decompress them.
@@ -18,6 +19,8 @@ const DECOMPRESSORS: [(&[u8], &str); 7] = [
     (b"BZh", "bzip2"),
     (b"\x89LZO", "lzop"),
 ];
+/// The highest nice value.
+const LOWEST_PRIORITY: i32 = 19;
 /// The start of a cpio header, with or without a checksum.
 const CPIO_MAGIC: &[u8] = b"07070";
 /// Size in bytes of a cpio header.
@@ -78,6 +81,10 @@ fn read_compressed(
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let not_started = |error| io::Error::other(format!("{program} cannot be started: {error}"));
     let mut child = command.spawn().map_err(not_started)?;
+    // The program has no input yet. The search is valid at any priority.
+    if let Err(error) = setpriority_process(Some(Pid::from_child(&child)), LOWEST_PRIORITY) {
+        tracing::debug!(%error, program, "the priority of a decompression can't be lowered");
+    }
     let pipes = child.stdin.take().zip(child.stdout.take());
     let (mut input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
     std::thread::scope(|scope| {

@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::{ProtectorId, VolumeKind};
 use holdfast_core::fs::private::read_secret;
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use super::boot_files::{self, BootFile, BootFileCache, KnownKeys, below};
+use super::memory::Memory;
 use super::references::{self, Reference, Source, Window};
 use super::tokens::has_tpm;
 use crate::dependencies::access;
@@ -37,6 +39,8 @@ pub(super) struct Candidate {
     pub(super) key: Secret,
     /// The description of where the key is stored.
     pub(super) place: String,
+    /// The version and the part of the file that the key is from; `None` if it is from no file.
+    pub(super) origin: Option<String>,
     pub(super) access: Access,
     /// The path of the volume for which a setting names the key, if any.
     pub(super) volume: Option<PathBuf>,
@@ -47,8 +51,9 @@ pub(super) struct Candidate {
 pub(super) struct Survey {
     /// The keys to test, the exposed ones first.
     pub(super) candidates: Vec<Candidate>,
-    /// The findings that need or allow no test, by the path of their volume.
-    pub(super) findings: BTreeMap<PathBuf, Vec<Finding>>,
+    /// The findings that need or allow no test, each with the access to its key, by the path of
+    /// their volume.
+    pub(super) findings: BTreeMap<PathBuf, Vec<(Finding, Access)>>,
 }
 
 /// The fields of one of the agent's credentials that determine who can decrypt it.
@@ -77,6 +82,7 @@ impl Survey {
         options: &Luks2Options,
         volumes: &[Volume],
         cache: &mut BootFileCache,
+        memory: &Mutex<Memory>,
     ) -> io::Result<Self> {
         let mut surveyor = Surveyor {
             options,
@@ -91,12 +97,14 @@ impl Survey {
         named.extend(in_command_line(&command_line, volumes));
         let mut missing = Vec::new();
         for reference in &named {
-            if let Err(error) = surveyor.follow(reference, "the kernel command line") {
+            if let Err(error) =
+                surveyor.follow(reference, "the kernel command line", Access::Exposed)
+            {
                 missing.push((reference, error));
             }
         }
         surveyor.add_unnamed_key_files()?;
-        let in_images = surveyor.search_boot_partitions(cache, &named)?;
+        let in_images = surveyor.search_boot_partitions(cache, memory, &named)?;
         for (reference, error) in missing {
             // A key file that the initramfs uses need not exist in the running system.
             if !matches!(&reference.source, Source::File(file) if in_images.contains(file)) {
@@ -117,8 +125,12 @@ impl Survey {
 
 impl Surveyor<'_> {
     fn note(&mut self, volume: Option<&PathBuf>, finding: Finding) {
+        self.note_key(volume, finding, Access::Unknown);
+    }
+
+    fn note_key(&mut self, volume: Option<&PathBuf>, finding: Finding, access: Access) {
         if let Some(volume) = volume {
-            self.survey.findings.entry(volume.clone()).or_default().push(finding);
+            self.survey.findings.entry(volume.clone()).or_default().push((finding, access));
         }
     }
 
@@ -135,19 +147,28 @@ impl Surveyor<'_> {
         self.note(reference.volume.as_ref(), Finding::unexamined(None, text));
     }
 
-    fn add(&mut self, key: &[u8], place: &str, access: Access, volume: Option<&PathBuf>) {
+    fn add(
+        &mut self,
+        key: &[u8],
+        (place, origin): (&str, Option<String>),
+        access: Access,
+        volume: Option<&PathBuf>,
+    ) {
         // A thief can type a passphrase that is stored with a line ending.
         let typed = without_line_end(key).filter(|_| access != Access::Protected);
         // The empty passphrase has a test of its own.
-        for key in [key].into_iter().chain(typed).filter(|key| !key.is_empty()) {
+        for (form, key) in [key].into_iter().chain(typed).filter(|key| !key.is_empty()).enumerate()
+        {
+            let origin = origin.as_ref().map(|origin| format!("{origin} {form}"));
             let (key, place, volume) =
                 (Secret::new(key.to_vec()), place.to_owned(), volume.cloned());
-            self.survey.candidates.push(Candidate { key, place, access, volume });
+            self.survey.candidates.push(Candidate { key, place, origin, access, volume });
         }
     }
 
-    /// Adds the key that a setting names. `origin` describes the file that contains the setting.
-    fn follow(&mut self, reference: &Reference, origin: &str) -> io::Result<()> {
+    /// Adds the key that a setting names. `origin` describes the file that contains the setting,
+    /// and `access` who can read that file.
+    fn follow(&mut self, reference: &Reference, origin: &str, access: Access) -> io::Result<()> {
         let (volume, window) = (reference.volume.as_ref(), reference.window);
         self.windows.insert(window);
         match &reference.source {
@@ -159,7 +180,7 @@ impl Surveyor<'_> {
             Source::Device(name) => {
                 let Some(device) = self.places.device(name)? else { return Ok(()) };
                 let key = read_key(&device.path, window)?;
-                self.add(key.expose_secret(), name, device.access, volume);
+                self.add(key.expose_secret(), (name, None), device.access, volume);
             }
             Source::FileOnDevice { device: name, file } => {
                 let Some(device) = self.places.device(name)? else { return Ok(()) };
@@ -173,15 +194,15 @@ impl Surveyor<'_> {
             Source::Derived(mapping) => {
                 let device = self.places.device(&format!("/dev/mapper/{mapping}"))?;
                 let key = format!("the volume {mapping}, from which its key is derived");
-                self.note_untested(volume, &key, device.map_or(Access::Unknown, |it| it.access));
+                // The key is derived at each boot, so it leaves no trace on a disk.
+                let access = device.map_or(Access::Unknown, |it| it.access.max(Access::Exposed));
+                self.note_untested(volume, &key, access);
             }
             Source::Script(script) => {
-                let text = format!(
-                    "its key comes from the keyscript {script}, which the agent cannot examine: replace the keyscript with a supported unlock method"
-                );
-                self.note(volume, Finding::unexamined(None, text));
+                let what = format!("the agent cannot examine the keyscript {script}");
+                self.note(volume, Finding::acceptable(None, &what, format!("keyscript:{script}")));
             }
-            Source::Literal(key) => self.add(key.expose_secret(), origin, Access::Exposed, volume),
+            Source::Literal(key) => self.add(key.expose_secret(), (origin, None), access, volume),
             Source::GrubFile => {
                 let text = format!(
                     "{origin} gives cryptomount a key file, which the agent cannot locate: remove that option and the key's slot (cryptsetup luksKillSlot)"
@@ -199,7 +220,7 @@ impl Surveyor<'_> {
             Access::Unknown => {
                 Finding::unexamined(None, format!("the agent cannot tell who can read {key}"))
             }
-            Access::Exposed => {
+            Access::PlainDisk | Access::Exposed => {
                 let remedy = "remove the key's slot and setting, or detach the medium";
                 Finding::exposed(
                     None,
@@ -207,7 +228,7 @@ impl Surveyor<'_> {
                 )
             }
         };
-        self.note(volume, finding);
+        self.note_key(volume, finding, access);
     }
 
     /// Returns the path without symbolic links, as the mount table would list it.
@@ -223,7 +244,7 @@ impl Surveyor<'_> {
         volume: Option<&PathBuf>,
     ) -> io::Result<()> {
         let resolved = self.resolve(file)?;
-        let (key, whole) = access(&below(&self.options.root, &resolved), move |path| {
+        let (key, whole, about) = access(&below(&self.options.root, &resolved), move |path| {
             // Opening a FIFO would block, and a socket yields whatever its program decides.
             let about = path.metadata()?;
             if !about.is_file() {
@@ -231,13 +252,16 @@ impl Surveyor<'_> {
             }
             let is_small = about.len() <= MAX_UNLOCK_SECRET_BYTES as u64;
             let whole = is_small.then(|| read_key(path, Window::default())).transpose()?;
-            Ok((read_key(path, window)?, whole))
+            Ok((read_key(path, window)?, whole, about))
         })?;
         for content in whole.iter().chain([&key]) {
             self.known.add_content(content.expose_secret());
         }
         let access = self.places.of_file(&resolved);
-        self.add(key.expose_secret(), &resolved.to_string_lossy(), access, volume);
+        let version = boot_files::version(&resolved, &about);
+        let origin = Some(format!("{version} {window:?}"));
+        self.known.versions.extend(origin.clone());
+        self.add(key.expose_secret(), (&resolved.to_string_lossy(), origin), access, volume);
         Ok(())
     }
 
@@ -262,6 +286,7 @@ impl Surveyor<'_> {
     fn search_boot_partitions(
         &mut self,
         cache: &mut BootFileCache,
+        memory: &Mutex<Memory>,
         named: &[Reference],
     ) -> io::Result<BTreeSet<PathBuf>> {
         let (mut paths, mut gaps) = (Vec::new(), self.unmounted_boot_partitions()?);
@@ -274,7 +299,7 @@ impl Surveyor<'_> {
             }
         }
         paths.retain(|path| self.places.of_file(path) != Access::Protected);
-        let files = cache.search(&self.options.root, paths, &self.known);
+        let files = cache.search(&self.options.root, paths, &self.known, memory);
         for (path, file) in &files {
             self.add_boot_file(path, file);
             let fault = file.fault.as_ref();
@@ -324,15 +349,19 @@ impl Surveyor<'_> {
             self.windows.insert(reference.window);
             // A key file is either among the image's files, or is examined where it is stored.
             if !matches!(reference.source, Source::File(_))
-                && let Err(error) = self.follow(&reference, &shown)
+                && let Err(error) =
+                    self.follow(&reference, &shown, self.places.of_file(path).min(Access::Exposed))
             {
                 self.note_unreadable(&reference, &error);
             }
         }
-        for (name, content) in &file.keys {
+        // An image can have several files of one name.
+        for (position, (name, content)) in file.keys.iter().enumerate() {
             let place = if *name == shown { name.clone() } else { format!("{shown} ({name})") };
             for window in self.windows.clone() {
-                self.add(window.apply(content), &place, self.places.of_file(path), None);
+                let origin =
+                    file.version.as_ref().map(|it| format!("{it} {position} {name} {window:?}"));
+                self.add(window.apply(content), (&place, origin), self.places.of_file(path), None);
             }
         }
     }
@@ -340,7 +369,7 @@ impl Surveyor<'_> {
     /// Returns true if a thief can run programs in the installed system, for which the TPM
     /// releases its keys.
     fn is_tpm_exposed(&self) -> bool {
-        has_tpm(&self.options.kernel.sys) && self.places.of_file(Path::new("/")) == Access::Exposed
+        has_tpm(&self.options.kernel.sys) && self.places.of_file(Path::new("/")).is_exposed()
     }
 
     fn examine_tpm_chain(&mut self, volume: &Volume) {
@@ -365,7 +394,7 @@ impl Surveyor<'_> {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 file => file?,
             };
-            if self.places.of_file(&file) != Access::Exposed {
+            if !self.places.of_file(&file).is_exposed() {
                 continue;
             }
             let content = access(&below(&self.options.root, &file), |it| std::fs::read(it))?;
@@ -374,17 +403,21 @@ impl Surveyor<'_> {
             let opens = purpose == "given" || volume.key_status(credential.key).is_some();
             let is_decryptable =
                 match (credential.sealed_with.as_str(), self.resolve(HOST_KEY.as_ref())) {
-                    ("host", Ok(host_key)) => self.places.of_file(&host_key) == Access::Exposed,
+                    ("host", Ok(host_key)) => self.places.of_file(&host_key).is_exposed(),
                     ("host", Err(error)) if error.kind() == io::ErrorKind::NotFound => false,
                     ("host", Err(error)) => return Err(error),
                     _ => self.is_tpm_exposed(),
                 };
             if opens && is_decryptable {
                 let text = format!(
-                    "anyone who has the device can decrypt the agent's key in {}: protect the system volume, or set keys.seal_with = \"never\" and delete the file",
+                    "anyone who has the device can decrypt the agent's key in {}: protect the system volume, or set keys.seal_with = \"never\", delete the file and remove its slot",
                     file.display()
                 );
-                self.note(Some(&volume.path), Finding::exposed(None, text));
+                let is_its =
+                    |it: &&Protector| it.own.is_some_and(|(key, _)| key.id == credential.key);
+                let slot = volume.protectors.iter().find(is_its).and_then(|it| it.slot);
+                let access = slot.map_or(Access::Exposed, |_| self.places.of_file(&file));
+                self.note_key(Some(&volume.path), Finding::exposed(slot, text), access);
             }
         }
         Ok(())

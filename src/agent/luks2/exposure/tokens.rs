@@ -95,10 +95,9 @@ fn apply(volume: &mut Volume, slot: u8, requirement: &Requirement) {
             return volume.add_finding(Finding::exposed(Some(slot), text));
         }
         Requirement::Unknown(why) => {
-            let text = format!(
-                "the agent cannot examine key slot {slot}, because {why}: remove the binding (clevis luks unbind)"
-            );
-            return volume.add_finding(Finding::unexamined(Some(slot), text));
+            let what = format!("the agent cannot examine key slot {slot}, because {why}");
+            let name = "token:clevis".to_owned();
+            return volume.add_finding(Finding::acceptable(Some(slot), &what, name));
         }
         Requirement::Tpm => ProtectorType::Tpm,
         Requirement::Network => ProtectorType::Network,

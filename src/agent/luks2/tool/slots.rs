@@ -6,8 +6,9 @@ use std::path::Path;
 use holdfast_core::domain::RecoveryKey;
 use zeroize::Zeroizing;
 
-use super::{Cryptsetup, NO_TOKEN, NewSlot, PBKDF_HASH, add, token_args, words};
+use super::{Cryptsetup, NO_TOKEN, NewSlot, PBKDF_HASH, add, check_exit_code, token_args, words};
 use crate::VolumeError;
+use crate::luks2::run::{self, Call};
 use crate::volume::UnlockSecret;
 
 impl Cryptsetup {
@@ -82,17 +83,28 @@ impl Cryptsetup {
         self.call_checked("add a key", path, args, &input).await.map(drop)
     }
 
-    /// Tests the empty passphrase against a slot. It is passed as an empty line, because cryptsetup
-    /// refuses an empty key file on standard input.
-    pub(in crate::luks2) async fn test_empty_passphrase(
+    /// Tests a key, which may be empty, against a slot at a low priority.
+    pub(in crate::luks2) async fn examine_slot(
         &self,
         path: &Path,
         slot: u8,
+        key: &[u8],
     ) -> Result<(), VolumeError> {
-        let mut args = words(["open", "-q", "--test-passphrase", "--disable-external-tokens"]);
+        let mut args = words(["-n", &self.options.examination_niceness.to_string()]);
+        args.push(self.options.program.clone().into());
+        args.extend(words(["open", "-q", "--test-passphrase", "--disable-external-tokens"]));
+        // cryptsetup refuses an empty key file on standard input, but accepts an empty line.
+        let input = if key.is_empty() { b"\n" } else { key };
+        if !key.is_empty() {
+            args.extend(words(["--key-file", "-"]));
+        }
         args.extend(words(["--token-type", NO_TOKEN, "--key-slot", &slot.to_string()]));
         args.push(path.into());
-        self.call_checked("try the empty passphrase", path, args, b"\n").await.map(drop)
+        let (what, deadline) = ("try a key", self.options.deadline);
+        let (program, directory) = (Path::new("nice"), Path::new("/"));
+        let call = Call { program, args: &args, input, file: None, directory, deadline };
+        let answer = run::run(&call).await.map_err(|error| self.failed(what, deadline, error))?;
+        check_exit_code(what, path, &answer)
     }
 
     /// Removes a slot, provided that `key` unlocks another one.

@@ -14,13 +14,16 @@ const PCR_COUNT: u32 = 24;
 /// Maximum size of a sealed object, in bytes.
 const MAX_OBJECT_BYTES: usize = 2048;
 /// The fields of systemd's token whose effect on the policy is known.
-const KNOWN_FIELDS: [&str; 12] = [
+const KNOWN_FIELDS: [&str; 15] = [
     "tpm2-blob",
     "tpm2-pcr-bank",
     "tpm2-pcrs",
     "tpm2-pin",
     POLICY_FIELD,
     "tpm2-primary-alg",
+    "tpm2_argon2id_iterations",
+    "tpm2_argon2id_lanes",
+    "tpm2_argon2id_memcost",
     "tpm2_pcrlock",
     "tpm2_pcrlock_nv",
     "tpm2_pubkey",
@@ -59,6 +62,8 @@ pub(super) struct Enrolment {
     /// The digest of the policy that the TPM enforces; `None` if it has parts, such as pcrlock, that
     /// the agent cannot compute.
     pub(super) policy: Option<Vec<u8>>,
+    /// True if the token has a field that may add to the policy, so that only a match is evidence.
+    pub(super) has_unknown_field: bool,
     pub(super) parent: Parent,
 }
 
@@ -119,12 +124,12 @@ fn systemd(fields: &Map<String, Value>, has_pin: bool) -> Option<Enrolment> {
         }
         None => derived(text("tpm2-primary-alg").unwrap_or("ecc"), bytes("tpm2-blob")?)?,
     };
-    let is_computable = fields.get("tpm2_pcrlock") != Some(&Value::Bool(true))
-        && fields.keys().all(|name| KNOWN_FIELDS.contains(&name.as_str()));
+    let is_computable = fields.get("tpm2_pcrlock") != Some(&Value::Bool(true));
     Some(Enrolment {
         binding: Binding { pcrs: pcrs("tpm2-pcrs")?, signed, has_pin },
         bank: bank(text("tpm2-pcr-bank"))?,
         policy: if is_computable { Some(hex::decode(text(POLICY_FIELD)?).ok()?) } else { None },
+        has_unknown_field: fields.keys().any(|name| !KNOWN_FIELDS.contains(&name.as_str())),
         parent,
     })
 }
@@ -143,6 +148,7 @@ fn clevis(fields: &Map<String, Value>) -> Option<Enrolment> {
         bank: bank(text("pcr_bank"))?,
         // Without PCRs there is no policy, which equals the initial digest of a policy session.
         policy: Some(if policy.is_empty() { vec![0; 32] } else { policy }),
+        has_unknown_field: false,
         parent: derived(text("key")?, [bytes("jwk_priv")?, public].concat())?,
     })
 }

@@ -48,7 +48,8 @@ impl TpmSlot {
             Health::Working => return None,
             Health::Untested(why) => {
                 let why = why.clone();
-                return Some(ProtectorType::UntestedTpm { has_pin, by_snapd: false, why });
+                let name = if self.is_clevis { "token:clevis" } else { "token:systemd-tpm2" };
+                return Some(ProtectorType::UntestedTpm { has_pin, by_snapd: false, name, why });
             }
             Health::Stale { is_other_tpm: true, .. } => "the TPM was cleared or replaced",
             Health::Stale { .. } => "its PCRs have changed, as after a Secure Boot update",

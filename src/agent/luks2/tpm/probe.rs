@@ -79,7 +79,8 @@ impl Probe {
             Some(policy) => Some(policies(enrolment, &values)?.iter().any(|it| it == &policy[..])),
             None => None,
         };
-        let is_stable = binding.pcrs & !STABLE_PCRS == 0 && policy.is_some();
+        let matches = matches.filter(|matches| *matches || !enrolment.has_unknown_field);
+        let is_stable = binding.pcrs & !STABLE_PCRS == 0 && matches.is_some();
         let has_changed = is_stable && matches == Some(false);
         if has_changed || !self.is_own(&mut tpm, &enrolment.parent)? {
             let boot_state =

@@ -237,6 +237,8 @@ impl VolumeProvider for World {
             key_bits: None,
             protectors: own.chain(incomplete).chain(inner.passphrase.then_some(other)).collect(),
             findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
             slots: Slots::default(),
         })
     }

@@ -119,6 +119,8 @@ pub enum AuditAction {
     RotationOrder,
     /// A device was ordered to replace its stale TPM enrolments.
     TpmOrder,
+    /// An administrator dismissed findings of a device.
+    FindingsDismiss,
     /// The compliance policy was set.
     CompliancePolicy,
     /// An exemption from the compliance policy was requested.
@@ -185,7 +187,7 @@ pub enum AuditAction {
 }
 
 impl AuditAction {
-    pub const ALL: [Self; 85] = [
+    pub const ALL: [Self; 86] = [
         Self::Bootstrap,
         Self::Escrow,
         Self::Find,
@@ -240,6 +242,7 @@ impl AuditAction {
         Self::ChangeDue,
         Self::RotationOrder,
         Self::TpmOrder,
+        Self::FindingsDismiss,
         Self::CompliancePolicy,
         Self::ExemptionRequest,
         Self::ExemptionGrant,
@@ -331,6 +334,7 @@ impl AuditAction {
             Self::ChangeDue => "change-due",
             Self::RotationOrder => "rotation-order",
             Self::TpmOrder => "tpm-order",
+            Self::FindingsDismiss => "findings-dismiss",
             Self::CompliancePolicy => "compliance-policy",
             Self::ExemptionRequest => "exemption-request",
             Self::ExemptionGrant => "exemption-grant",

@@ -56,15 +56,18 @@ const REASONS: [(Effect, &str); ReasonCodes::COUNT as usize] = [
     (Effect::DeviceUnknown, "several running machines act as the device"),
     (Effect::VolumeUnknown, "another device has reported a volume since this device did"),
     (Effect::Violation, "only a recovery key unlocks a volume"),
+    (Effect::Violation, "another machine has the same volume key, as after cloning an image"),
+    (Effect::Notice, "a finding can no longer be seen, and was neither repaired nor dismissed"),
+    (Effect::Notice, "an unlock method was accepted by the policy and not examined"),
 ];
 
 /// A set of reason codes, which explain a compliance status.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ReasonCodes(u32);
+pub struct ReasonCodes(u64);
 
 impl ReasonCodes {
     /// Number of reason codes.
-    pub const COUNT: u32 = 31;
+    pub const COUNT: u32 = 34;
     /// The escrowed key is not on its volume.
     pub const KEY_LOST: u32 = 17;
     /// A key that unlocks a volume can be read from the device.
@@ -93,13 +96,39 @@ impl ReasonCodes {
     pub const MOVED: u32 = 29;
     /// An encrypted volume has no regular unlock method.
     pub const RECOVERY_ONLY: u32 = 30;
+    /// Another machine has the volume key of the system volume.
+    pub const SHARED_VOLUME_KEY: u32 = 31;
+    /// A finding is neither visible nor repaired.
+    pub const REMEMBERED: u32 = 32;
+    /// The policy accepts an unlock method that was not examined.
+    pub const METHOD_ACCEPTED: u32 = 33;
+    /// The codes that only an exemption excuses which was given after their cause was reported.
+    pub const FINDINGS: Self = Self(
+        1 << Self::EXPOSED_KEY
+            | 1 << Self::KNOWN_PASSWORD
+            | 1 << Self::METHOD_UNEXAMINED
+            | 1 << Self::SHARED_VOLUME_KEY,
+    );
 
     pub(super) fn add(&mut self, code: u32, applies: bool) {
-        self.0 |= u32::from(applies) << code;
+        self.0 |= u64::from(applies) << code;
     }
 
     pub(super) const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
+    }
+
+    pub(super) const fn within(self, other: Self) -> Self {
+        Self(self.0 & other.0)
+    }
+
+    pub(super) const fn without(self, other: Self) -> Self {
+        Self(self.0 & !other.0)
+    }
+
+    /// Returns true if an administrator can dismiss one of the reasons.
+    pub const fn has_dismissible(self) -> bool {
+        self.contains(Self::SHARED_VOLUME_KEY) || self.contains(Self::REMEMBERED)
     }
 
     pub const fn is_empty(self) -> bool {
@@ -112,7 +141,7 @@ impl ReasonCodes {
 
     /// Returns the codes in the set, in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u32> {
-        let end = u32::BITS - self.0.leading_zeros();
+        let end = u64::BITS - self.0.leading_zeros();
         (0..end).filter(move |code| self.contains(*code))
     }
 
@@ -136,6 +165,14 @@ impl ReasonCodes {
     pub fn remedies(self) -> impl Iterator<Item = &'static str> {
         let is_keyless = self.contains(Self::KEY_LOST) || self.contains(Self::NO_KEY);
         let remedies = [
+            (
+                self.contains(Self::SHARED_VOLUME_KEY),
+                "The image and its passphrase open every clone, so re-encrypt the system volume with cryptsetup reencrypt. If one disk was only moved between two machines, dismiss the finding.",
+            ),
+            (
+                self.contains(Self::REMEMBERED),
+                "Repair the finding on the device. If its volume or its key has been destroyed, dismiss the finding.",
+            ),
             (
                 is_keyless,
                 "The help desk cannot unlock a volume without a recovery key. The status of the agent on the device names the volume and what the agent needs to add a key.",

@@ -97,6 +97,7 @@ fn of_keys() -> Vec<(&'static str, String)> {
             "Device records that are merged into one, including that one",
             MAX_MERGED_DEVICES.to_string(),
         ),
+        ("Findings reported per volume", MAX_VOLUME_FINDINGS.to_string()),
         ("Recovery passwords reported per volume", MAX_VOLUME_RECOVERY_KEYS.to_string()),
         (
             "Audit records per device, and refusals per enrolment token, per day and server",

@@ -49,6 +49,8 @@ pub(super) fn volume(n: u8) -> v1::VolumeCompliance {
         unlock_methods: (1..=11).collect(),
         recovery_keys_complete: true,
         stale_tpm_digest: 0,
+        findings: Vec::new(),
+        volume_key_hash: 0,
         failure: Some(v1::VolumeFailure {
             code: u32::MAX,
             text: "f".repeat(limits::MAX_NAME_BYTES),

@@ -63,6 +63,7 @@ pub(super) fn action(name: &str) -> String {
         Ok(AuditAction::ChangeApprove) => "Approve change",
         Ok(AuditAction::ChangeCancel) => "Discard change",
         Ok(AuditAction::TpmOrder) => "Order TPM enrolment",
+        Ok(AuditAction::FindingsDismiss) => "Dismiss findings",
         Ok(AuditAction::CompliancePolicy) => "Change policy",
         Ok(AuditAction::ExemptionRequest) => "Request exemption",
         Ok(AuditAction::ExemptionGrant) => "Approve exemption",

@@ -25,8 +25,11 @@ const CIPHERS: &[(&str, &str)] = &[
     ("xts-aes-256", "XTS-AES 256"),
 ];
 
+/// The key of the one rule whose value is a list.
+const ACCEPTED: &str = "accept_unexamined";
+
 /// The field of each rule. Its name is the rule's key in the policy file.
-pub(super) const FIELDS: [Field; 14] = [
+pub(super) const FIELDS: [Field; 15] = [
     Field::select("encrypt_operating_system", "Encrypt the system drive", REQUIREMENT),
     Field::select("encrypt_fixed_data", "Encrypt fixed data drives", REQUIREMENT),
     Field::select("encrypt_removable_data", "Encrypt removable drives", REQUIREMENT),
@@ -34,6 +37,8 @@ pub(super) const FIELDS: [Field; 14] = [
     Field::select("tpm", "TPM for the system drive", TPM),
     Field::select("password", "Password on data drives", REQUIREMENT),
     Field::select("auto_unlock", "Automatic unlocking of data drives", REQUIREMENT),
+    Field::new(Control::Text, ACCEPTED, "Accepted unexamined unlock methods")
+        .hint("Names from the findings of Linux devices, such as token:grub-tpm2, with spaces between them."),
     Field::new(Control::Number, "grace_days", "Grace period in days")
         .hint("0 to 365, counted from a device's first contact."),
     Field::new(Control::Number, "report_minutes", "Minutes between reports").hint("5 to 1,440."),
@@ -71,6 +76,10 @@ pub(super) fn form_values(rules: &Rules) -> Result<Params, FieldError> {
     let table = toml::Table::try_from(rules).map_err(invalid_policy)?;
     Ok(table.iter().fold(Params::default(), |values, (key, value)| match value.as_str() {
         Some(word) => values.with(key, word),
+        None if key == ACCEPTED => {
+            let names: Vec<_> = rules.accept_unexamined.iter().flatten().cloned().collect();
+            values.with(key, names.join(" "))
+        }
         None => values.with(key, value),
     }))
 }
@@ -112,6 +121,7 @@ pub(super) fn differences(old: &str, new: &str) -> Result<Table, FieldError> {
 fn submitted_value(field: &Field, form: &Params) -> Result<Option<Value>, FieldError> {
     Ok(match form.get(field.name) {
         "" => None,
+        names if field.name == ACCEPTED => Some(names.split_whitespace().collect()),
         _ if field.options.is_empty() => {
             // Every rule's range ends below the type's maximum, so the range is what gets reported.
             let number = u16::try_from(form.number::<u64>(field.name)?).unwrap_or(u16::MAX);
@@ -182,7 +192,8 @@ mod tests {
         assert_eq!(keys, FIELDS.map(|field| field.name).into());
         for field in FIELDS {
             let choices = field.options.iter().map(|(value, _)| *value);
-            for value in choices.chain(field.options.is_empty().then_some("7")) {
+            let typed = if field.name == ACCEPTED { "keyscript:/a token:b" } else { "7" };
+            for value in choices.chain(field.options.is_empty().then_some(typed)) {
                 let text = edited("", None, &[(field.name, value)].into()).unwrap();
                 let rules = CompliancePolicy::parse(&text).unwrap().section(None);
                 assert_eq!(form_values(&rules).unwrap().get(field.name), value);

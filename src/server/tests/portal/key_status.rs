@@ -24,6 +24,8 @@ async fn help_desk_and_user_are_told_that_a_key_is_not_on_its_volume() {
         recovery_keys: [ProtectorId::from_bytes([9; 16])].into(),
         recovery_keys_complete: true,
         stale_tpm_digest: 0,
+        findings: Vec::new(),
+        volume_key_hash: 0,
         failure: None,
         verified_key: None,
     };

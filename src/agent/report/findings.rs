@@ -1,0 +1,73 @@
+//! The findings of a volume as the servers get them: each with an id, by which an exemption or a
+//! dismissal applies to that finding and to no later one.
+
+use holdfast_core::domain::limits::MAX_VOLUME_FINDINGS;
+use holdfast_proto::v1;
+
+use crate::volume::{Finding, FindingKind, Protector, ProtectorType, Volume, short_hash};
+
+/// Returns the unlock method under which a finding is reported.
+pub(super) const fn method(kind: FindingKind) -> v1::UnlockMethod {
+    match kind {
+        FindingKind::ExposedKey => v1::UnlockMethod::ExposedKey,
+        FindingKind::EmptyPassphrase | FindingKind::InstallerPassphrase => {
+            v1::UnlockMethod::KnownPassword
+        }
+        FindingKind::Unexamined => v1::UnlockMethod::Other,
+    }
+}
+
+/// Returns the findings of a volume, including its untested TPM enrolments.
+pub(crate) fn reported_findings(volume: &Volume) -> Vec<v1::Finding> {
+    let mut all: Vec<_> = volume.findings.iter().map(|it| encode(volume, it)).collect();
+    for protector in volume.protectors.iter().filter(|one| !volume.has_finding_for(one.slot)) {
+        if let ProtectorType::UntestedTpm { has_pin, name, .. } = protector.kind {
+            let method = if has_pin { v1::UnlockMethod::TpmPin } else { v1::UnlockMethod::Tpm };
+            let finding = Finding::acceptable(protector.slot, "", name.to_owned());
+            all.push(v1::Finding { method: method.into(), ..encode(volume, &finding) });
+        }
+    }
+    if all.len() <= MAX_VOLUME_FINDINGS {
+        return all;
+    }
+    // None may be dropped, so they are combined into one of each kind that nothing accepts.
+    let ids: Vec<u8> = all.iter().flat_map(|finding| finding.id.to_be_bytes()).collect();
+    all.dedup_by_key(|finding| finding.method);
+    all.truncate(MAX_VOLUME_FINDINGS);
+    let id = short_hash(&[&ids]);
+    all.iter().map(|it| v1::Finding { id, method: it.method, ..Default::default() }).collect()
+}
+
+fn encode(volume: &Volume, finding: &Finding) -> v1::Finding {
+    let slot = volume.protectors.iter().find(|one| one.slot.is_some() && one.slot == finding.slot);
+    let identity = slot.and_then(|slot| slot.identity.as_ref());
+    let subject = identity.map_or(finding.text.as_bytes(), |it| it.as_bytes());
+    // A token such as grub-tpm2 must be able to meet the policy's rule for the TPM.
+    let names_tpm =
+        |one: &Protector| matches!(&one.kind, ProtectorType::Other(it) if it.contains("tpm"));
+    let is_tpm = finding.kind == FindingKind::Unexamined && slot.is_some_and(names_tpm);
+    v1::Finding {
+        id: short_hash(&[&[finding.kind as u8], subject]),
+        method: if is_tpm { v1::UnlockMethod::Tpm } else { method(finding.kind) }.into(),
+        name: super::truncate_name(&finding.name),
+        remembered: finding.is_remembered,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volume::VolumeState;
+
+    #[test]
+    fn more_than_eight_findings_are_combined_and_cannot_be_accepted() {
+        let mut volume = Volume::bare("/dev/vdb".as_ref(), None, VolumeState::Locked);
+        for number in 0..MAX_VOLUME_FINDINGS {
+            volume.add_finding(Finding::acceptable(None, "", format!("token:{number}")));
+        }
+        assert_eq!(reported_findings(&volume).len(), 8);
+        volume.add_finding(Finding::exposed(None, String::new()));
+        let combined = reported_findings(&volume);
+        assert!(combined.len() == 2 && combined.iter().all(|it| it.name.is_empty()));
+    }
+}
