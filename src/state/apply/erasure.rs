@@ -43,11 +43,16 @@ impl<S: Store> Batch<'_, S> {
             return Err(Rejection::LoginInUse(login.clone()).into());
         }
         let stored = erasures_from(&self.txn)?;
-        // Erasures finish in order, so if the oldest has not finished, none has.
-        let displaced = stored.first().filter(|_| stored.len() >= limits::MAX_ERASURES);
-        if displaced.is_some_and(|oldest| oldest.stage != ErasureStage::Finished) {
-            return Err(Rejection::TooManyErasures(stored.len()).into());
+        // Pending erasures count too, so that none is discarded for lack of room after its wait.
+        let mut pending = self.pending_changes()?;
+        pending.retain(|one| matches!(&one.command.body, CommandBody::EraseUser(other) if other.person != erase.person));
+        let open =
+            pending.len() + stored.iter().filter(|one| one.stage != ErasureStage::Finished).count();
+        if open >= limits::MAX_ERASURES {
+            return Err(Rejection::TooManyErasures(open).into());
         }
+        // Erasures finish in order, so the oldest of a full list has finished.
+        let displaced = stored.first().filter(|_| stored.len() >= limits::MAX_ERASURES);
         if let Some(approver) = context.approver {
             self.check_not_subject(approver, &erase.person)?;
         }

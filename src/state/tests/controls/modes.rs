@@ -319,3 +319,16 @@ fn denying_a_stolen_certificate_cancels_its_deletions() {
     rig.accept(node(1), CommandBody::Retention(RetentionStep::AdvanceDeletion(device(1))));
     assert_eq!(rig.last_audit().action, AuditAction::DeletionCancel);
 }
+
+#[test]
+fn every_accepted_erasure_has_room_after_its_waiting_time() {
+    let mut rig = Rig::ready();
+    for n in 0..limits::MAX_ERASURES {
+        held(&mut rig, ROOT, erase(&format!("leaver{n}"), &[]));
+    }
+    let refused = rig.refuse(operator(ROOT), erase("eve", &[]));
+    assert_eq!(refused, Rejection::TooManyErasures(limits::MAX_ERASURES));
+    rig.now += 7 * DAY_MS;
+    rig.accept(node(1), ApplyDueChanges);
+    assert_eq!(query::erasures(rig.store()).unwrap().len(), limits::MAX_ERASURES);
+}
