@@ -123,7 +123,7 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
         | StateCommand::LiftHold(args) => args,
     };
     let client = context.connection.client()?;
-    let id = device.id(&client).await?;
+    let id = device.id_to_mark(context, &client).await?;
     let (changed, change) = match command {
         StateCommand::Retire(_) => (client.retire_device(id, reason).await, Change::Retired),
         StateCommand::MarkLost(_) => (client.mark_device_lost(id, reason).await, Change::Lost),

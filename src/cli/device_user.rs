@@ -49,7 +49,7 @@ pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> Comman
     let assigned = matches!(command, DeviceUserCommand::Add(_));
     match command {
         DeviceUserCommand::Add(args) | DeviceUserCommand::Remove(args) => {
-            let device = args.device.id(&client).await?;
+            let device = args.device.id_to_mark(context, &client).await?;
             let mut replaced_changes = Vec::new();
             let changed = match assigned {
                 true => client.assign_user(device, &args.user).await?,

@@ -42,14 +42,34 @@ impl NamedDevice {
         Ok(self.resolve(client, v1::NamePurpose::Change).await?.0)
     }
 
-    /// Returns the id of the device for a command that only reads. Unless a host name matches one
-    /// device alone, the matches are described on standard error.
+    /// Returns the id of the device for a command that only reads.
     pub(crate) async fn id_to_read(
         &self,
         context: &Context,
         client: &Client,
     ) -> Result<DeviceId, CliError> {
-        let (id, found) = self.resolve(client, v1::NamePurpose::Read).await?;
+        self.id_with_matches(context, client, v1::NamePurpose::Read).await
+    }
+
+    /// Like [`Self::id`], for a mark or a change of users. The caller sees the retired records
+    /// that the name has not selected, because one of them may be the intended machine.
+    pub(crate) async fn id_to_mark(
+        &self,
+        context: &Context,
+        client: &Client,
+    ) -> Result<DeviceId, CliError> {
+        self.id_with_matches(context, client, v1::NamePurpose::Change).await
+    }
+
+    /// Returns the id of the device. Unless a host name matches one device alone, the matches are
+    /// described on standard error.
+    async fn id_with_matches(
+        &self,
+        context: &Context,
+        client: &Client,
+        purpose: v1::NamePurpose,
+    ) -> Result<DeviceId, CliError> {
+        let (id, found) = self.resolve(client, purpose).await?;
         if found.len() > 1 || found.iter().any(|one| one.matched_by() != v1::MatchKind::HostName) {
             context.printer.progress(describe(&found));
         }

@@ -51,7 +51,7 @@ AdminService/ListGroups               H A R U X . . . .
 AdminService/ListHostNameMatches      . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
 AdminService/RemoveDeviceFromGroup    . . . . X . . . .
-AdminService/ResolveDevice            H A R . X . . . .
+AdminService/ResolveDevice            H A R U X . . . .
 AdminService/RevokeRole               . . . . X . . . .
 AdminService/UnlockLogin              . . . . X . . . .
 AuditService/GetHead                  . . . U . . . . .

@@ -66,7 +66,8 @@ async fn search_finds_parts_in_any_order_within_the_scope_and_is_audited() {
     assert_eq!(hugo.get("/devices?search=am").await.status, 400);
     let mut ada = portal.logged_in("ada", &["auditor"]).await;
     ada.get("/audit/log").await.shows("Amara Bernard");
-    assert_eq!(ada.get("/?q=amara").await.shows("help").status, 403);
+    assert_eq!(listed(&ada.get("/?q=amara").await), [20]);
+    assert_eq!(ada.get(SEARCH).await.shows("help").status, 403);
 
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     for group in ["berlin", "lyon"] {
