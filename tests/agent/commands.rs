@@ -204,6 +204,6 @@ async fn volume_with_a_new_uuid_gets_a_key_under_it_but_a_copied_token_is_not_fo
     import_token(&volume, &own_token(name, &["1"]));
     assert_success(&cryptsetup(&["config", "--priority", "prefer", "-S", "1", &path], b""));
     let before = dump(&volume);
-    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, 7);
+    machine.run(&["protect", &path, "--key-file", "-"], PASSPHRASE, 6);
     assert_eq!(dump(&volume), before);
 }

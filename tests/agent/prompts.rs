@@ -266,9 +266,9 @@ async fn one_answer_serves_all_volumes_and_no_account_without_a_seat_can_block_i
     laptop.machine.run(&["status", "--check"], b"", 0);
 
     // The check follows the servers' verdict in both directions.
-    let token = serde_json::json!({ "type": "grub-tpm2", "keyslots": ["0"] });
+    let token = serde_json::json!({ "type": "acme", "keyslots": ["0"] });
     import_token(&laptop.machine.world.rig.path("second"), &token);
-    let accept = "accept_unexamined = ['token:grub-tpm2']";
+    let accept = "accept_unexamined = ['token:acme']";
     for (rules, code) in [("", 7), (accept, 0), (&format!("{accept}\npassword = 'forbidden'"), 7)] {
         laptop.machine.set_policy(&format!("[all]\nencrypt_fixed_data = 'required'\n{rules}"));
         laptop.report(0);
