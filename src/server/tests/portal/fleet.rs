@@ -67,7 +67,7 @@ async fn search_finds_parts_in_any_order_within_the_scope_and_is_audited() {
     let mut ada = portal.logged_in("ada", &["auditor"]).await;
     ada.get("/audit/log").await.shows("Amara Bernard");
     assert_eq!(listed(&ada.get("/?q=amara").await), [20]);
-    assert_eq!(ada.get(SEARCH).await.shows("help").status, 403);
+    assert_eq!(ada.get("/?q=0a0b0c0d").await.shows("help").status, 403);
 
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     for group in ["berlin", "lyon"] {
