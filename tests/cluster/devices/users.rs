@@ -55,6 +55,18 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replaced_primary_user_is_mailed_before_the_change_and_the_key_is_rotated_after_it() {
+    let days = [(0, [0, 0]), (4, [4, 0]), (5, [5, 0]), (5, [5, 99])];
+    eve_takes_over(days, "CORP\\eve is due to replace CORP\\ivan").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn colleague_becomes_the_first_primary_user_only_with_the_mail_and_the_rotation() {
+    let days = [(0, [1, 0]), (3, [1, 3]), (4, [1, 4]), (5, [1, 99])];
+    eve_takes_over(days, "CORP\\eve is due to").await;
+}
+
+/// Reports the counters of Ivan and Eve on the first days, after which Eve works every day.
+async fn eve_takes_over(first_days: [(u64, [u32; 2]); 4], announcement: &str) {
     require::faketime();
     let (dir, (port, _claim)) = (temporary_dir(), choose_one().unwrap());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/audit/mail_server.py");
@@ -94,14 +106,14 @@ async fn replaced_primary_user_is_mailed_before_the_change_and_the_key_is_rotate
         let output = harness.run_at(&format!("+{day}d"), &harness.administrator, args).await;
         output.assert_code(0).stdout()
     };
-    for (day, counters) in [(0, [0, 0]), (4, [4, 0]), (5, [5, 0]), (5, [5, 99])] {
+    for (day, counters) in first_days {
         assert!(!report(day, counters).await);
     }
     assert!(!admin(5, &["device", "show", "pc-7"]).await.contains("is due to"));
 
     assert!(!report(16, [5, 110]).await);
     let shown = admin(16, &["device", "show", "pc-7"]).await;
-    assert!(shown.contains("CORP\\eve is due to replace CORP\\ivan"), "{shown}");
+    assert!(shown.contains(announcement), "{shown}");
     let mail = wait_for("the mail to ivan", WAIT_TIMEOUT, || async {
         let mail = std::fs::read_to_string(dir.path().join("ivan@corp.example"));
         mail.ok().filter(|mail| mail.contains("help desk")).ok_or_else(|| "no mail".to_owned())
