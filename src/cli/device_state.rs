@@ -187,7 +187,7 @@ impl Show for ChangeView {
             Change::Retired => output.line(format!("device {id} is retired; its keys stay")),
             Change::Lost => output
                 .line(format!("device {id} is marked as lost, and its agent is refused"))
-                .line("Disclosing its keys now needs a second person's approval.")
+                .line("Disclosing its keys now needs an approval.")
                 .line(format!(
                     "An auditor saves the evidence: holdfast device evidence {id} --out FILE"
                 )),

@@ -46,6 +46,9 @@ impl<'a> Remedy<'a> {
             | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
             | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure
             | KeyDelete | DeviceDelete | AuditArchive | PrimaryUser => return None,
+            // No second administrator could approve an ordinary grant or link at this point.
+            Grant if details.has(Detail::RootKey) => run("user appoint").appointment(),
+            UserLink if details.has(Detail::RootKey) => return None,
             Grant => run("user grant")
                 .grantee()
                 .detail(Detail::Role)
@@ -303,6 +306,16 @@ impl<'a> Remedy<'a> {
             (None, Some(group)) => self.argument(format!("{}{group}", Grantee::GROUP_PREFIX)),
             (None, None) => self.detail(Detail::GranteeLogin),
         }
+    }
+
+    fn appointment(self) -> Self {
+        let link = self.record.details.all(Detail::Credentials);
+        let has_login = link.iter().any(|one| matches!(one.parse(), Ok(Actor::Oidc(_))));
+        let what = "the file with the root key; omit the option if that key is in shares";
+        self.grantee()
+            .options("--link", link.iter().filter(|_| has_login || link.len() > 1))
+            .flag("--no-login", !link.is_empty() && !has_login)
+            .lacks("--key-file", "FILE", what)
     }
 
     fn credentials(self) -> Self {

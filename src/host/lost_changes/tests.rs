@@ -186,6 +186,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
         Body::OrderRotation { device: device(1), volume: None },
         set_policy(1, |_| {}),
         set_policy(1, |parts| parts.dual_control = ["a", "b"].map(group_name).into()),
+        appoint("rita", &[operator("rita"), operator("spare")], [7; 32]),
         Body::SetMode(holdfast_core::domain::Mode::TwoPerson),
         Body::CreateGroup(group_name("-lab")),
         Body::DeleteGroup(group_name("lab")),

@@ -83,7 +83,10 @@ pub(super) fn grant(grantee: &Grantee, role: Role) -> AuditDetails {
 pub(super) fn appointment(appointment: &crate::Appointment) -> AuditDetails {
     let grantee = Grantee::of(&appointment.administrator);
     let details = grantee.map(|grantee| grant(&grantee, Role::Administrator));
-    details.unwrap_or_default().with_flag(Detail::RootKey, true)
+    details
+        .unwrap_or_default()
+        .with_all(Detail::Credentials, &appointment.link)
+        .with_flag(Detail::RootKey, true)
 }
 
 pub(super) fn denial(subject: &DenialSubject) -> AuditDetails {
