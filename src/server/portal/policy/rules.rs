@@ -121,7 +121,9 @@ pub(super) fn differences(old: &str, new: &str) -> Result<Table, FieldError> {
 fn submitted_value(field: &Field, form: &Params) -> Result<Option<Value>, FieldError> {
     Ok(match form.get(field.name) {
         "" => None,
-        names if field.name == ACCEPTED => Some(names.split_whitespace().collect()),
+        names if field.name == ACCEPTED => {
+            Some(names.replace(',', " ").split_whitespace().collect())
+        }
         _ if field.options.is_empty() => {
             // Every rule's range ends below the type's maximum, so the range is what gets reported.
             let number = u16::try_from(form.number::<u64>(field.name)?).unwrap_or(u16::MAX);
