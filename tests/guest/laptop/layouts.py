@@ -97,9 +97,17 @@ def play(laptop, servers, base, captures):
     """Checks the verdict on each layout of an enrolled laptop, and saves the captures."""
     captures.mkdir(exist_ok=True)
     script = (Path(__file__).parent / "capture").read_text()
+    name = f"laptop-{base}"
     for layout in LAYOUTS[base]:
         laptop.run(f"{FUNCTIONS}{layout.create}\nudevadm settle")
         (captures / f"{layout.name}.txt").write_text(laptop.run(script) + "\n")
         laptop.run("holdfast-agent report")
-        check(layout.name, servers.verdict(f"laptop-{base}"), layout.verdict)
+        # MBAM's report shows a device without a key as non-compliant, but its filter tells them apart.
+        if layout.verdict == NO_KEY:
+            check(layout.name, len(servers.rows("enterprise-compliance-details", name, "--status", "no-recovery-key")), 1)
+        else:
+            check(layout.name, servers.verdict(name), layout.verdict)
         laptop.run(f"{layout.remove}\nudevadm settle; wipefs -qa /dev/vdc /dev/vdd")
+        # Some findings outlast their layout.
+        laptop.run("holdfast-agent report")
+        servers.call("administrator", "device", "dismiss-findings", name, "--reason", layout.name)

@@ -72,9 +72,9 @@ class Servers:
         (self.directory / "policy.toml").write_text(text)
         self.call("administrator", "policy", "set", self.directory / "policy.toml")
 
-    def rows(self, report, host_name):
+    def rows(self, report, host_name, *filters):
         """Returns the rows of a report that are about one laptop."""
-        table = self.call("help_desk", "report", report, "--output", "csv").splitlines()
+        table = self.call("help_desk", "report", report, *filters, "--output", "csv").splitlines()
         return [row for row in csv.DictReader(table) if host_name in row.values()]
 
     def compliance(self, host_name):
