@@ -10,7 +10,7 @@ use holdfast_core::domain::DeviceId;
 use holdfast_devtools::local_cluster::wait_for;
 
 use crate::certificates::denial::{DENIAL_TIMEOUT, connect, wait_for_stream_error, watch};
-use crate::certificates::enrolment::{Fleet, new_device, paths};
+use crate::certificates::enrolment::{Fleet, paths};
 use crate::support::harness::{WAIT_TIMEOUT, new_escrow, new_key};
 
 async fn enrolled(fleet: &Fleet, name: &str) -> (DeviceId, IssuedPaths) {
