@@ -124,10 +124,12 @@ def tpm_and_pin_taken_over(pc):
     first = pc.protected(pc.c, beside=theirs)
     pc.read_out(first)
     assert "stays until a new PIN is set" in pc.agent("report")
-    assert pc.protected(pc.c, beside=theirs) is first
+    assert first in pc.c.protectors and pc.servers.find(first)[0]["rotation_due"]
     pc.agent("prompt", typed=f"{states.PIN}\n{states.PIN}\n")
     pc.agent("report")
     assert pc.protected(pc.c, beside=theirs) is not first
+    [change] = pc.servers.ask("auditor", "audit", "list", "--action", "unlock-change", "--device", pc.windows.status()["device_id"])["records"]
+    assert "pin" in str(change["details"]).lower(), change
     pc.agent("protect", "C:", "--tpm2")
     assert_needs_pin(pc)
 
@@ -188,6 +190,10 @@ def two_recovery_passwords_stay(pc):
     first = pc.protected(pc.c, beside=theirs)
     pc.agent("rotate", "C:")
     assert pc.protected(pc.c, beside=theirs) is not first
+    evidence = pc.servers.directory / "evidence.txt"
+    pc.servers.ask("auditor", "device", "evidence", pc.windows.status()["device_id"], "--out", evidence)
+    for password in theirs[1:]:
+        assert f"{password.id[1:-1].lower()} (foreign" in evidence.read_text(), evidence.read_text()
 
 
 @case
