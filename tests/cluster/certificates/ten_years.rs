@@ -11,7 +11,6 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::Timestamp;
 use holdfast_devtools::local_cluster::wait_for;
 use rustix::process::Signal;
-use serde_json::Value;
 
 use crate::certificates::automatic_renewal::{reissue, server};
 use crate::certificates::enrolment::Fleet;
