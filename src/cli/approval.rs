@@ -129,7 +129,7 @@ impl Show for RequestedView {
                 ("approval", number.to_string()),
                 ("waits until", time(self.expires_at_ms)),
             ])
-            .line(format!("Another person approves it: holdfast approval key approve {number}"))
+            .line(format!("An approver runs: holdfast approval key approve {number}"))
             .line(format!(
                 "Then use the approval for one disclosure, with the same user and ticket: holdfast key disclose {} --approval {number} ...",
                 self.key_id

@@ -139,6 +139,13 @@ pub(super) fn incomplete() -> Status {
         .into_status()
 }
 
+fn map_pending_change(held: &holdfast_state::Held, error: &ServiceError) -> StatusBuilder {
+    StatusBuilder::precondition("CHANGE_PENDING", "change", error)
+        .with("change_id", held.id)
+        .with("replaced", held.replaced.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
+        .with(if held.needs_approval { "expires_ms" } else { "effective_ms" }, held.effective_at)
+}
+
 fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
     match error {
         ServiceError::Unauthenticated(error) => map_identity_error(error),
@@ -152,10 +159,7 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
             }
         }
         ServiceError::Rejected(rejection) => map_rejection(rejection, now),
-        ServiceError::ChangePending(held) => StatusBuilder::precondition("CHANGE_PENDING", "change", error)
-            .with("change_id", held.id)
-            .with("replaced", held.replaced.iter().map(u64::to_string).collect::<Vec<_>>().join(","))
-            .with(if held.needs_approval { "expires_ms" } else { "effective_ms" }, held.effective_at),
+        ServiceError::ChangePending(held) => map_pending_change(held, error),
         ServiceError::Directory(_) => StatusBuilder::new(Code::Unavailable, "DIRECTORY_UNAVAILABLE", error).retry(SHORT_RETRY_DELAY),
         ServiceError::DeletedMeanwhile => {
             StatusBuilder::new(Code::Unavailable, "DELETED_MEANWHILE", error).retry(SHORT_RETRY_DELAY)

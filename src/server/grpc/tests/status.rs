@@ -87,6 +87,8 @@ fn errors() -> Vec<ServiceError> {
         IdentityError::Expired,
     ];
     let tokens = tokens().map(IdentityError::Token);
+    let held =
+        holdfast_state::Held { id: 3, effective_at: NOW, needs_approval: false, replaced: vec![1] };
     let own = [
         ServiceError::Field(FieldError::new("users[3].name", "must not be empty")),
         ServiceError::NoQuorumContact { age: Duration::from_secs(2) },
@@ -95,12 +97,7 @@ fn errors() -> Vec<ServiceError> {
         ServiceError::ChainConflict("it ends at record 7".into()),
         ServiceError::ShutOut("node 1 refuses this node".into()),
         ServiceError::TooManyRecords { wait: Duration::from_secs(432) },
-        ServiceError::ChangePending(holdfast_state::Held {
-            id: 3,
-            effective_at: NOW,
-            needs_approval: false,
-            replaced: vec![1],
-        }),
+        ServiceError::ChangePending(held),
         ServiceError::DeletedMeanwhile,
         ServiceError::Directory("no answer".into()),
         ServiceError::NotInitialised,
