@@ -251,7 +251,11 @@ fn settings_in_toml_blocks_exist() {
     let programs = all_settings();
     let mut pages = pages();
     // These pages show a compliance policy, which is not a configuration file.
-    let policies = ["docs/operate/policy.md", "docs/operate/agent-recovery.md"];
+    let policies = [
+        "docs/operate/policy.md",
+        "docs/operate/agent-recovery.md",
+        "docs/operate/unlock-methods.md",
+    ];
     pages.retain(|page| !policies.contains(&page.path.as_str()));
     assert_no_findings(&pages, "no server, agent or cluster accepts these blocks", |page| {
         between(&page.text, "```toml", "```")
