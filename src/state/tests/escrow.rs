@@ -37,7 +37,7 @@ fn an_agent_escrows_for_its_own_device_only() {
     let mut rig = Rig::ready();
     let body = CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1));
     assert_eq!(rig.refuse(agent(2), body.clone()), Rejection::ForeignDevice);
-    let actor = operator(ROOT);
+    let actor = operator(HUGO);
     let action = AuditAction::Escrow;
     assert_eq!(rig.refuse(actor.clone(), body), Rejection::NotGranted { actor, action });
 }

@@ -373,7 +373,7 @@ fn sync_status_keeps_the_last_success_and_is_limited() {
     assert!(!status.is_overdue(after(SYNC_OVERDUE_MS - 1)));
     assert!(status.is_overdue(after(SYNC_OVERDUE_MS)));
 
-    rig.refuse(operator(ROOT), sync_report("dc", SyncOutcome::Succeeded));
+    rig.refuse(operator(HUGO), sync_report("dc", SyncOutcome::Succeeded));
     rig.refuse(operator(MIA), CommandBody::ForgetSync(name("dc")));
     for number in 1..MAX_SYNC_STATUSES {
         rig.accept(operator(MIA), sync_report(&format!("dc{number}"), SyncOutcome::Failed));
