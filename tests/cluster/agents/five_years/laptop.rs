@@ -32,7 +32,7 @@ use crate::support::machine::{
 /// which would make the verdict Unknown.
 const LAPTOP_SCRIPT: &str = r#"
     set -e; dir=$0; cp "$dir/product_serial" /sys/class/dmi/id/
-    mkdir -p /run/systemd; mount -t tmpfs none /run/systemd; cp -r "$dir/sessions" /run/systemd/
+    mkdir -p /run/systemd; mount -t tmpfs none /run/systemd; ln -s "$dir/sessions" /run/systemd/
     mount -t tmpfs none /dev/shm; truncate -s 4M /dev/shm/root; cd /sys/class/block
     mkdir -p 'shm!root/holders'; echo 254:16 > 'shm!root/dev'; echo 8192 > 'shm!root/size'
     echo "1 0 254:16 / / rw - ext4 /dev/shm/root rw" > ../mounts; echo Filename > ../swaps
