@@ -161,13 +161,16 @@ fn new_grant_replaces_the_scope_of_the_same_role() {
     assert_eq!(changed(&mut rig, other), Ok(Accepted::Done { changed: true }));
     assert_eq!(
         rig.last_audit().details.to_string(),
-        "change 1: grant, role help-desk of bea for devices of berlin, munich"
+        "role help-desk of bea for devices of berlin, munich, previously for devices of berlin"
     );
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(reach(&["berlin", "munich"])));
     assert!(disclosed(&mut rig, BEA, 3, Some("eve")).is_ok());
     let all = grant(BEA, Role::HelpDesk);
     assert_eq!(changed(&mut rig, all), Ok(Accepted::Done { changed: true }));
-    assert_eq!(rig.last_audit().details.to_string(), "change 2: grant, role help-desk of bea");
+    assert_eq!(
+        rig.last_audit().details.to_string(),
+        "role help-desk of bea, previously for devices of berlin, munich"
+    );
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(DeviceScope::ALL));
     rig.accept(operator(ROOT), revoke(BEA, Role::HelpDesk));
     assert_eq!(granted(&rig), Grants::default());
