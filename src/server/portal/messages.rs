@@ -6,11 +6,6 @@
 /// The reason codes, each with its text.
 const MESSAGES: &[(&str, &str)] = &[
     (
-        "ADMINISTRATOR_TOO_NEW",
-        "One of you has been an administrator for less than 7 days, and cannot take part in \
-         this change yet. Ask another administrator.",
-    ),
-    (
         "AGENT_CA_EXPIRED",
         "The CA for devices has expired. An administrator must create the next one on the \
          command line.",
@@ -151,10 +146,12 @@ mod tests {
     use super::*;
 
     /// The reasons of calls that no page makes.
-    const NOT_IN_BROWSER: [&str; 9] = [
+    const NOT_IN_BROWSER: [&str; 11] = [
+        "DEVICE_ID_SHARED",
         "EXEMPTION_LAPSED",
         "KEYRING_CHANGED",
         "LAST_AGENT_CA",
+        "NOT_REGISTRABLE",
         "NO_DELETION",
         "SEALED_AGAIN",
         "SUITE_DOWNGRADE",
