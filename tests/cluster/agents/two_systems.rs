@@ -153,8 +153,9 @@ async fn two_systems_keep_their_keys_and_a_reinstallation_replaces_the_old_ones(
     assert_replaced(&fleet, "home", &old);
     one.assert_leaves("home").await;
 
-    // The record of the replaced system stays until an administrator retires it.
+    // The record of the replaced system stays until an administrator retires it. At its last report,
+    // the disk "b" had no recovery key yet.
     let mut verdicts: Vec<_> = listed.iter().map(|it| it["compliance"].as_str().unwrap()).collect();
     verdicts.sort_unstable();
-    assert_eq!(verdicts, ["compliant", "compliant", "unknown"], "{listed:#?}");
+    assert_eq!(verdicts, ["compliant", "compliant", "no-recovery-key"], "{listed:#?}");
 }
