@@ -147,7 +147,7 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
 
     let received = receiver.received.lock();
     assert!(received.refused > 0);
-    let details = serde_json::json!({ "grantee": "bob", "role": "help-desk" });
+    let details = serde_json::json!({ "grantee": "bob", "role": "help-desk", "sensitive": true });
     let granted = received.lines.iter().find(|line| line["details"] == details).unwrap();
     assert_eq!((&granted["actor"], &granted["outcome"]), (&"operator/alice".into(), &"ok".into()));
     assert_eq!(granted["address"], "127.0.0.1");
