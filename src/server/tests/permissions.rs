@@ -31,7 +31,6 @@ const REFUSALS: [&str; 5] =
 const MATRIX: &str = "\
 AdminService/AcceptClock              . . . . X . . . .
 AdminService/AddDeviceToGroup         . . . . X . . . .
-AdminService/RegisterDevice           . . . . X . . . .
 AdminService/AllowCertificate         . . . . X . . . .
 AdminService/ConfirmRestore           . . . . X . . . .
 AdminService/CreateGroup              . . . . X . . . .
@@ -50,6 +49,7 @@ AdminService/ListGrants               . . . U X . . . .
 AdminService/ListGroups               H A R U X . . . .
 AdminService/ListHostNameMatches      . . . . X . . . .
 AdminService/OrderRotation            . . . . X . . . .
+AdminService/RegisterDevice           . . . . X . . . .
 AdminService/RemoveDeviceFromGroup    . . . . X . . . .
 AdminService/ResolveDevice            H A R U X . . . .
 AdminService/RevokeRole               . . . . X . . . .
