@@ -139,7 +139,7 @@ async fn test_names_the_failed_step_and_uses_no_secret_of_another_connection() {
     }
     assert_eq!((taken.lock().len(), portal.stored_settings().get("mail.server")), (1, None));
     let moved = [("oidc.issuer", "https://localhost:1"), ("test", "login")];
-    assert_eq!(root.save("login", &moved[..1]).await.status, 303);
+    assert_eq!(root.save("login", &moved[..1]).await.shows("must be given again").status, 400);
     root.save("login", &moved).await.shows("Client secret: must be entered for this test");
     assert_eq!(portal.audited_tests().len(), 2);
     let typed = [moved[0], moved[1], ("portal.client_secret", "typed")];
