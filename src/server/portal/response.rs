@@ -345,7 +345,11 @@ pub(super) async fn style(State(portal): State<Arc<Portal>>) -> Response {
 }
 
 pub(super) async fn script() -> Response {
-    let script = Bytes::from_static(include_bytes!("assets/portal.js"));
+    // Comments and indentation would count towards the size limit of every page. No string in the
+    // script spans lines.
+    let lines = include_str!("assets/portal.js").lines().map(str::trim_start);
+    let code: Vec<&str> = lines.filter(|line| !line.starts_with("//")).collect();
+    let script = Bytes::from(code.join("\n"));
     asset(HeaderValue::from_static("text/javascript; charset=utf-8"), script)
 }
 
