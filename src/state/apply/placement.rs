@@ -114,7 +114,11 @@ impl<S: Store> Batch<'_, S> {
         device: DeviceId,
     ) -> Result<(), StoreError> {
         let Some(shown) = cluster_issued_certificate(context) else { return Ok(()) };
-        let may_be_lost = self.meta.restored.is_some() || self.device(device)?.is_none();
+        // An import can create the record of a deleted device again before the device returns.
+        let is_first_contact =
+            self.device(device)?.is_none_or(|one| one.last_contact.as_millis() == 0);
+        let may_be_lost = self.meta.restored.is_some()
+            || is_first_contact && !has_known_certificate(&self.txn, device)?;
         if !may_be_lost || self.is_known_certificate(device, shown)? {
             return Ok(());
         }

@@ -157,7 +157,8 @@ pub(crate) fn heirs(
         if is_cloned(source, volume)? {
             continue;
         }
-        let holders = volume_holders(source, volume.as_bytes(), limits::MAX_RELATED_DEVICES + 1)?;
+        // With a limit, a token holder could hide the heir behind devices that claim the same id.
+        let holders = volume_holders(source, volume.as_bytes(), usize::MAX)?;
         for (_, other) in holders.into_iter().filter(|(_, other)| *other != record.id) {
             for extent in extents.iter().copied() {
                 let key = keys::inheritance(other, extent, volume);

@@ -177,6 +177,28 @@ fn deleting_a_lost_device_frees_neither_it_nor_its_disk() {
 }
 
 #[test]
+fn many_holders_of_a_volume_do_not_hide_the_one_under_a_hold() {
+    let mut rig = rig_with_keys();
+    for d in std::iter::once(200).chain(10..80) {
+        let moved = report_of(d, vec![compliance(1, EncryptionState::Encrypted)]);
+        rig.accept(agent(d), CommandBody::ReportCompliance(moved));
+    }
+    rig.accept(operator(ROOT), mark(200, Transition::PlaceHold));
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionHeld);
+}
+
+#[test]
+fn a_device_without_an_enrolment_is_unplaced_even_if_an_import_has_created_its_record() {
+    let mut rig = rig_with_keys();
+    rig.accept(operator(ROOT), CommandBody::Escrow(escrow_of(9, 9, 9, 0, 1)));
+    let certificate = crate::tests::enrolment::issued_certificate(9);
+    let report = CommandBody::ReportCompliance(report_of(9, vec![]));
+    rig.send_with(agent(9), certificate, 999_998, report).outcome.unwrap();
+    assert!(query::is_device_unplaced(rig.store(), device(9)).unwrap());
+}
+
+#[test]
 fn a_restore_cancels_deletions_and_suspends_retention() {
     let mut rig = rig_with_keys();
     schedule(&mut rig, 1);
