@@ -87,7 +87,7 @@ pub enum DeviceCommand {
     ///
     /// Nothing is repaired, and the findings that the agent still sees remain.
     ///
-    /// Example: `holdfast device dismiss-findings laptop-0042 --reason "disk destroyed, INC-7"`
+    /// Example: `holdfast device dismiss-findings laptop-0042 --reason INC-7`
     DismissFindings(findings::DismissArgs),
     /// Merge two records of the same machine
     ///

@@ -242,6 +242,9 @@ fn accepted_records() -> Vec<AuditRecord> {
     let mut records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
     let details = AuditDetails::of(Detail::Keys, 3);
     records.push(AuditRecord { action: AuditAction::Import, details, ..rig.last_audit() });
+    // Only 0.1.0 has written this action.
+    let enrol = records.iter().find(|record| record.action == AuditAction::Enrol).unwrap().clone();
+    records.push(AuditRecord { action: AuditAction::EnrolAgain, ..enrol });
     records.retain(|record| Remedy::of(record).is_some());
     records
 }
@@ -277,7 +280,9 @@ fn only_commands_that_need_a_file_or_an_unrecorded_group_are_incomplete() {
     use AuditAction::*;
     let records = repeatable_records();
     let incomplete = records.iter().filter(|one| !Remedy::of(one).unwrap().missing.is_empty());
-    let expected = [Rekey, Rekey, SignerRenew, CompliancePolicy, SettingChange, Escrow, Import];
+    // The grant is an appointment, which needs the root key.
+    let expected =
+        [Rekey, Rekey, SignerRenew, Grant, CompliancePolicy, SettingChange, Escrow, Import];
     assert_eq!(incomplete.map(|record| record.action).collect::<Vec<_>>(), expected);
 }
 
@@ -320,5 +325,6 @@ fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
     let mut found = LostChanges::default();
     found.summarise(state.store(), &lost).unwrap();
     let command = |number| format!("holdfast device delete {} --reason sold", device(number));
-    assert_eq!(commands(&found), [command(2), command(3)]);
+    let register = |number| format!("holdfast device register {}", device(number));
+    assert_eq!(commands(&found), [register(2), command(2), register(3), command(3)]);
 }
