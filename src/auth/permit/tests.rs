@@ -263,6 +263,13 @@ fn without_the_second_factor_only_operations_that_read_are_permitted() {
     // creates a login link only for a certificate.
     assert_eq!(
         others,
-        ["CreateLoginLink", "ExportReports", "FindKeys", "PreviewErasure", "InitCluster"]
+        [
+            "CreateLoginLink",
+            "ExportReports",
+            "FindKeys",
+            "PreviewErasure",
+            "ResolveDevice",
+            "InitCluster"
+        ]
     );
 }
