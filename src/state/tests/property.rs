@@ -59,7 +59,10 @@ fn presented_certificate(
 ) -> Option<PresentedCertificate> {
     let by = if matches!(what, BodyChoice::Report { .. }) { 1 } else { u32::from(shown) % 3 };
     // The model has no approvals, so no device may become unplaced: see tests/placement.
-    let is_new = matches!(actor, Actor::Agent(id) if !model.devices.contains_key(id));
+    let had_contact = |id: &holdfast_core::domain::DeviceId| {
+        model.devices.get(id).is_some_and(|one| one.last_contact != 0)
+    };
+    let is_new = matches!(actor, Actor::Agent(id) if !had_contact(id));
     let by = if is_new && !matches!(what, BodyChoice::Renew { .. }) { 0 } else { by };
     let by = matches!(actor, Actor::Agent(_)).then_some(by);
     let certificate = match what {
