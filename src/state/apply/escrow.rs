@@ -156,7 +156,8 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<Accepted> {
         // The record precedes the device's update, because the key stores the record's position.
         let (own, known) = (imported_by.is_none(), device.last_contact != Timestamp::default());
-        let renames = !escrow.host_name.is_empty() && (own || !known);
+        let describes = (own || !known) && !self.may_be_other_machine(context, escrow.device)?;
+        let renames = !escrow.host_name.is_empty() && describes;
         let audit_fields = AuditFields {
             device: Some(escrow.device),
             host_name: renames.then(|| escrow.host_name.clone()),
@@ -170,7 +171,7 @@ impl<S: Store> Batch<'_, S> {
         // First, because the receipt refers to the last audit record, which must be the escrow's.
         self.claim_volume(context, &device, (escrow.volume, escrow.volume_kind))?;
         self.record(context, AuditAction::Escrow, AuditOutcome::Ok, audit_fields);
-        if own {
+        if own && describes {
             self.count_check_in_after_restore(&device);
         }
         if own && !at.version.is_foreign() {
@@ -179,7 +180,7 @@ impl<S: Store> Batch<'_, S> {
         let mut device = self.take_device(device);
         let is_due = own && self.may_precede_order(&device, escrow)?;
         // An import does not update the description of a device that has checked in itself.
-        if own || !known {
+        if describes {
             update_device_description(&mut device, escrow, own, self.meta.time);
             self.update_users_before_first_report(&mut device, escrow, own)?;
         }

@@ -105,6 +105,21 @@ impl<S: Store> Batch<'_, S> {
             || adopted_certificate_from(&self.txn, device)? == Some(certificate))
     }
 
+    /// Returns true if a device's command may come from another machine, which enrolled the same id
+    /// on 0.1.0 after the backup. Such a sender does not describe the device until its certificate
+    /// is adopted. Its keys are accepted, because it may be the device itself after a lost renewal.
+    pub(super) fn may_be_other_machine(
+        &self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> Result<bool, StoreError> {
+        let Some(shown) = cluster_issued_certificate(context) else { return Ok(false) };
+        Ok(self.meta.restored.is_some()
+            && !device.is_assigned()
+            && has_known_certificate(&self.txn, device)?
+            && !self.is_known_certificate(device, shown)?)
+    }
+
     /// Records the certificate of a device's command if the cluster issued it, and a restore or a
     /// deletion has removed it. Marks the device as unplaced if its group may be lost too.
     /// A rule calls this after its checks, and before it writes the device.

@@ -4,6 +4,7 @@ use holdfast_core::domain::limits;
 
 use super::listed_keys::ListedKeys;
 use super::{Batch, Context, RuleResult, check_users, require_own_device};
+use crate::query::volume_from;
 use crate::records::{Device, RememberedResponse};
 use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError};
 
@@ -67,6 +68,9 @@ impl<S: Store> Batch<'_, S> {
         report: &ReportCompliance,
         source: ReportSource,
     ) -> RuleResult<Accepted> {
+        if self.may_be_other_machine(context, device.id)? {
+            return Ok(self.answer_without_storing(context, device, report)?);
+        }
         let keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys).copied();
         let new_keys: Vec<_> = keys.filter(|key| device.volume_with(*key).is_none()).collect();
         self.claim_reported_volumes(context, &device, report)?;
@@ -95,6 +99,27 @@ impl<S: Store> Batch<'_, S> {
         // agent sends no check-in.
         let digest = (self.is_awaited && !is_user_change_pending).then(|| device.digest());
         Ok(self.report_response(&device, report, digest)?)
+    }
+
+    /// Answers a report that must not replace the device's own. The response covers every listed
+    /// volume, so that the sender escrows the keys that a restore has lost.
+    fn answer_without_storing(
+        &mut self,
+        context: &Context<'_>,
+        device: Device,
+        report: &ReportCompliance,
+    ) -> Result<Accepted, StoreError> {
+        self.mark_if_unknown(context, device.id)?;
+        let device = self.put_device(device);
+        let device = self.end_retirement(context, device);
+        let mut response = self.report_response(&device, report, None)?;
+        if let Accepted::Reported { newest, .. } = &mut response {
+            for listed in report.volumes.iter().filter(|one| device.volume(one.volume).is_none()) {
+                let archived = volume_from(&self.txn, &device, listed.volume)?;
+                newest.push((listed.volume, archived.and_then(|volume| volume.key)));
+            }
+        }
+        Ok(response)
     }
 
     /// Returns the response to a report: the key status of each volume that the report lists or

@@ -133,6 +133,32 @@ fn certificate_that_was_renewed_after_the_backup_is_adopted_only_by_name() {
 }
 
 #[test]
+fn unlisted_certificate_of_a_chosen_id_escrows_but_describes_nothing_until_it_is_adopted() {
+    let mut rig = restored();
+    report(&mut rig, 1, 0x11);
+    let stored = |rig: &Rig| query::device(rig.store(), device(1)).unwrap().unwrap();
+    let before = stored(&rig);
+    let claim = CommandBody::ReportCompliance(ReportCompliance {
+        host_name: name("till-7"),
+        users: vec![user("mallory")],
+        ..report_of(1, vec![compliance(2, EncryptionState::Encrypted)])
+    });
+    let response = send(&mut rig, 1, IMPOSTOR, claim.clone()).unwrap();
+    let Accepted::Reported { newest, .. } = response else { panic!("the report is answered") };
+    assert_eq!(newest, vec![(volume(2), None)]);
+    assert_eq!(stored(&rig), before);
+    assert_eq!(listed(&rig, 1), [id(IMPOSTOR)]);
+
+    let escrow = Escrow { host_name: name("till-7"), ..escrow_of(1, 2, 2, 0, 2) };
+    send(&mut rig, 1, IMPOSTOR, CommandBody::Escrow(escrow)).unwrap();
+    assert_eq!(stored(&rig).host_name, before.host_name);
+
+    rig.accept(operator(ROOT), place(1, IMPOSTOR));
+    send(&mut rig, 1, IMPOSTOR, claim).unwrap();
+    assert_eq!(stored(&rig).host_name, name("till-7"));
+}
+
+#[test]
 fn adoption_precedes_a_check_in_and_ends_with_the_renewal_period() {
     let mut rig = restored();
     for d in 2..=4 {
