@@ -174,7 +174,8 @@ fn wanted_deletions(
     };
     let page = query::devices(view, from, limits::MAX_PAGE_ITEMS + 1)?;
     for device in page.iter().take(limits::MAX_PAGE_ITEMS) {
-        if query::is_deletion_wanted(view, days, device, meta.verified_days(now, days))? {
+        if query::is_deletion_wanted(view, meta.mode, days, device, meta.verified_days(now, days))?
+        {
             wanted.push(device.id);
         }
     }

@@ -64,7 +64,7 @@ impl<S: Store> Batch<'_, S> {
         };
         let now = self.meta.verified_days(context.command.time, days);
         let is_wanted = self.meta.deletions < limits::MAX_SCHEDULED_DELETIONS
-            && is_deletion_wanted_from(&self.txn, days, &device, now)?;
+            && is_deletion_wanted_from(&self.txn, self.meta.mode, days, &device, now)?;
         if is_wanted {
             let details = cause(AuditCode::RetentionEnded).with(Detail::Days, days);
             self.schedule(context, id, Vec::new(), Text::default(), details)?;

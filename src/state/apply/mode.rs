@@ -1,5 +1,7 @@
 //! The two modes: what a command needs in each, the switch, and the way out with the root key.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Mode,
     Right, Role, SettingClass, SettingGroup,
@@ -8,8 +10,8 @@ use holdfast_core::domain::{
 use super::command_table::Class;
 use super::{Batch, Context, RuleResult};
 use crate::query::{
-    backups_from, credentials_from, has_two_administrators_from, is_still_administrator,
-    restriction_kinds, settings_from,
+    backups_from, credentials_from, grants_from, has_two_administrators_from,
+    is_still_administrator, restriction_kinds, settings_from,
 };
 use crate::{Accepted, Appointment, CommandBody, Rejection, Store, StoreError};
 
@@ -79,7 +81,7 @@ impl<S: Store> Batch<'_, S> {
             Mode::Standard if self.policy()?.policy.has_dual_control() => {
                 return Err(Rejection::DualControlInUse.into());
             }
-            Mode::TwoPerson if !has_two_administrators_from(&self.txn)? => {
+            Mode::TwoPerson if !has_two_administrators_from(&self.txn, &BTreeSet::new())? => {
                 return Err(Rejection::TooFewAdministrators.into());
             }
             Mode::Standard | Mode::TwoPerson => {}
@@ -95,6 +97,20 @@ impl<S: Store> Batch<'_, S> {
         self.finish_change(context, true)
     }
 
+    /// Returns the credentials of the last administrator with a certificate, unless that is the
+    /// caller. This person cannot be denied after leaving, and so must not block an appointment.
+    fn irremovable_colleague(&self, caller: &Actor) -> Result<BTreeSet<Actor>, StoreError> {
+        for grant in grants_from(&self.txn, &[])? {
+            if let (Grantee::Operator(name), Role::Administrator) = (grant.grantee, grant.role) {
+                let person = credentials_from(&self.txn, &Actor::Operator(name))?;
+                if !person.contains(caller) && !self.has_other_administrator(&person)? {
+                    return Ok(person);
+                }
+            }
+        }
+        Ok(BTreeSet::new())
+    }
+
     /// Grants the administrator role to one new person, with the root key in place of the second
     /// administrator. The check value needs no decrypted key, so this works while sealed.
     pub(super) fn appoint(
@@ -108,7 +124,8 @@ impl<S: Store> Batch<'_, S> {
         if !self.meta.mode.is_two_person() {
             return Err(Rejection::TwoPersonModeRequired.into());
         }
-        if has_two_administrators_from(&self.txn)? {
+        let irremovable = self.irremovable_colleague(&context.command.actor)?;
+        if has_two_administrators_from(&self.txn, &irremovable)? {
             return Err(Rejection::AdministratorsRemain.into());
         }
         if self.root_check()? != Some(*root_check) {

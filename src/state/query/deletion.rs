@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, FirmwareUuid, KeyVersion, ProtectorId,
-    Timestamp, limits,
+    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, FirmwareUuid, KeyVersion, Mode,
+    ProtectorId, Timestamp, limits,
 };
 
 use super::mode::{RestrictionKind, restriction_kinds};
@@ -237,39 +237,41 @@ fn has_outlived_retention(
     Ok(cancelled.is_none_or(|cancelled| now >= cancelled.at.plus_days(days)))
 }
 
-/// Returns whether only administrators may delete a device, because one of its keys needs an
-/// approval or is under a hold. One administrator can retire any device, and could otherwise
-/// destroy such a key, or end the restrictions that other keys have from the device, by waiting.
-fn is_kept_from_retention(source: &impl Source, device: &Device) -> Result<bool, StoreError> {
-    for record in with_merged(source, device.clone())? {
-        let kinds = restriction_kinds(source, record.id)?;
-        if kinds.iter().any(|kind| *kind != RestrictionKind::NoSelfService) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+/// Returns whether only administrators may delete a device, because one of its keys is restricted.
+/// One administrator can retire any device, and could otherwise destroy such a key, or end the
+/// restrictions that other keys have from the device, by waiting. An exclusion from self-service
+/// counts only in two-person mode.
+fn is_kept_from_retention(
+    source: &impl Source,
+    mode: Mode,
+    device: DeviceId,
+) -> Result<bool, StoreError> {
+    let kinds = restriction_kinds(source, device)?;
+    Ok(kinds.iter().any(|kind| mode.is_two_person() || *kind != RestrictionKind::NoSelfService))
 }
 
 /// Returns whether the retention period of a retired device has ended at `now`, and its deletion is
 /// permitted and not yet scheduled. `now` must be from [`StateMeta::verified_days`].
 pub fn is_deletion_wanted(
     store: &impl Store,
+    mode: Mode,
     days: u32,
     device: &Device,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
-    is_deletion_wanted_from(store, days, device, now)
+    is_deletion_wanted_from(store, mode, days, device, now)
 }
 
 pub(crate) fn is_deletion_wanted_from(
     source: &impl Source,
+    mode: Mode,
     days: u32,
     device: &Device,
     now: Timestamp,
 ) -> Result<bool, StoreError> {
     Ok(has_outlived_retention(source, days, device, now)?
         && deletion_from(source, device.id)?.is_none()
-        && !is_kept_from_retention(source, device)?
+        && !is_kept_from_retention(source, mode, device.id)?
         && deletion_blocker(source, device.id)?.is_none()
         && key_holder(source, device)?.is_none())
 }
@@ -307,7 +309,9 @@ pub(crate) fn cancellation_cause_from(
         let has_outlived = |days| {
             has_outlived_retention(source, days, &device, meta.verified_days(meta.time, days))
         };
-        if !days.map_or(Ok(false), has_outlived)? || is_kept_from_retention(source, &device)? {
+        if !days.map_or(Ok(false), has_outlived)?
+            || is_kept_from_retention(source, meta.mode, device.id)?
+        {
             return Ok(Some(cause(AuditCode::RetentionExtended)));
         }
         if let Some(holder) = key_holder(source, &device)? {

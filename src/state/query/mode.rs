@@ -9,17 +9,21 @@ use super::named_groups::groups_without_self_service;
 use super::people::{credentials_from, group_members, is_current_login, two_people_refusal};
 use super::restrictions::{device_restrictions, restrictions};
 use super::volumes::volumes_of_device;
-use super::{Source, device_from, imports_from, policy_from, referenced_key, settings_from};
+use super::{Source, imports_from, merge_family, policy_from, referenced_key, settings_from};
 use crate::records::KeyRef;
 use crate::{Rejection, Store, StoreError};
 
 /// Returns whether there are two administrators who can approve each other's changes. A login has
 /// the groups with which it was last used, and counts only while its provider is configured.
 pub fn has_two_administrators(store: &impl Store) -> Result<bool, StoreError> {
-    has_two_administrators_from(store)
+    has_two_administrators_from(store, &BTreeSet::new())
 }
 
-pub(crate) fn has_two_administrators_from(source: &impl Source) -> Result<bool, StoreError> {
+/// Like [`has_two_administrators`], but the credentials in `ignored` do not count.
+pub(crate) fn has_two_administrators_from(
+    source: &impl Source,
+    ignored: &BTreeSet<Actor>,
+) -> Result<bool, StoreError> {
     let mut candidates = BTreeSet::new();
     for grant in grants_from(source, &[])?.iter().filter(|one| one.role == Role::Administrator) {
         match grant.grantee.credential() {
@@ -32,7 +36,7 @@ pub(crate) fn has_two_administrators_from(source: &impl Source) -> Result<bool, 
     for one in candidates {
         let is_usable =
             is_current_login(&settings, &one).is_none_or(|is| is && settings.has_login());
-        if is_usable && is_still_administrator(source, &one)? {
+        if is_usable && !ignored.contains(&one) && is_still_administrator(source, &one)? {
             for other in &found {
                 if two_people_refusal(source, other, &one)?.is_none() {
                     return Ok(true);
@@ -73,26 +77,36 @@ pub(crate) enum RestrictionKind {
     Unknown,
 }
 
-/// Returns the restrictions of a device and of all its keys.
+/// Returns the restrictions of a device and of all its keys, including those of merged records.
 pub(crate) fn restriction_kinds(
     source: &impl Source,
     id: DeviceId,
 ) -> Result<BTreeSet<RestrictionKind>, StoreError> {
     let (mut all, mut kinds) = (vec![device_restrictions(source, id)?], BTreeSet::new());
     // Removable volumes, imports and foreign keys can have restrictions that their device lacks.
-    if let Some(device) = device_from(source, id)? {
+    for device in merge_family(source, id)? {
         let limit = limits::MAX_EXAMINED_KEYS;
         let volumes = volumes_of_device(source, &device, None, limit + 1)?;
-        let imports = imports_from(source, id, None, limit + 1)?;
+        let imports = imports_from(source, device.id, None, limit + 1)?;
         let (mut foreign, mut next) = (Vec::new(), device.foreign_key);
         while let Some(at) = next.filter(|_| foreign.len() <= limit) {
             next = referenced_key(source, at)?.previous;
             foreign.push(at);
         }
-        let longest = volumes.len().max(imports.len()).max(foreign.len());
+        // A key that an operator has escrowed is restricted by its own id, even under a newer one.
+        let mut superseded: Vec<KeyRef> = Vec::new();
+        for newest in volumes.iter().filter_map(|one| one.key) {
+            let mut older = referenced_key(source, newest)?.previous;
+            while let Some(at) = older.filter(|_| superseded.len() <= limit) {
+                let key = referenced_key(source, at)?;
+                superseded.extend(key.is_imported().then_some(at));
+                older = key.previous;
+            }
+        }
+        let longest = volumes.len().max(imports.len()).max(foreign.len()).max(superseded.len());
         kinds.extend((longest > limit).then_some(RestrictionKind::Unknown));
         let imported = |protector| KeyRef { protector, version: KeyVersion::IMPORTED };
-        let own = volumes.iter().filter_map(|one| one.key).chain(foreign);
+        let own = volumes.iter().filter_map(|one| one.key).chain(foreign).chain(superseded);
         for at in own.chain(imports.into_iter().map(imported)) {
             all.push(restrictions(source, &referenced_key(source, at)?)?);
         }

@@ -332,3 +332,47 @@ fn every_accepted_erasure_has_room_after_its_waiting_time() {
     rig.accept(node(1), ApplyDueChanges);
     assert_eq!(query::erasures(rig.store()).unwrap().len(), limits::MAX_ERASURES);
 }
+
+#[test]
+fn a_colleague_with_the_last_certificate_does_not_block_an_appointment() {
+    let mut rig = rig_with_controls(|_| {});
+    let check = query::keyring(rig.store()).unwrap().unwrap().root_check;
+    rig.enact(edit("oidc.issuer=https://idp.example/realm"));
+    rig.enact(link(&[operator(ROOT), person("root")]));
+    rig.enact(grant(&person("ann").to_string(), Role::Administrator));
+    rig.enter_two_person_mode();
+    rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
+    assert_eq!(rig.refuse(person("ann"), deny("operator/root")), Rejection::LastAdministrator);
+    let rita = || appoint("rita", &[operator("rita")], check);
+    assert_eq!(rig.refuse(operator(ROOT), rita()), Rejection::AdministratorsRemain);
+    assert_eq!(rig.accept(person("ann"), rita()), APPLIED);
+    assert_eq!(rig.accept(person("ann"), deny("operator/root")), APPLIED);
+}
+
+#[test]
+fn a_newer_key_does_not_hide_a_restricted_key_that_an_operator_escrowed() {
+    let mut rig = rig_with_controls(with_dual_control);
+    let volumes = vec![compliance(1, EncryptionState::Encrypted)];
+    let report = ReportCompliance { host_name: name("pc-9"), ..report_of(2, volumes) };
+    let issued = crate::tests::enrolment::issued_certificate(1);
+    rig.send_with(agent(2), issued, 1, CommandBody::ReportCompliance(report)).outcome.unwrap();
+    let restricted = Escrow { host_name: name("pc-9"), ..escrow_of(8, 8, 20, 0, 1) };
+    for escrow in [restricted, escrow_of(8, 8, 22, 1, 2)] {
+        rig.accept(operator(MIA), CommandBody::Escrow(escrow));
+        held(&mut rig, ROOT, add_to_group(8, "berlin"));
+    }
+}
+
+#[test]
+fn retention_keeps_a_device_without_self_service_only_in_two_person_mode() {
+    let mut rig = rig_with_controls(|_| {});
+    rig.escrow(escrow_of(3, 3, 6, 0, 1));
+    rig.enact(add_to_group(3, "lab"));
+    rig.enact(edit("self_service.without=lab"));
+    rig.enact(change_state(3, Transition::Retire));
+    let retired = query::device(rig.store(), device(3)).unwrap().unwrap();
+    let later = at(rig.now + 31 * DAY_MS);
+    let is_wanted =
+        |mode| query::is_deletion_wanted(rig.store(), mode, 30, &retired, later).unwrap();
+    assert_eq!([Mode::Standard, Mode::TwoPerson].map(is_wanted), [true, false]);
+}
