@@ -126,7 +126,8 @@ pub(super) use named_groups::groups_without_self_service;
 pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use ownership::covers_key;
 pub(super) use ownership::{
-    claims_from, is_in_scope, key_scope, removed_users_from, summary_of, users_and_removals,
+    claims_from, is_in_scope, key_scope, keys_with_id, removed_users_from, summary_of,
+    users_and_removals,
 };
 pub(super) use people::{
     credentials_from, known_login_from, person_from, provider_digest_from, two_people_refusal,

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, KeyVersion, limits};
+use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, limits};
 
 use super::{Batch, Context};
-use crate::query::{claims_from, key_record, users_and_removals};
+use crate::query::{claims_from, key_record, keys_with_id, users_and_removals};
 use crate::records::{Claim, Device, DeviceClaims, keys};
 use crate::{ReportCompliance, Store, StoreError, Table, codec};
 
@@ -51,7 +51,7 @@ impl<S: Store> Batch<'_, S> {
         let mut withdrawn = Vec::new();
         for key in &old.recovery_keys {
             if !report.volumes.iter().any(|volume| volume.recovery_keys.contains(key))
-                && key_record(&self.txn, *key, KeyVersion::IMPORTED)?.is_some()
+                && self.is_restricted_by_claim(report.device, *key)?
             {
                 withdrawn.push(Claim::key(*key));
             }
@@ -66,6 +66,19 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         Ok(former)
+    }
+
+    /// Returns true if a stored key has the restrictions of `device` because that reports its id.
+    /// Disconnecting the drive must not end them.
+    fn is_restricted_by_claim(
+        &self,
+        device: DeviceId,
+        id: ProtectorId,
+    ) -> Result<bool, StoreError> {
+        let stored = keys_with_id(&self.txn, id)?;
+        let mut of_others = stored.iter().filter(|key| key.device != device);
+        Ok(of_others.any(|key| key.is_imported() || key.at.version.is_foreign())
+            || key_record(&self.txn, id, KeyVersion::IMPORTED)?.is_some())
     }
 
     /// Replaces the claims of a device, and updates their index.

@@ -194,9 +194,12 @@ impl<S: Store> Batch<'_, S> {
         if device.firmware().is_some_and(|uuid| uuid.as_volume() == volume) {
             return Ok(());
         }
-        let device = device.id;
-        self.txn.remove(Table::VolumeHolders, &keys::volume_holder(volume, device))?;
-        self.txn.remove(Table::Inheritances, &keys::inheritance(device, Extent::Volume, volume))
+        self.txn.remove(Table::VolumeHolders, &keys::volume_holder(volume, device.id))?;
+        // A foreign key outlives its volume's place in the record, and must stay restricted.
+        if device.foreign_key.is_some() {
+            return Ok(());
+        }
+        self.txn.remove(Table::Inheritances, &keys::inheritance(device.id, Extent::Volume, volume))
     }
 
     /// Removes the inheritances that [`Batch::release_volume`] keeps, for a device that is deleted.

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, DeviceId, DeviceScope, Fingerprint, GroupName, KeyVersion, limits,
+    Actor, DeviceId, DeviceScope, Fingerprint, GroupName, ProtectorId, limits,
 };
 
 use super::links::{Related, volume_holders};
 use super::{
-    Source, device_groups_from, enrolment_from, groups_from, key_record, read_record,
+    Source, decode_records, device_groups_from, enrolment_from, groups_from, read_record,
     referenced_key, restrictions, setting_from,
 };
 use crate::records::{Claim, Device, DeviceClaims, KeyRecord, KeyRef, RemovedUsers, keys};
@@ -65,6 +65,17 @@ pub(super) fn claimants(
     records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
 }
 
+/// Returns the first stored keys with an id: the foreign copies, of which each device has at most
+/// one, and then the newest versions.
+pub(crate) fn keys_with_id(
+    source: &impl Source,
+    id: ProtectorId,
+) -> Result<Vec<KeyRecord>, StoreError> {
+    let records =
+        source.range(Table::Keys, id.as_bytes(), &[], limits::MAX_IMPORT_CLAIMANTS + 1)?;
+    decode_records(Table::Keys, &records)
+}
+
 /// Returns the devices that may have the drive that an imported key opens, because they have
 /// reported the key's id or its host name, or have escrowed a key with that id. The result has more
 /// than [`limits::MAX_IMPORT_CLAIMANTS`] entries if it is incomplete.
@@ -81,8 +92,8 @@ pub(super) fn possible_holders(
     let same_firmware =
         volume_holders(source, key.device.as_bytes(), limits::MAX_IMPORT_CLAIMANTS + 1)?;
     found.extend(same_firmware.into_iter().map(|(_, device)| device));
-    let newest = key_record(source, key.at.protector, KeyVersion::NONE)?;
-    found.extend(newest.filter(|newest| !newest.is_imported()).map(|newest| newest.device));
+    let escrowed = keys_with_id(source, key.at.protector)?;
+    found.extend(escrowed.iter().filter(|one| !one.is_imported()).map(|one| one.device));
     Ok(found)
 }
 

@@ -109,3 +109,24 @@ fn disclosed_password_waits_only_on_a_volume_with_a_pin() {
         }
     }
 }
+
+#[test]
+fn copy_of_a_key_stays_restricted_when_the_restricted_device_no_longer_lists_it() {
+    let copy = || (agent(2), CommandBody::Escrow(foreign(2, 9, 7)));
+    let own = (agent(1), CommandBody::Escrow(foreign(1, 9, 8)));
+    let by_operator = (operator(MIA), CommandBody::Escrow(escrow_of(3, 3, 9, 0, 7)));
+    let version = KeyVersion::foreign(device(2)).get();
+    for (before, after, version) in
+        [(copy(), None, version), (own, Some(copy()), version), (by_operator, None, 1)]
+    {
+        let mut rig = rig();
+        rig.accept(before.0, before.1);
+        report(&mut rig, 1, UnlockMethod::Tpm, &[]);
+        if let Some((actor, body)) = after {
+            rig.accept(actor, body);
+        }
+        rig.accept(operator(ROOT), change_state(1, Transition::MarkLost));
+        let refused = rig.refuse(operator(HUGO), disclose_of(9, version, Some("eve")));
+        assert_eq!(refused.reason(), "APPROVAL_REQUIRED");
+    }
+}

@@ -236,7 +236,13 @@ impl Model {
         self.store_volumes(&mut device, report);
         self.check_keys(&mut device, report);
         let key_ids = report.volumes.iter().flat_map(|volume| volume.recovery_keys.clone());
-        device.reported = Some((report.host_name.to_string(), key_ids.collect()));
+        // The claim to a key that an operator has escrowed for another device is never withdrawn.
+        let earlier = device.reported.take().into_iter().flat_map(|(_, ids)| ids);
+        let kept = earlier.filter(|id| {
+            let mut imported = self.keys.iter().filter(|key| key.importer.is_some());
+            imported.any(|key| key.escrow.protector == *id && key.escrow.device != report.device)
+        });
+        device.reported = Some((report.host_name.to_string(), key_ids.chain(kept).collect()));
         if let Some(action) = device.track_run(report.run, now) {
             self.log(position, command, action, "ok", None, None);
         }
