@@ -95,11 +95,12 @@ fn windows_system_accounts_are_recognised() {
 
 const MINUTE_MS: u64 = 60_000;
 
-/// Observes sessions that all began at the Unix epoch, each with whether it is active.
+/// Observes sessions that all began on the first day, each with whether it is active.
 fn observe_activity(history: &LoginHistory, sessions: &[(&str, bool)], now: u64) {
     let session = |(user, is_active): &(&str, bool)| ConsoleSession {
         user: user.parse().unwrap(),
-        started: Some(Timestamp::default()),
+        // Logins with equal times change places, and each change is synced to the disk.
+        started: Some(Timestamp::from_millis(user.len() as u64)),
         is_active: *is_active,
         input_marker: String::new(),
         lock_error: None,
