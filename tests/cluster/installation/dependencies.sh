@@ -178,7 +178,7 @@ END
 
 starts_with_a_wrong_clock() {
     printf '%s\n' '[Service]' 'Environment=LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1' \
-        'Environment=FAKETIME=+2d FAKETIME_DONT_FAKE_MONOTONIC=1' >/etc/systemd/system/holdfast.service.d/clock.conf
+        'Environment=FAKETIME=+2h FAKETIME_DONT_FAKE_MONOTONIC=1' >/etc/systemd/system/holdfast.service.d/clock.conf
     systemctl daemon-reload
     systemctl restart holdfast
     wait_for has_metric 'holdfast_clock_ahead 1'
