@@ -6,6 +6,8 @@ use super::*;
 fn send(rig: &mut Rig, (d, certificate): (u8, u8), body: CommandBody) {
     if query::device(rig.store(), device(d)).unwrap().is_none() {
         rig.accept(operator(ROOT), register(d, "berlin"));
+        // A first contact with a certificate that was never enrolled would leave it unplaced.
+        rig.accept(agent(d), report(d, &[], &[]));
     }
     rig.now += 1;
     rig.send_with(agent(d), issued_certificate(certificate), rig.now, body).outcome.unwrap();
