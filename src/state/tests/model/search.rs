@@ -33,6 +33,8 @@ impl ModelDevice {
         let has_volume = self.volumes.keys().any(|id| is_volume(term, *id));
         // These ids count as firmware UUIDs, and equal the ids of volumes.
         let rest_of_id = id.to_string().strip_prefix(term.as_str()).map(str::len);
+        // The nil UUID is a placeholder.
+        let rest_of_id = rest_of_id.filter(|_| !id.uuid().is_nil());
         let kinds = [
             (MatchKind::HostName, is_name(&self.host_name)),
             (MatchKind::SerialNumber, self.serial_number == term.as_str()),
