@@ -47,7 +47,12 @@ async fn one_server_takes_the_scheduled_backup_and_prunes_only_this_cluster() {
     })
     .await
     .unwrap();
-    assert!((1..=3).any(|node| harness.log(node).contains("backup.not_authentic")));
+    wait_for("the planted file is reported", WAIT_TIMEOUT, || async {
+        let is_logged = (1..=3).any(|node| harness.log(node).contains("backup.not_authentic"));
+        if is_logged { Ok(()) } else { Err("no warning".to_owned()) }
+    })
+    .await
+    .unwrap();
     let renamed = with_root_key(&harness, &["verify", text(&planted)]).await.assert_code(1);
     assert!(renamed.stderr().contains("another backup than its name"), "{}", renamed.stderr());
     std::fs::remove_file(planted).unwrap();
