@@ -149,18 +149,19 @@ impl<S: Store> Batch<'_, S> {
         if self.is_denied(&device)? {
             return Err(Rejection::CertificateDenied(device).into());
         }
-        if let Some(known) = enrolment_from(&self.txn, enrol.device)?
+        let known = enrolment_from(&self.txn, enrol.device)?;
+        if let Some(known) = &known
             && known.was_enrolled_with(enrol.token, &enrol.certificate)
         {
             let issued = Fingerprint::of(&known.certificate.der);
             if self.denial_of(&device, Some(issued.into()))?.is_some() {
                 return Err(Rejection::CertificateDenied(device).into());
             }
-            return Ok(self.repeat_enrolment(context, AuditAction::Enrol, &known));
+            return Ok(self.repeat_enrolment(context, AuditAction::Enrol, known));
         }
         let now = self.meta.time;
         token.admits(now)?;
-        if self.device(enrol.device)?.is_some() {
+        if known.is_some() || self.device(enrol.device)?.is_some() {
             return Err(Rejection::DeviceIdTaken.into());
         }
         self.check_agent_ca(&enrol.certificate)?;

@@ -195,7 +195,7 @@ impl Model {
         if self.time > token.end {
             return Err(Rejection::TokenExpired(Timestamp::from_millis(token.end)));
         }
-        if self.devices.contains_key(&e.device) {
+        if self.enrolments.contains_key(&e.device) || self.devices.contains_key(&e.device) {
             return Err(Rejection::DeviceIdTaken);
         }
         self.check_agent_ca(e.certificate.agent_ca)?;
