@@ -354,9 +354,10 @@ impl VolumeStatus {
             WaitReason::Volume(_) | WaitReason::Tpm(_) => ProtectionStatus::Blocked,
             // The failure may be preventing the rotation of a disclosed key.
             WaitReason::Retry(_) | WaitReason::Refused { .. } => ProtectionStatus::Retrying,
+            // The header shows the end of an encryption shortly before its task has ended.
+            WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
             // If a protected volume is waiting for anything else, it is for a newer key.
             _ if report.protected => ProtectionStatus::Protected,
-            WaitReason::Encryption { .. } => ProtectionStatus::Encrypting,
             WaitReason::Escrow(_) | WaitReason::Report => ProtectionStatus::WaitingForEscrow,
             WaitReason::ExemptionEnd | WaitReason::Policy(_) => ProtectionStatus::Exempt,
             WaitReason::OtherSystem(_) => ProtectionStatus::NotManaged,
