@@ -178,7 +178,7 @@ impl Luks2 {
         secret: &UnlockSecret,
     ) -> Result<bool, VolumeError> {
         let mut outcome = Ok(false);
-        // Each slot is tested by itself, because cryptsetup does not tell which one has opened.
+        // Each slot is tested separately, because cryptsetup does not report which one opened.
         for slot in slot.map_or_else(|| volume.metadata.prompt_slots(), |slot| [slot].into()) {
             match self.opens_slot(volume, slot, secret).await {
                 Ok(true) => return Ok(true),

@@ -58,7 +58,7 @@ pub(super) fn compliance(volume: &VolumeCompliance) -> v1::VolumeCompliance {
                 remembered: finding.is_remembered,
             })
             .collect(),
-        // Whoever knows the hash can make the volume appear cloned.
+        // An attacker with the hash can make the volume appear cloned.
         volume_key_hash: 0,
         failure: volume.failure.as_ref().map(|failure| v1::VolumeFailure {
             code: failure.code,

@@ -103,7 +103,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let mut new: DeviceClaims = decode(Table::DeviceClaims, record)?;
         new.users.erase(user, domains, self.meta.time);
-        // A retired device sends no more reports, so its hashes would be kept for ever.
+        // A retired device sends no more reports, so its hashes would never expire.
         if self.device(device)?.is_none_or(|device| device.retired.is_some() || device.is_shared) {
             new.users.erased_names.clear();
         }
