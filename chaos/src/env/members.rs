@@ -19,9 +19,6 @@ use crate::history::{Change, ChangeEvent, Event, Expect, Members};
 pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time a promotion may take. A new server becomes a voter only after it has replicated all data.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time a promotion may take across sites, where a snapshot arrives at about 10 MB a minute
-/// (docs/install/sizing.md). It suffices for the state of a run with all faults.
-const DISTANT_PROMOTION_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Time to wait for a change that cannot succeed.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(8);
 /// Delay before a change is retried.
@@ -46,23 +43,18 @@ fn spec(server: &Server) -> v1::NodeSpec {
     }
 }
 
+/// Returns the expected result of a change while a majority is healthy.
+fn expectation(change: Change) -> Expect {
+    let within =
+        if matches!(change, Change::Promote(_)) { PROMOTION_TIMEOUT } else { CHANGE_TIMEOUT };
+    Expect::Made { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) }
+}
+
 impl World {
     /// Retries a change that must succeed because a majority is healthy. Returns whether it was
     /// acknowledged.
     pub async fn change(&self, change: Change) -> anyhow::Result<bool> {
-        self.request_change(change, self.expectation(change)).await
-    }
-
-    /// Returns the expected result of a change while a majority is healthy.
-    fn expectation(&self, change: Change) -> Expect {
-        let across_sites = self.all().any(|server| server.across_sites.load(Ordering::Relaxed));
-        let within = match change {
-            Change::Promote(_) if across_sites => DISTANT_PROMOTION_TIMEOUT,
-            Change::Promote(_) => PROMOTION_TIMEOUT,
-            _ => CHANGE_TIMEOUT,
-        };
-        let within_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
-        Expect::Made { within_ms }
+        self.request_change(change, expectation(change)).await
     }
 
     /// Requests a change that must fail because quorum is lost. Returns whether it was acknowledged
@@ -149,7 +141,7 @@ impl World {
         for change in old.into_iter().map(Change::Remove).chain([Change::Promote(id)]) {
             self.record(|recorder| {
                 let (at, until) = (recorder.at(began), recorder.now());
-                let expect = self.expectation(change);
+                let expect = expectation(change);
                 Event::Change(ChangeEvent { at, until, change, expect, attempts: 1, failed: None })
             });
         }

@@ -66,8 +66,6 @@ pub struct Server {
     process: Mutex<Option<Child>>,
     /// Whether the process may exit unexpectedly because a fault is acting on it.
     at_risk: AtomicBool,
-    /// Whether packets between the sites are delayed.
-    pub(crate) across_sites: AtomicBool,
     /// The libfaketime file with the clock offset for processes started from now on.
     clock: std::sync::Mutex<Option<PathBuf>>,
 }
@@ -87,7 +85,6 @@ impl Server {
             pid: Arc::default(),
             process: Mutex::new(None),
             at_risk: AtomicBool::new(false),
-            across_sites: AtomicBool::new(false),
             clock: std::sync::Mutex::new(None),
         }
     }

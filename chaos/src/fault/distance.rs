@@ -1,7 +1,5 @@
 //! Another fault, while the servers are in two or three sites at the greatest supported distance.
 
-use std::sync::atomic::Ordering;
-
 use anyhow::Context as _;
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -44,7 +42,6 @@ impl AcrossSites {
                  ip saddr {{ {sources} }} numgen random mod 100 < 1 drop\n}}\n}}\n"
             );
             load_rules(server, &loss).await?;
-            server.across_sites.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -80,7 +77,6 @@ impl Fault for AcrossSites {
         Box::pin(async move {
             let healed = self.base.heal(world).await;
             for server in world.all() {
-                server.across_sites.store(false, Ordering::Relaxed);
                 load_rules(server, CLEAR).await?;
                 run_in_namespace(server, &["iptables-legacy", "-F", "INPUT"]).await?;
             }
