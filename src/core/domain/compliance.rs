@@ -272,7 +272,7 @@ pub struct VolumeCompliance {
     /// The details of the exposed keys, known passwords and unexamined methods in `unlocks`. An
     /// agent of 0.1.0 sends none.
     pub findings: Vec<Finding>,
-    /// A hash of the digest of a LUKS2 volume key; 0 if unknown. Whoever knows it can make the
+    /// A hash of the digest of a LUKS2 volume key; 0 if unknown. An attacker with it can make the
     /// volume appear cloned, so it is never displayed or exported.
     pub volume_key_hash: u64,
     /// The escrowed key that was verified to unlock the volume, if any.
