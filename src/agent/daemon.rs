@@ -21,16 +21,16 @@ use tokio::time::Instant;
 
 use self::users::UserChannel;
 use self::worker::Worker;
-use super::backoff::CALL_BACKOFF;
 use super::config::Config;
 use super::control::{self, ControlTask};
 use super::engine::{Agent, RoundOutcome, SharedStatus};
-use super::enrolment::pending_setup_path;
 use super::platform::{self, ShutdownSignal, notify};
 use super::prompt::{self, server::SharedPrompts};
-use super::run_id;
+use super::report::run_id;
+use super::servers::backoff::CALL_BACKOFF;
+use super::servers::enrolment::pending_setup_path;
+use super::servers::uploader::DeliveryError;
 use super::status::Status;
-use super::uploader::DeliveryError;
 use crate::status::Component;
 
 /// Maximum number of queued control requests.

@@ -24,24 +24,24 @@ use parking_lot::Mutex;
 use super::VolumeError;
 use super::config::Config;
 use super::dependencies;
-use super::duplicates::{self, Duplicate};
 use super::logins::LoginHistory;
 use super::machine::{DeviceProfile, Machine};
-use super::managed_volumes::ManagedVolumes;
 use super::platform;
 use super::prompt::Prompt;
 use super::reconciler::{
     ReconcileError, Reconciler, ReconcilerOptions, ReconcilerParts, VolumeReport, WaitReason,
 };
 use super::servers::ServerLink;
+use super::servers::uploader::DeliveryError;
 use super::spool::{self, Spool, SpoolError, SpooledEscrow};
 use super::state_fs::{self, StateFs};
 use super::status::{
     ProtectionStatus, ServerVerdict, SpoolStatus, SpooledKey, Status, VolumeStatus,
 };
-use super::uploader::DeliveryError;
+use super::volume::duplicates::{self, Duplicate};
+use super::volume::managed::ManagedVolumes;
+use super::volume::store::{self, VolumeStateStore};
 use super::volume::{Volume, VolumeProvider as _};
-use super::volume_store::{self, VolumeStateStore};
 use super::windows::events::EventTracker;
 use crate::status::Component;
 
@@ -167,7 +167,7 @@ impl Agent {
             other => EngineError::State(other.to_string()),
         })?;
         let volume_store =
-            VolumeStateStore::open(StateFs, &config.state_dir.join(volume_store::DIRECTORY))
+            VolumeStateStore::open(StateFs, &config.state_dir.join(store::DIRECTORY))
                 .map_err(state)?;
         let link = ServerLink::new(config.clone());
         let parts = ReconcilerParts {

@@ -17,7 +17,6 @@ use holdfast_core::fs::private::create_private_dir;
 use self::volume::{PATH, SimulatedVolume};
 use super::VolumeError;
 use super::config::Config;
-use super::enrolment::{EnrolmentError, enrol};
 use super::machine::{DeviceProfile, Machine};
 use super::platform;
 use super::reconciler::{
@@ -25,9 +24,10 @@ use super::reconciler::{
 };
 use super::report::compliance;
 use super::servers::ServerLink;
+use super::servers::enrolment::{EnrolmentError, enrol};
 use super::spool::{Spool, SpoolError};
 use super::volume::VolumeProvider as _;
-use super::volume_store::VolumeStateStore;
+use super::volume::store::VolumeStateStore;
 
 /// An error of a simulated device.
 #[derive(Debug, thiserror::Error)]

@@ -25,26 +25,19 @@
 
 #![forbid(unsafe_code)]
 
-pub mod backoff;
 pub mod bitlocker;
 pub mod config;
 mod control;
 mod daemon;
-pub mod deferrals;
 mod dependencies;
-mod duplicates;
 mod engine;
-pub mod enrolment;
 mod error;
-pub mod exemptions;
 #[cfg(target_os = "linux")]
 pub mod fleet;
 mod logins;
 #[cfg(target_os = "linux")]
 pub mod luks2;
 pub mod machine;
-mod managed_volumes;
-pub mod other_keys;
 pub mod planner;
 #[cfg(target_os = "linux")]
 mod platform_linux;
@@ -54,21 +47,15 @@ pub mod program;
 mod prompt;
 pub mod reconciler;
 pub mod report;
-mod run_id;
-mod server_addresses;
-mod server_cache;
 pub mod servers;
 pub mod spool;
 mod state_file;
 mod state_fs;
 pub mod status;
-mod tpm_history;
 mod unlock_changes;
 #[cfg(target_os = "linux")]
 pub mod unlocks;
-pub mod uploader;
 pub mod volume;
-pub mod volume_store;
 pub mod windows;
 
 #[cfg(test)]

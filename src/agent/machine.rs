@@ -14,8 +14,8 @@ use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
 use super::config::Config;
-use super::enrolment::certified_device;
 use super::reconciler::DeviceIdentity;
+use super::servers::enrolment::certified_device;
 use super::state_file::{State, StateFile};
 use super::state_fs::StateFs;
 

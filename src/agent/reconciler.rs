@@ -35,11 +35,11 @@ use self::encrypting::Encryptions;
 use self::enforcing::EnforcementState;
 use super::VolumeError;
 use super::planner::Step;
+use super::servers::uploader::{DeliveryError, Servers, UploadEvent, deliver};
 use super::spool::{Spool, SpoolError};
 use super::unlock_changes::MAX_PENDING_CHANGES;
-use super::uploader::{DeliveryError, Servers, UploadEvent, deliver};
+use super::volume::store::{RotationCause, VolumeRecord, VolumeStateStore};
 use super::volume::{KeyName, KeyVerification, Volume, VolumeProvider};
-use super::volume_store::{RotationCause, VolumeRecord, VolumeStateStore};
 
 pub use secrets::{
     AdminKeyStatus, RegularUnlock, SavedKey, UnlockAvailability, UnlockInput, UnlockProvider,

@@ -5,6 +5,7 @@
 //! except boot partitions and foreign volumes.
 
 mod findings;
+pub(crate) mod run_id;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -16,7 +17,6 @@ use holdfast_proto::v1;
 pub(crate) use self::findings::reported_findings;
 use super::machine::DeviceProfile;
 use super::reconciler::VolumeReport;
-use super::run_id;
 use super::unlock_changes::unlock_method;
 use super::volume::{
     FindingKind, KeyStatus, Protector, ProtectorType, Unsupported, Volume, VolumeState, plain_id,

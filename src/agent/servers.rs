@@ -3,6 +3,12 @@
 //! that the next connection resumes its TLS session. The newest escrow key epoch outlives the
 //! client.
 
+pub(crate) mod addresses;
+pub mod backoff;
+mod cache;
+pub mod enrolment;
+pub mod uploader;
+
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,14 +25,14 @@ use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use super::config::Config;
-use super::deferrals::Deferrals;
-use super::enrolment::{cluster, fall_back, identity_files, identity_path};
-use super::exemptions::Exemptions;
-use super::other_keys::OtherKeys;
-use super::server_addresses::LearnedAddresses;
-use super::server_cache::ServerCache;
 use super::state_fs::StateFs;
-use super::uploader::Servers;
+use super::volume::deferrals::Deferrals;
+use super::volume::exemptions::Exemptions;
+use super::volume::other_keys::OtherKeys;
+use addresses::LearnedAddresses;
+use cache::ServerCache;
+use enrolment::{cluster, fall_back, identity_files, identity_path};
+use uploader::Servers;
 
 /// Maximum time for which a client is reused, in milliseconds. A resumed TLS session does not check
 /// the server's certificate again, so this is how long an expired one can go unnoticed. A new client
@@ -401,8 +407,8 @@ mod tests {
 
     use super::*;
     use crate::config::tests::{config, write};
-    use crate::enrolment::{certificate, install_renewed};
     use crate::machine::Machine;
+    use crate::servers::enrolment::{certificate, install_renewed};
 
     #[test]
     fn client_is_reused_for_a_day_unless_a_file_changes_or_a_call_fails() {

@@ -13,13 +13,13 @@ use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKi
 use holdfast_core::named_enum;
 use serde::{Deserialize, Serialize};
 
-use super::other_keys::OtherOwner;
 use super::platform;
 use super::reconciler::{VolumeReport, WaitReason};
 use super::state_file::{State, StateFile};
 use super::state_fs::StateFs;
+use super::volume::other_keys::OtherOwner;
+use super::volume::store::KeyEvent;
 use super::volume::{Volume, VolumeState};
-use super::volume_store::KeyEvent;
 
 pub use verdict::ServerVerdict;
 pub(super) use view::StatusView;

@@ -5,12 +5,19 @@
 //! encryption with a key, which verifies that key).
 
 mod boot;
+pub mod deferrals;
+pub(crate) mod duplicates;
 mod enforcement;
+pub mod exemptions;
 mod findings;
+pub(crate) mod managed;
+pub mod other_keys;
 mod passphrase;
 mod provider;
 mod secret;
+pub mod store;
 mod tpm;
+mod tpm_history;
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -22,7 +22,7 @@ use holdfast_core::domain::{
 };
 
 use crate::Context;
-use crate::named::{self, NamedDevice};
+use crate::devices::named::{self, NamedDevice};
 use crate::values::guid;
 
 /// Subcommands of `holdfast audit`.

@@ -3,7 +3,9 @@
 pub mod catch_up;
 mod change;
 mod mode;
+pub(crate) mod named_node;
 mod replace;
+pub mod settings;
 mod startup;
 mod status;
 

@@ -10,7 +10,7 @@ use holdfast_core::crypto::{Leaf, read_pem_chain};
 use holdfast_core::domain::{Actor, Expiry};
 use holdfast_core::tls::Identity;
 
-use crate::token_file;
+use crate::access::token_file;
 
 /// Server addresses and caller credentials. Flags override the environment, which overrides the
 /// connection file.

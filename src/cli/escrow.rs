@@ -1,6 +1,10 @@
 //! `holdfast key escrow`: encrypts and escrows a recovery key, either as the device's agent or as
 //! an operator who imports keys.
 
+pub mod import;
+pub mod receipt;
+pub mod sync;
+
 use std::io::IsTerminal as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};

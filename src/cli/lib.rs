@@ -6,45 +6,28 @@
 
 #![forbid(unsafe_code)]
 
-pub mod approval;
+pub mod access;
 pub mod audit;
-pub mod cert;
 pub mod cluster;
+pub mod compliance;
 mod connection;
-mod deletion;
-pub mod device;
-mod device_report;
-mod device_state;
-mod device_user;
+pub mod controls;
+pub mod devices;
+pub mod enrolment;
 pub mod escrow;
-pub mod escrow_key;
-mod group;
-pub mod import;
-mod inheritance;
-pub mod key;
+pub mod keyring;
 mod known;
-pub mod login;
-pub mod merge;
-mod named;
-mod named_node;
 pub mod out_file;
 pub mod pki;
-pub mod policy;
-pub mod receipt;
-pub mod report;
-pub mod root_key;
+pub mod recovery;
+mod retention;
 mod secret_file;
-pub mod settings;
-pub mod sync;
-pub mod token;
-mod token_file;
-pub mod user;
 pub mod values;
 
 use holdfast_client::console::{CommandResult, Printer};
 
+pub use cluster::named_node::NamedNode;
 pub use connection::ConnectionArgs;
-pub use named_node::NamedNode;
 
 /// A running command.
 ///

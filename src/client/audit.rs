@@ -1,8 +1,10 @@
 //! Reading the audit log.
 //!
 //! A listing survives the loss of its server: it resumes at the next record on another server.
-//! [`super::chain`] verifies the hash chain from the bytes that were hashed, without trusting what
+//! [`chain`] verifies the hash chain from the bytes that were hashed, without trusting what
 //! a server reports about them.
+
+pub(crate) mod chain;
 
 use futures::TryStreamExt as _;
 use holdfast_core::domain::AuditPosition;

@@ -1,5 +1,8 @@
 //! Cluster initialisation, status and membership changes.
 
+pub(crate) mod backup;
+mod settings;
+
 use std::time::Duration;
 
 use bytes::Bytes;

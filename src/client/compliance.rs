@@ -1,5 +1,7 @@
 //! Device compliance reports, the compliance policy, and exemptions from it.
 
+pub(crate) mod report;
+
 use holdfast_core::domain::{DeviceId, ExemptionSubject, VolumeId};
 use holdfast_proto::v1;
 

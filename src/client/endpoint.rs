@@ -1,6 +1,9 @@
 //! The connection to one server: TCP, TLS 1.3 and HTTP/2. It is established on first use and again
 //! after a failure.
 
+mod non_vectored;
+mod tunnel;
+
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
@@ -20,8 +23,8 @@ use tonic::transport::{Channel, Uri};
 
 use super::address::Address;
 use super::evidence::format_time;
-use super::non_vectored::NonVectoredStream;
-use super::tunnel::ProxyRoute;
+use non_vectored::NonVectoredStream;
+use tunnel::ProxyRoute;
 
 /// How long a call waits for a connection before it fails over. The attempt to connect continues,
 /// and the call finds its result when it returns to this server.

@@ -1,5 +1,7 @@
 //! Device certificates: enrolment, renewal, and the administration of device CAs and tokens.
 
+pub mod setup_file;
+
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,8 +14,8 @@ use sha2::{Digest as _, Sha256};
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
-use super::setup_file::SetupFile;
 use super::{Client, new_request_id};
+use setup_file::SetupFile;
 
 /// Maximum lifetime of a device certificate that the client accepts, in milliseconds: four times
 /// what clusters issue now, in case later versions issue longer ones.

@@ -3,6 +3,9 @@
 //! Encryption is separate from sending, so that an agent can write the encrypted request to disk
 //! before sending it, and resend it byte for byte. The plaintext is read only here and in `crypto`.
 
+pub(crate) mod import;
+pub(crate) mod receipt;
+
 use std::sync::Arc;
 
 use holdfast_core::crypto::{
@@ -15,10 +18,10 @@ use holdfast_core::domain::{
 use holdfast_proto::v1;
 
 use super::error::ClientError;
-use super::receipt::{ExpectedReceipt, Receipt};
 use super::wire;
 use super::{Client, new_request_id, with_causes};
 use crate::reason::ErrorReason;
+use receipt::{ExpectedReceipt, Receipt};
 
 /// The cluster's public escrow key, to which recovery keys are encrypted. Its signature and chain
 /// were verified against the pinned CA.

@@ -10,10 +10,10 @@ use holdfast_proto::v1;
 use prost::Message;
 use tonic::{Code, Status};
 
-use super::chain::ChainVerifier;
+use super::audit::chain::ChainVerifier;
 use super::escrow::parse_escrow_key;
+use super::escrow::receipt::{ExpectedReceipt, Receipt};
 use super::evidence::{Checkpoint, ReceiptExpectations, SavedReceipt, resumable, verify_export};
-use super::receipt::{ExpectedReceipt, Receipt};
 use super::{Refusal, with_causes};
 
 /// The escrow that every receipt here is checked against.

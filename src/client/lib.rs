@@ -8,47 +8,30 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 mod address;
-mod admin;
 mod audit;
-mod backup;
-mod bearer;
 mod call;
-mod chain;
-mod change;
 mod cluster;
 mod compliance;
 pub mod console;
-mod device;
-mod disclosure_controls;
+mod controls;
+mod devices;
 mod endpoint;
-mod enrolment;
-mod erasure;
+pub mod enrolment;
 mod error;
 mod escrow;
 pub mod evidence;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
-mod groups;
-mod import;
-mod links;
-mod login;
-mod non_vectored;
+mod keyring;
 mod options;
 mod pages;
-pub mod people;
 mod raw;
 mod reason;
-mod receipt;
 mod recovery;
-mod report;
 mod retention;
-mod root_key;
 pub mod rpc;
-mod settings;
-pub mod setup_file;
-mod tunnel;
-mod users;
 pub mod views;
 pub mod wire;
 
@@ -61,22 +44,22 @@ use parking_lot::Mutex;
 use tonic::{Status, Streaming};
 use uuid::Uuid;
 
+pub use access::login::LoginLink;
 pub use address::Address;
+pub use audit::chain::{ChainVerifier, encode_record, parse_details};
 pub use audit::{AuditFilter, AuditListing};
-pub use backup::IncomingBackup;
-pub use chain::{ChainVerifier, encode_record, parse_details};
-pub use disclosure_controls::ApprovalRequest;
+pub use cluster::backup::IncomingBackup;
+pub use compliance::report::{ExportStream, ReportStream};
+pub use controls::ApprovalRequest;
 pub use enrolment::{IssuedToken, NewCertificate, NewToken};
 pub use error::{ClientError, ErrorKind, Refusal};
+pub use escrow::import::{ImportMode, ImportOutcome, MissingImports, NewImport};
+pub use escrow::receipt::Receipt;
 pub use escrow::{EscrowEpoch, EscrowKey, NewEscrow, SealedEscrow};
-pub use import::{ImportMode, ImportOutcome, MissingImports, NewImport};
-pub use login::LoginLink;
 pub use options::{ClientOptions, IdentityFiles};
 pub use raw::{EncodedEscrow, Method};
 pub use reason::ErrorReason;
-pub use receipt::Receipt;
 pub use recovery::{DisclosedKey, Disclosure, DisclosureRequest, KeyQuery};
-pub use report::{ExportStream, ReportStream};
 
 pub use holdfast_core::causes::with_causes;
 use holdfast_core::clock::{SharedClock, SystemClock};
@@ -153,7 +136,7 @@ impl Client {
         let endpoints = endpoints.map(|address| {
             Endpoint::new(address, Arc::clone(&config))?.through(options.proxy.as_ref())
         });
-        let bearer = options.access_token.as_deref().map(bearer::read).transpose()?;
+        let bearer = options.access_token.as_deref().map(access::bearer::read).transpose()?;
         let pool = Pool::new(endpoints.collect::<Result<_, _>>()?, bearer);
         let timeouts = CallTimeouts { deadline: options.deadline, attempt: options.attempt };
         let (clock, seen): (SharedClock, _) = (Arc::new(SystemClock), options.escrow_epoch);

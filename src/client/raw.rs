@@ -10,8 +10,8 @@ use holdfast_proto::{Rpc as _, v1};
 use prost::Message as _;
 
 use super::error::ClientError;
+use super::escrow::receipt::{ExpectedReceipt, Receipt};
 use super::escrow::{EscrowKey, SealedEscrow};
-use super::receipt::{ExpectedReceipt, Receipt};
 use super::rpc::OutgoingMessage;
 use super::{Client, wire};
 

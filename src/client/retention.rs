@@ -1,5 +1,7 @@
 //! The deletion of devices.
 
+mod erasure;
+
 use holdfast_core::domain::DeviceId;
 use holdfast_proto::v1;
 

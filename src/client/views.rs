@@ -24,8 +24,8 @@ use holdfast_core::domain::KeyVersion;
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use crate::access::people::named_identity;
 use crate::console::{Show, TextOutput, dash, time};
-use crate::people::named_identity;
 pub use approval::{ApprovalView, ApprovalsView};
 pub use backup::BackupView;
 pub use boot::{DisclosedKeyView, NamedKeyView};

@@ -244,7 +244,7 @@ async fn report(story: &mut Narrator, stage: &DemoState) -> Result<(), CliError>
     let report =
         stage.help_desk.report(&v1::RunReportRequest { report, ..Default::default() }).await?;
     let heading = report_heading(&report.head);
-    let view = holdfast_cli::report::read(report, heading).await?;
+    let view = holdfast_cli::compliance::report::read(report, heading).await?;
     story.show(&view)?;
     if view.cells.len() != stage.keys.len() {
         return Err(CliError::failed("the report does not have a line for each disclosed key"));

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
 use holdfast_cli::Context;
-use holdfast_cli::receipt::pinned_ca;
+use holdfast_cli::escrow::receipt::pinned_ca;
 use holdfast_client::IncomingBackup;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, ProgressMeter, Show, TextOutput, Unit, time};

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::Context;
-use holdfast_cli::root_key::combine_shares;
+use holdfast_cli::keyring::root_key::combine_shares;
 use holdfast_client::console::{CliError, Exit, Printer, ProgressMeter, TextOutput, Unit};
 use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};

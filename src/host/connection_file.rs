@@ -9,7 +9,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use holdfast_cli::receipt::pinned_ca;
+use holdfast_cli::escrow::receipt::pinned_ca;
 use holdfast_cli::{ConnectionArgs, Context};
 use holdfast_client::console::{CliError, CommandResult, Exit};
 use holdfast_client::views::ChangedView;

@@ -22,9 +22,11 @@ mod setup;
 use std::process::ExitCode;
 
 use clap::CommandFactory as _;
+use holdfast_cli::access::{cert, login, user};
+use holdfast_cli::compliance::{policy, report};
+use holdfast_cli::keyring::escrow_key;
 use holdfast_cli::{
-    CommandFuture, ConnectionArgs, Context, approval, audit, cert, cluster, device, escrow_key,
-    key, login, policy, report, token, user,
+    CommandFuture, ConnectionArgs, Context, audit, cluster, controls, devices, enrolment, recovery,
 };
 use holdfast_client::console::{
     CliError, CommandResult, Exit, Format, Printer, finish, parse_args,
@@ -64,13 +66,13 @@ struct Cli {
 enum Command {
     /// Find, disclose, escrow and import recovery keys, and limit disclosures
     #[command(subcommand)]
-    Key(key::KeyCommand),
+    Key(recovery::KeyCommand),
     /// Request and decide what needs a second person: keys, changes, exemptions
     #[command(subcommand)]
-    Approval(approval::ApprovalCommand),
+    Approval(controls::ApprovalCommand),
     /// Show and change the settings of the cluster, such as retention periods
     #[command(subcommand)]
-    Settings(holdfast_cli::settings::SettingsCommand),
+    Settings(holdfast_cli::cluster::settings::SettingsCommand),
     /// Read, export and verify the audit log
     #[command(subcommand)]
     Audit(audit::AuditCommand),
@@ -82,7 +84,7 @@ enum Command {
     Cluster(ClusterCommand),
     /// Show devices, manage their groups, rotate keys and send reports
     #[command(subcommand)]
-    Device(device::DeviceCommand),
+    Device(devices::DeviceCommand),
     /// Run reports on compliance, missing keys and inactive devices
     #[command(subcommand)]
     Report(report::ReportCommand),
@@ -97,7 +99,7 @@ enum Command {
     Cert(cert::CertCommand),
     /// Create, list and revoke the tokens with which devices enrol
     #[command(subcommand)]
-    Token(token::TokenCommand),
+    Token(enrolment::TokenCommand),
     /// Seal and unseal servers, and manage the root key and its shares
     #[command(subcommand)]
     RootKey(root_key::RootKeyCommand),
@@ -270,9 +272,9 @@ fn run_async(mut context: Context, command: Command) -> CommandResult {
 
 fn dispatch(context: &Context, command: Command) -> CommandFuture<'_> {
     match command {
-        Command::Key(command) => key::run(context, command),
-        Command::Approval(command) => approval::run(context, command),
-        Command::Settings(command) => holdfast_cli::settings::run(context, command),
+        Command::Key(command) => recovery::run(context, command),
+        Command::Approval(command) => controls::run(context, command),
+        Command::Settings(command) => holdfast_cli::cluster::settings::run(context, command),
         Command::Audit(command) => audit::run(context, command),
         Command::Backup(BackupCommand::Routine(command)) => Box::pin(backup::run(context, command)),
         Command::Backup(BackupCommand::Rehearse(args)) => Box::pin(rehearse::run(context, args)),
@@ -286,11 +288,11 @@ fn dispatch(context: &Context, command: Command) -> CommandFuture<'_> {
         Command::Cluster(ClusterCommand::Fence(args)) => Box::pin(fence::order(context, args)),
         Command::Setup(SetupCommand::Host(command)) => Box::pin(setup::run(context, command)),
         Command::RootKey(command) => Box::pin(root_key::run(context, command)),
-        Command::Device(command) => device::run(context, command),
+        Command::Device(command) => devices::run(context, command),
         Command::Report(command) => report::run(context, command),
         Command::Policy(command) => policy::run(context, command),
         Command::User(command) => user::run(context, command),
-        Command::Token(command) => token::run(context, command),
+        Command::Token(command) => enrolment::run(context, command),
         Command::Login(args) => login::run(context, args),
         Command::Cert(command) => cert::run(context, command),
         Command::EscrowKey(command) => escrow_key::run(context, command),

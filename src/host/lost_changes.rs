@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::BufReader;
 use std::path::PathBuf;
 
-use holdfast_cli::receipt::{failed, open};
+use holdfast_cli::escrow::receipt::{failed, open};
 use holdfast_client::console::{CliError, TextOutput, dash, time};
 use holdfast_client::evidence::{RecordReader, SavedLine};
 use holdfast_core::domain::{

@@ -4,7 +4,7 @@
 use std::io::BufReader;
 use std::path::PathBuf;
 
-use holdfast_cli::receipt::{failed, open, read_receipt};
+use holdfast_cli::escrow::receipt::{failed, open, read_receipt};
 use holdfast_client::console::{CliError, TextOutput, time};
 use holdfast_client::evidence::{Checkpoint, ReceiptExpectations};
 use holdfast_core::clock::{Clock as _, SystemClock};

@@ -1,6 +1,7 @@
 //! `holdfast root-key`: adds the commands that protect the root key on the host of a server.
 
-use holdfast_cli::{Context, root_key};
+use holdfast_cli::Context;
+use holdfast_cli::keyring::root_key;
 use holdfast_client::console::CommandResult;
 
 use crate::custody::pkcs11::{self, TokenArgs};

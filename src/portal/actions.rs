@@ -8,7 +8,7 @@ use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse as _, Redirect, Response};
 use holdfast_auth::Operation;
 use holdfast_client::ErrorReason;
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_client::views::{DeviceView, earlier_records_warning};
 use holdfast_core::domain::FieldError;
 use holdfast_proto::v1;
@@ -16,17 +16,17 @@ use http::StatusCode;
 use uuid::Uuid;
 
 use super::Portal;
-use super::bulk::BulkAction;
+use super::access::person::{PortalUser, Submitted};
 use super::catalogue::{Action, DEVICES};
-use super::cell::{Cell, Link, Tone};
 use super::controls::{limit_facts, mass_recovery_facts};
-use super::form::{Field, Form, Input};
+use super::devices::bulk::BulkAction;
+use super::layout::cell::{Cell, Link, Tone};
+use super::layout::form::{Field, Form, Input};
+use super::layout::table::{PAGE_ROWS, Row, Table};
 use super::layout::{Page, download};
 use super::params::Params;
 use super::perform::{Call, Outcome, request_id_for};
-use super::person::{PortalUser, Submitted};
 use super::response::{Failure, HandlerResult};
-use super::table::{PAGE_ROWS, Row, Table};
 
 /// The request for an action's page.
 struct Request<'a> {
@@ -88,7 +88,7 @@ impl<'a> Request<'a> {
         (form.dangerous, form.cancel) = (action.dangerous, Some(Link::new("Back", self.back())));
         let messages: BTreeSet<_> = errors.iter().map(|(_, failure)| form.blame(failure)).collect();
         for message in messages {
-            page.notice(Tone::Bad, super::cell::sentence(&message));
+            page.notice(Tone::Bad, super::layout::cell::sentence(&message));
         }
         self.describe_devices(&mut page, errors).await?;
         self.describe_subject(&mut page).await?;
@@ -170,14 +170,19 @@ impl<'a> Request<'a> {
         let changes = self.portal.pending_changes(self.person).await?;
         let change = changes.into_iter().find(|change| change.change_id.to_string() == number);
         let change = change.ok_or_else(|| gone("This change is no longer pending."))?;
-        super::changes::describe(page, &change);
+        super::controls::changes::describe(page, &change);
         if change.is_erasure {
             let request = v1::PreviewErasureRequest { change_id: change.change_id };
             let counts = self.portal.call(self.person, request).await?.counts;
             let row = |one: v1::ErasureCount| {
                 let [callers, subjects, kept] =
                     [one.callers, one.subjects, one.kept].map(Cell::number);
-                Row::new([Cell::text(super::cell::sentence(&one.action)), callers, subjects, kept])
+                Row::new([
+                    Cell::text(super::layout::cell::sentence(&one.action)),
+                    callers,
+                    subjects,
+                    kept,
+                ])
             };
             let note = "An erasure cannot be undone. A name is kept under a legal hold, and where the person recently used a role.";
             page.heading("Effect on the audit log", None);

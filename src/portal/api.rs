@@ -11,7 +11,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 use super::Portal;
-use super::person::PortalUser;
+use super::access::person::PortalUser;
 use super::response::Failure;
 
 /// Number of items that the portal requests per page when it reads a complete list.

@@ -17,13 +17,13 @@ use holdfast_proto::v1;
 use http::StatusCode;
 
 use super::Portal;
-use super::cell::{Link, Tone, grouped};
-use super::form::{Control, Field, Form};
+use super::access::person::PortalUser;
+use super::layout::cell::{Link, Tone, grouped};
+use super::layout::form::{Control, Field, Form};
+use super::layout::table::{PAGE_ROWS, Row, Table};
 use super::layout::{Page, csv_download};
 use super::params::Params;
-use super::person::PortalUser;
 use super::response::{Failure, HandlerResult};
-use super::table::{PAGE_ROWS, Row, Table};
 
 /// Maximum number of audit records that a page without a filter examines.
 pub const MAX_BROWSED_RECORDS: u64 = 20_000;

@@ -5,9 +5,9 @@
 use futures::future::BoxFuture;
 use holdfast_auth::Operation;
 
-use super::cell::Link;
-use super::form::{Control, Field};
-use super::frame::Frame;
+use super::layout::cell::Link;
+use super::layout::form::{Control, Field};
+use super::layout::frame::Frame;
 use super::params::Params;
 use super::perform::{Call, Outcome};
 use super::response::Failure;

@@ -1,5 +1,9 @@
 //! The pages of the disclosure limits, the pending changes and the servers.
 
+pub(crate) mod approvals;
+pub(crate) mod changes;
+pub(crate) mod inbox;
+
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -10,14 +14,14 @@ use holdfast_client::views::StatusView;
 use holdfast_proto::v1;
 
 use super::Portal;
+use super::access::person::PortalUser;
 use super::catalogue::Action;
-use super::cell::{Cell, Tone, person_name, sentence};
-use super::faults::{FaultCard, tone};
-use super::frame::Frame;
+use super::cluster::faults::{FaultCard, tone};
 use super::layout::Page;
-use super::person::PortalUser;
+use super::layout::cell::{Cell, Tone, person_name, sentence};
+use super::layout::frame::Frame;
+use super::layout::table::{Row, Table};
 use super::response::{Failure, HandlerResult};
-use super::table::{Row, Table};
 
 impl Portal {
     /// Returns the disclosure limits and the mass recovery, and looks up the people whom they name.

@@ -13,16 +13,16 @@ use holdfast_core::report::Report;
 use holdfast_proto::v1;
 
 use super::Portal;
+use super::access::person::PortalUser;
 use super::catalogue::Action;
-use super::cell::{Cell, Link, Status, Tone, grouped};
-use super::chart::Chart;
-use super::checklist::Checklist;
 use super::client_address::ViaProxy;
-use super::faults::{FaultCard, tone};
-use super::frame::Frame;
-use super::person::PortalUser;
+use super::cluster::checklist::Checklist;
+use super::cluster::faults::{FaultCard, tone};
+use super::compliance::chart::Chart;
+use super::layout::cell::{Cell, Link, Status, Tone, grouped};
+use super::layout::frame::Frame;
+use super::layout::table::Table;
 use super::response::{Failure, HandlerResult, page};
-use super::table::Table;
 
 /// A number with the link to its list.
 struct Count {

@@ -1,18 +1,24 @@
 //! A page of the console, which is a sequence of generic blocks.
 
+pub(crate) mod branding;
+pub(crate) mod cell;
+pub(crate) mod form;
+pub(crate) mod frame;
+pub(crate) mod table;
+
 use askama::Template;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use http::HeaderValue;
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
 
-use super::cell::{Cell, Link, Tone};
-use super::faults::FaultCard;
-use super::form::{Field, Form};
-use super::frame::Frame;
+use super::cluster::faults::FaultCard;
 use super::params::Params;
 use super::response::{HandlerResult, page};
-use super::table::Table;
+use cell::{Cell, Link, Tone};
+use form::{Field, Form};
+use frame::Frame;
+use table::Table;
 
 /// A part of a page.
 #[derive(Debug)]

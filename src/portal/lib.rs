@@ -7,52 +7,30 @@
 
 #![forbid(unsafe_code)]
 
+mod access;
 mod actions;
 mod api;
-mod approvals;
 mod audit;
 mod backend;
-mod branding;
-mod bulk;
 mod catalogue;
-mod cell;
-mod changes;
-mod chart;
-mod checklist;
 mod client_address;
+mod cluster;
+mod compliance;
 mod controls;
-mod destruction;
-mod device;
-mod disclose;
-mod evidence;
-mod exemptions;
-mod failover;
-mod faults;
-mod filter;
-mod find;
-mod form;
-mod frame;
-mod groups;
+mod devices;
+mod enrolment;
 mod home;
-mod inbox;
 mod layout;
-mod lists;
-mod login;
 mod messages;
 mod middleware;
-mod own;
 mod params;
-mod people;
 mod perform;
-mod person;
 mod phrases;
-mod policy;
 mod problem;
-mod reports;
+mod recovery;
 mod response;
 mod rest;
-mod settings;
-mod table;
+mod retention;
 mod words;
 
 use std::net::IpAddr;
@@ -70,13 +48,18 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use access::login::{CALLBACK_PATH, PasswordLogin};
+use access::{login, people};
 pub use audit::{MAX_BROWSED_RECORDS, MAX_SEARCHED_RECORDS};
 pub use backend::{Backend, Refund};
-pub use branding::Branding;
 pub use catalogue::action_names;
 use client_address::AddressRateLimiter;
-pub use login::{CALLBACK_PATH, PasswordLogin};
-pub use table::PAGE_ROWS;
+use cluster::{failover, settings};
+use compliance::{evidence, exemptions, policy, reports};
+use controls::{approvals, inbox};
+pub use layout::branding::Branding;
+pub use layout::table::PAGE_ROWS;
+use recovery::{disclose, find, own};
 
 /// Maximum size of the body of a portal request, in bytes.
 pub const MAX_FORM_BYTES: usize = 16 * 1024;
@@ -175,7 +158,7 @@ pub fn router(portal: Portal) -> Router {
 fn staff() -> Router<Arc<Portal>> {
     Router::new()
         .route("/", get(find::search))
-        .route("/devices/{id}", get(device::page))
+        .route("/devices/{id}", get(devices::page))
         .route("/login/command", get(login::command::ask).post(login::command::confirm))
         .route("/login/link", get(login::link::ask).post(login::link::confirm))
         .route("/keys/{id}", get(find::key))
@@ -196,12 +179,12 @@ fn console() -> Router<Arc<Portal>> {
     let pages = [
         ("/home", get(home::show)),
         ("/devices", get(reports::devices)),
-        ("/groups", get(groups::list)),
+        ("/groups", get(devices::groups::list)),
         ("/devices/{id}/evidence", get(evidence::show)),
-        ("/enrolment", get(lists::enrolment)),
+        ("/enrolment", get(enrolment::enrolment)),
         ("/exemptions", get(exemptions::list)),
         ("/people", get(people::show)),
-        ("/destruction", get(destruction::show)),
+        ("/destruction", get(retention::show)),
         ("/limits", get(controls::limits)),
         ("/settings", get(settings::overview)),
         ("/audit/log", get(audit::log)),

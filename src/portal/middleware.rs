@@ -14,10 +14,10 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::Portal;
+use super::access::person::{AuthenticatedUserSlot, Cookie, CsrfToken, cookie};
 use super::client_address::{ViaProxy, client_address};
-use super::failover::HEALTH_PATH;
-use super::frame::Frame;
-use super::person::{AuthenticatedUserSlot, Cookie, CsrfToken, cookie};
+use super::cluster::failover::HEALTH_PATH;
+use super::layout::frame::Frame;
 use super::response::Failure;
 
 /// The Content Security Policy: no external resources, no inline scripts or styles, and no framing.
@@ -43,7 +43,7 @@ pub(super) async fn wrap_request(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let json = super::person::is_api(request.uri());
+    let json = super::access::person::is_api(request.uri());
     let (token, new) = match cookie(request.headers(), Cookie::Form) {
         Some(token) => (token, false),
         None => (holdfast_core::runtime::random_uuid().simple().to_string(), true),

@@ -2,15 +2,15 @@
 //! `catalogue.rs` names the method of each action. A method that returns `bool` reports whether
 //! anything changed.
 
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_client::wire;
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::{DAY_MS, FieldError, SearchTerm, User};
 use holdfast_proto::v1;
 
 use super::Portal;
+use super::access::person::PortalUser;
 use super::params::Params;
-use super::person::PortalUser;
 use super::response::Failure;
 
 const MINUTE_MS: u64 = 60_000;

@@ -14,7 +14,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use super::Portal;
-use super::frame::Frame;
+use super::layout::frame::Frame;
 use super::words::Translation;
 
 /// `Cache-Control` value for static assets. It limits how long a browser keeps a stylesheet or

@@ -88,7 +88,12 @@ impl Translation {
         } else if key.verified_at_ms == 0 {
             self.newest.clone()
         } else {
-            format!("{}, {} {}", self.newest, self.verified, super::cell::date(key.verified_at_ms))
+            format!(
+                "{}, {} {}",
+                self.newest,
+                self.verified,
+                super::layout::cell::date(key.verified_at_ms)
+            )
         }
     }
 }

@@ -3,6 +3,10 @@
 //! A linearizable listing is itself audited, once. A stale listing cannot be, because there may be
 //! no quorum to commit the record.
 
+pub(crate) mod chain;
+mod forwarding;
+pub(crate) mod refusals;
+
 use std::sync::Arc;
 
 use bytes::Bytes;

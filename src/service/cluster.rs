@@ -2,6 +2,13 @@
 //!
 //! A membership change is recorded in the audit log before it is carried out.
 
+mod admission;
+pub(crate) mod backup;
+pub(crate) mod fence;
+mod health;
+pub(crate) mod rehearsal;
+pub(crate) mod settings;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,8 +27,8 @@ use holdfast_state::{
 };
 use tokio::time::Instant;
 
-use super::keyring_parts::{epoch_record, keyring_parts};
-use super::sealing::refresh_sealing;
+use super::keyring::parts::{epoch_record, keyring_parts};
+use super::keyring::sealing::refresh_sealing;
 use super::{Context, Sealing, ServiceError};
 
 /// Maximum number of nodes in a new cluster.

@@ -1,5 +1,11 @@
 //! Compliance: agents report the state of their volumes.
 
+mod check_in;
+pub(crate) mod evidence;
+pub(crate) mod exemptions;
+pub(crate) mod export;
+pub(crate) mod report;
+
 use std::time::Duration;
 
 use holdfast_auth::Permit;

@@ -18,8 +18,8 @@ use holdfast_state::{
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 
-use super::chain::ChainConflict;
-use super::rate_limit::RateLimiter;
+use super::audit::chain::ChainConflict;
+use super::proposing::rate_limit::RateLimiter;
 use super::{Counters, OperatorCertificates, Refusals, ServiceError, Usage};
 
 /// The state machine's result for one check-in with the position of its log entry, or `None` if

@@ -1,5 +1,7 @@
 //! Queries for devices and their groups, limited to the scope of the caller's grants.
 
+pub(crate) mod links;
+
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;

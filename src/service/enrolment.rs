@@ -20,9 +20,9 @@ use holdfast_state::{
     Position, Rejection, Renew, Token, Wrapped, query,
 };
 
+use super::keyring::sealing::refresh_sealing;
 use super::proposing::Proposer;
-use super::rate_limit::{RateLimitKey, Reservation, TOO_MANY_RECORDS};
-use super::sealing::refresh_sealing;
+use super::proposing::rate_limit::{RateLimitKey, Reservation, TOO_MANY_RECORDS};
 use super::{Context, KeyDecryptor, Sealing, ServiceError};
 
 pub use expired::ExpiredRenewal;

@@ -1,5 +1,8 @@
 //! Escrow: agents submit encrypted recovery keys and receive signed receipts.
 
+pub(crate) mod import;
+mod receipts;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,9 +12,9 @@ use holdfast_core::domain::{ClusterId, NodeId, RequestId};
 use holdfast_state::{Accepted, CommandBody, EpochRecord, Escrow, ReceiptBody, query};
 use tokio::sync::watch;
 
-use super::import::ImportThrottle;
-use super::receipts::ReceiptBatchSigner;
 use super::{Context, Sealing, ServiceError};
+use import::ImportThrottle;
+use receipts::ReceiptBatchSigner;
 
 /// The escrow public key, with the signature that binds it to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,105 +6,69 @@
 
 #![forbid(unsafe_code)]
 
-mod admission;
+mod access;
 mod audit;
-mod backup;
-mod chain;
-mod check_in;
 mod cluster;
 mod compliance;
 mod context;
+mod controls;
 mod counters;
-mod denials;
 mod devices;
-mod disclosure_controls;
 mod enrolment;
-mod erasure;
 mod error;
 mod escrow;
-mod escrow_signer;
-mod evidence;
-mod exemptions;
-mod export;
-mod fence;
-mod forwarding;
-mod health;
-mod import;
-mod inbox;
-mod key_disclosure;
-mod keyring_parts;
-mod links;
-mod login_attempts;
-mod login_links;
-mod operator_certificates;
-mod peer_unseal;
-mod people;
+mod keyring;
 mod proposing;
-mod rate_limit;
-mod receipts;
-mod refusals;
-mod rehearsal;
-mod rekey;
-mod renewal;
-mod report;
-mod reservations;
+mod recovery;
 mod retention;
-mod root_key;
-mod rotation;
-mod scope;
-mod sealing;
-mod self_test;
-mod service_accounts;
-mod sessions;
-mod settings;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
-mod unseal_command;
-mod unsealing;
 
+pub use access::login_attempts::{FailureReservation, PausedPorts};
+pub use access::operator_certificates::{OperatorCertificates, SeenCertificate, Usage};
+pub use audit::chain::{ChainMismatch, RecordPresence};
+pub use audit::refusals::{MAX_REFUSAL_KINDS, Refusals};
 pub use audit::{AuditService, Filter, Head, Listing, SignedCheckpoint, local_checkpoint};
-pub use backup::{BackupCheckError, BackupService, check_chain, check_keys, count_devices};
-pub use chain::{ChainMismatch, RecordPresence};
+pub use cluster::backup::{
+    BackupCheckError, BackupService, check_chain, check_keys, count_devices,
+};
+pub use cluster::fence::{Fence, FenceRefusal};
+pub use cluster::rehearsal::Rehearsal;
+pub use cluster::settings::{SettingSecrets, SettingsChange};
 pub use cluster::{ClusterService, InitCluster, MAX_INITIAL_NODES, NodeSpec, SplitRootKey, Status};
+pub use compliance::evidence::SignedEvidence;
+pub use compliance::exemptions::{ExemptionFilter, ListedExemption};
+pub use compliance::export::Export;
+pub use compliance::report::{ReportHeader, ReportService, ReportStream};
 pub use compliance::{ReportResponse, VisiblePolicy};
 pub use context::{Context, Deadlines, ReadPoint};
+pub use controls::inbox::WaitingExemptions;
+pub use controls::{DisclosureStatus, ListedApproval};
 pub use counters::{Counters, SelfTest};
+pub use devices::links::{DeviceLinks, InheritedRestrictions, LinkedDevice};
 pub use devices::{DeviceFilter, DevicePage, KnownDevice};
-pub use disclosure_controls::{DisclosureStatus, ListedApproval};
 pub use enrolment::{
     AgentCaView, EnrolmentService, ExpiredRenewal, IssuedCertificate, IssuedToken,
 };
-pub use erasure::ErasureStatus;
 pub use error::{ServiceError, ShareError, ShareErrorKind};
+pub use escrow::import::{ImportMode, ImportOutcome, ImportReport, Resolution};
 pub use escrow::{EscrowService, SignedEscrowKey, SignedReceipt};
-pub use evidence::SignedEvidence;
-pub use exemptions::{ExemptionFilter, ListedExemption};
-pub use export::Export;
-pub use fence::{Fence, FenceRefusal};
 pub use holdfast_state::Destination;
-pub use import::{ImportMode, ImportOutcome, ImportReport, Resolution};
-pub use inbox::WaitingExemptions;
-pub use key_disclosure::{DisclosedKey, Disclosure, KeyDisclosureService};
-pub use links::{DeviceLinks, InheritedRestrictions, LinkedDevice};
-pub use login_attempts::{FailureReservation, PausedPorts};
-pub use operator_certificates::{OperatorCertificates, SeenCertificate, Usage};
-pub use peer_unseal::{PeerUnsealOutcome, PeerUnsealing};
-pub use proposing::{Changed, ProposalResult};
-pub use rate_limit::TOO_MANY_RECORDS;
-pub use refusals::{MAX_REFUSAL_KINDS, Refusals};
-pub use rehearsal::Rehearsal;
-pub use rekey::NewRootKey;
-pub use report::{ReportHeader, ReportService, ReportStream};
-pub use retention::ScheduledDeletion;
-pub use root_key::{RootKeyService, SealStatus, UnsealProgress};
-pub use rotation::{ResealStep, Rotated, epoch_after_restore, rotate_after_rollback};
-pub use sealing::{
+pub use keyring::peer_unseal::{PeerUnsealOutcome, PeerUnsealing};
+pub use keyring::rekey::NewRootKey;
+pub use keyring::root_key::{RootKeyService, SealStatus, UnsealProgress};
+pub use keyring::rotation::{ResealStep, Rotated, epoch_after_restore, rotate_after_rollback};
+pub use keyring::sealing::{
     CommandOutcome, KeyDecryptor, SealChange, SealMark, Sealing, apply_seal, check_root_key_source,
     refresh_sealing, run_unseal_command,
 };
-pub use self_test::{KeyCheck, SELF_TEST_SAMPLE_SIZE};
-pub use settings::{SettingSecrets, SettingsChange};
-pub use unseal_command::{UnsealCommand, UnsealCommandError};
-pub use unsealing::KEY_SHARE_TTL;
+pub use keyring::self_test::{KeyCheck, SELF_TEST_SAMPLE_SIZE};
+pub use keyring::unseal_command::{UnsealCommand, UnsealCommandError};
+pub use keyring::unsealing::KEY_SHARE_TTL;
+pub use proposing::rate_limit::TOO_MANY_RECORDS;
+pub use proposing::{Changed, ProposalResult};
+pub use recovery::{DisclosedKey, Disclosure, KeyDisclosureService};
+pub use retention::ScheduledDeletion;
+pub use retention::erasure::ErasureStatus;

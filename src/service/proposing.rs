@@ -1,5 +1,8 @@
 //! Proposing commands: the proposer's identity, rate limits, and the outcome.
 
+pub(crate) mod rate_limit;
+mod reservations;
+
 use std::net::IpAddr;
 
 use holdfast_auth::{Caller, Permit};
@@ -7,9 +10,9 @@ use holdfast_core::domain::{Actor, DeviceId, LoginClaims, PresentedCertificate, 
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{Accepted, Applied, AuditPosition, Command, CommandBody, Position};
 
-use super::rate_limit::{RateLimitKey, TOO_MANY_RECORDS};
-use super::reservations::Reservations;
 use super::{Context, ServiceError};
+use rate_limit::{RateLimitKey, TOO_MANY_RECORDS};
+use reservations::Reservations;
 
 /// The result of an accepted command, and its position in the Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]

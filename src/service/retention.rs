@@ -1,6 +1,8 @@
 //! Retention: the steps that the leader proposes, and the queries of scheduled deletions. The state
 //! machine checks every step again.
 
+pub(crate) mod erasure;
+
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;

@@ -6,63 +6,18 @@
 //! into batches.
 
 mod access;
-mod admission;
-mod approval;
 mod audit;
-mod audit_fields;
-mod backup;
-mod check_in;
-mod claims;
-mod clock;
+mod cluster;
 mod command_table;
 mod compliance;
-mod deletion;
-mod denial;
-mod device_exemption;
-mod device_state;
-mod disclosure;
+mod controls;
+mod devices;
 mod enrolment;
-mod erasure;
 mod escrow;
-mod expired_renewal;
-mod fence;
-mod find;
-mod findings;
-mod grants;
-mod groups;
-mod id_conflict;
-mod import;
-mod import_amendment;
-mod inheritance;
 mod keyring;
-mod listed_keys;
-mod login_link;
-mod mass_recovery;
-mod merge;
-mod mode;
-mod pending;
-mod people;
-mod placement;
-mod quota;
-mod removal;
-mod report;
+mod recovery;
 mod requests;
-mod reseal;
 mod retention;
-mod rotation;
-mod seal;
-mod search;
-mod self_service;
-mod service_tokens;
-mod session;
-mod settings;
-mod sync;
-mod tpm_order;
-mod unlock_change;
-mod user_erasure;
-mod users;
-mod version;
-mod volumes;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -78,8 +33,8 @@ use super::{
     Accepted, Applied, ClockReading, Command, CommandBody, Outcome, Position, Rejection, StateMeta,
     StateVersion, Store, StoreError,
 };
+use audit::fields::AuditFields;
 use audit::{AuditState, DeviceName};
-use audit_fields::AuditFields;
 
 /// A batch of log entries that is being applied.
 pub(super) struct Batch<'a, S> {
@@ -451,7 +406,7 @@ impl<'a, S: Store> Batch<'a, S> {
     fn flush_devices(&mut self) -> Result<(), StoreError> {
         for (id, cached) in &mut self.devices {
             if std::mem::take(&mut cached.changed) {
-                search::update_search_index(&mut self.txn, *id, Some(&cached.device))?;
+                recovery::search::update_search_index(&mut self.txn, *id, Some(&cached.device))?;
                 self.txn.put_device(&cached.device)?;
             }
         }

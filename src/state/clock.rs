@@ -8,7 +8,7 @@
 //! - Whatever must wait does so by [`StateMeta::verified`], which contains only elapsed time. A
 //!   wrong clock therefore shortens nothing.
 //! - A wall clock that is ahead is accepted only after it has been steady for a while. Until then,
-//!   a correction takes the state's time back with it (`apply/clock.rs`).
+//!   a correction takes the state's time back with it (`apply/cluster/clock.rs`).
 
 use std::time::Duration;
 

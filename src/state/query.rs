@@ -1,52 +1,17 @@
 //! Read-only queries of the state, for services and reports. A query sees the last commit of the
 //! given store. It performs no authorisation: that is the caller's responsibility.
 
-mod archive;
+mod access;
 mod audit;
-mod backups;
-mod boot;
-mod change_description;
+mod cluster;
 mod compliance;
 mod controls;
-mod credentials;
-mod decisions;
-mod deletion;
-mod denials;
-mod dependants;
-mod device_exemptions;
+mod devices;
 mod enrolment;
-mod erasure;
-mod evidence;
-mod export;
-mod fence;
-mod foreign_keys;
-mod grants;
-mod groups;
-mod import_differences;
-mod imports;
-mod key_evidence;
+mod escrow;
 mod keyring;
-mod links;
-mod merged;
-mod mode;
-mod named_groups;
-mod names;
-mod ownership;
-mod people;
-mod person_names;
-mod placement;
-mod removals;
-mod renewal;
-mod restrictions;
-mod sealed;
-mod search;
-mod self_service;
-mod service_tokens;
-mod session;
-mod settings;
-mod setup;
-mod users;
-mod volumes;
+mod recovery;
+mod retention;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -60,125 +25,135 @@ use super::codec::{self, CodecError, TableValue};
 use super::records::{Device, KeyRecord, KeyRef, StoredKey, Volume, keys};
 use super::{KeySummary, Record, Store, StoreError, Table};
 
-pub(super) use archive::droppable_prefix_from;
-pub use archive::{ArchiveBlocker, DroppablePrefix, droppable_prefix};
+pub use access::credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
+pub(super) use access::denials::{agent_ca_withdrawn, denied_by};
+pub use access::denials::{denial_of, denials};
+pub use access::grants::{granted, granted_groups, grants, roles_of};
+pub(super) use access::grants::{
+    granted_from, grants_from, is_still_administrator, last_known_grants,
+};
+pub(super) use access::people::{
+    credentials_from, known_login_from, person_from, provider_digest_from, two_people_refusal,
+};
+pub use access::people::{credentials_of, known_login};
+pub use access::person_names::{PersonLookup, look_up_person};
+pub use access::removals::{recent_administrators, removed_grantee, removed_people};
+pub use access::service_tokens::{service_token, service_tokens};
+pub(super) use access::service_tokens::{service_token_from, service_tokens_from};
+pub use access::session::{admits_login_attempt, login_link, session};
+pub(super) use access::session::{login_attempts_from, session_from};
 pub(super) use audit::forwarded_from;
 pub use audit::{audit_records, audit_span, forwarded};
-pub(super) use backups::backups_from;
-pub use backups::{archive_files, backups};
-pub(super) use boot::BootLayout;
-pub use change_description::{ChangeDescription, describe_change};
+pub(super) use cluster::backups::backups_from;
+pub use cluster::backups::{archive_files, backups};
+pub(super) use cluster::fence::former_servers_from;
+pub use cluster::fence::{NewerKey, former_servers, keys_after_backup};
+pub use cluster::settings::{
+    feeds, setting_days, setting_history, settings, settings_revision, settings_version,
+};
+pub(crate) use cluster::settings::{
+    setting_days_from, setting_from, setting_history_from, settings_from,
+};
+pub use cluster::setup::{SetupProgress, SetupStep, count_keys, setup_progress};
+pub use compliance::device_exemptions::{DeviceExemptions, device_exemptions};
+pub use compliance::evidence::{DeviceEvidence, device_evidence};
+pub use compliance::export::{ExportedKey, ExportedRecord, exported};
+pub use compliance::key_evidence::{ReportedDrives, reported_drives};
 pub use compliance::{
     DeviceEvaluation, compliance_policies, compliance_policy, disclosed_key_hours, exemption_of,
     exemptions, parsed_policy, totals, verdict,
 };
 pub(super) use compliance::{exemption_from, exemptions_from, policy_version_from};
+pub use controls::change_description::{ChangeDescription, describe_change};
+pub(super) use controls::decisions::has_right;
+pub use controls::decisions::{
+    Decider, Request, RequestKind, administrators, deciders, numbered_requests, request_of_record,
+};
+pub use controls::mode::has_two_administrators;
+pub(super) use controls::mode::{
+    approval_refusal, has_two_administrators_from, kinds_of, restriction_kinds,
+};
+pub use controls::restrictions::{
+    RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
+};
+pub(super) use controls::restrictions::{
+    device_restrictions, is_unplaced, latest_lost_mark, needs_approval, restrictions,
+};
 pub(super) use controls::{
     all_approvals, approval_from, mass_recovery_from, pending_changes_from, policy_from,
 };
 pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
-pub use credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
-pub(super) use decisions::has_right;
-pub use decisions::{
-    Decider, Request, RequestKind, administrators, deciders, numbered_requests, request_of_record,
+pub(super) use devices::dependants::heirs;
+pub use devices::groups::{created_groups, devices_in, groups_of};
+pub(super) use devices::groups::{created_groups_from, device_groups_from, groups_from};
+pub use devices::links::{Link, merge_targets};
+pub(super) use devices::links::{
+    is_cloned, merge_family, merge_targets_from, volume_holders, with_merged,
 };
-use deletion::missing_record_error;
-pub use deletion::{cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted};
-pub(super) use deletion::{
-    cancellation_cause_from, deleted_key_from, deletion_blocker, deletion_from, deletions_from,
-    is_deletion_wanted_from,
+pub(super) use devices::merged::summaries_of_records;
+pub use devices::merged::{devices_named, key_history};
+pub use devices::named_groups::groups_of_rules;
+pub(super) use devices::named_groups::groups_without_self_service;
+pub use devices::names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
+pub use devices::users::{
+    PrimaryUserChange, UserSummary, all_users, device_users, primary_user_change,
+    trusted_user_domains, user_domains, users_to_notify,
 };
-pub(super) use denials::{agent_ca_withdrawn, denied_by};
-pub use denials::{denial_of, denials};
-pub(super) use dependants::heirs;
-pub use device_exemptions::{DeviceExemptions, device_exemptions};
+pub(super) use devices::users::{
+    TABLES_WITH_USERS, has_user_outside_audit_log, names_user, observed_domains_from,
+    trusted_user_domains_from, user_domains_from,
+};
+pub use devices::volumes::{ReportedKey, reported_keys};
+pub(super) use devices::volumes::{all_keys_of, condition_of, volume_from, volumes_of_device};
+pub(super) use enrolment::placement::{
+    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_certificate,
+    unknown_certificates_from,
+};
+pub use enrolment::placement::{adopted_certificate, is_device_unplaced, unknown_certificates};
+pub(super) use enrolment::renewal::expired_renewal_refusal_from;
+pub use enrolment::renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub(super) use enrolment::{
     agent_ca_count, agent_cas_from, enrolment_from, needs_ca_migration_from, token_from,
     tokens_from,
 };
 pub use enrolment::{agent_cas, enrolment, needs_ca_migration, token, tokens};
-pub use erasure::{
-    ErasureCount, check_person_is_known, due_erasure, erasures, preview_erasure, with_known_logins,
-};
-pub(super) use erasure::{
-    ErasureRules, KeptBecause, credential_with_role, due_erasure_from, erasures_from,
-    stored_audit_records_after,
-};
-pub use evidence::{DeviceEvidence, device_evidence};
-pub use export::{ExportedKey, ExportedRecord, exported};
-pub(super) use fence::former_servers_from;
-pub use fence::{NewerKey, former_servers, keys_after_backup};
-use foreign_keys::foreign_summaries;
-pub(super) use foreign_keys::{foreign_copies, owning_key, requested_key};
-pub use grants::{granted, granted_groups, grants, roles_of};
-pub(super) use grants::{granted_from, grants_from, is_still_administrator, last_known_grants};
-pub use groups::{created_groups, devices_in, groups_of};
-pub(super) use groups::{created_groups_from, device_groups_from, groups_from};
-pub(super) use import_differences::differences_from;
-pub use import_differences::{
+use escrow::foreign_keys::foreign_summaries;
+pub(super) use escrow::foreign_keys::{foreign_copies, owning_key, requested_key};
+pub(super) use escrow::import_differences::differences_from;
+pub use escrow::import_differences::{
     ImportDifference, ImportField, import_differences, is_device_restricted,
 };
-pub use imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
-pub(super) use imports::{imports_from, summaries_of_imports, syncs_from};
-pub use key_evidence::{ReportedDrives, reported_drives};
-pub(super) use keyring::keyring_from;
-pub use keyring::{keyring, seal};
-pub use links::{Link, merge_targets};
-pub(super) use links::{is_cloned, merge_family, merge_targets_from, volume_holders, with_merged};
-pub(super) use merged::summaries_of_records;
-pub use merged::{devices_named, key_history};
-pub use mode::has_two_administrators;
-pub(super) use mode::{approval_refusal, has_two_administrators_from, kinds_of, restriction_kinds};
-pub use named_groups::groups_of_rules;
-pub(super) use named_groups::groups_without_self_service;
-pub use names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
-pub use ownership::covers_key;
-pub(super) use ownership::{
+pub use escrow::imports::{MissingImports, keys_of_device, missing_imports, reports_import, syncs};
+pub(super) use escrow::imports::{imports_from, summaries_of_imports, syncs_from};
+pub use escrow::ownership::covers_key;
+pub(super) use escrow::ownership::{
     claims_from, is_in_scope, key_scope, keys_with_id, possible_holders, removed_users_from,
     summary_of, users_and_removals,
 };
-pub(super) use people::{
-    credentials_from, known_login_from, person_from, provider_digest_from, two_people_refusal,
+pub(super) use keyring::keyring_from;
+pub use keyring::sealed::{is_needed, sealed_key, sealed_keys};
+pub use keyring::{keyring, seal};
+pub(super) use recovery::boot::BootLayout;
+pub(super) use recovery::search::{MatchedDevice, matching_devices};
+pub(super) use recovery::self_service::SelfServiceUser;
+pub use recovery::self_service::self_service_keys;
+pub(super) use retention::archive::droppable_prefix_from;
+pub use retention::archive::{ArchiveBlocker, DroppablePrefix, droppable_prefix};
+use retention::deletion::missing_record_error;
+pub use retention::deletion::{
+    cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted,
 };
-pub use people::{credentials_of, known_login};
-pub use person_names::{PersonLookup, look_up_person};
-pub(super) use placement::{
-    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_certificate,
-    unknown_certificates_from,
+pub(super) use retention::deletion::{
+    cancellation_cause_from, deleted_key_from, deletion_blocker, deletion_from, deletions_from,
+    is_deletion_wanted_from,
 };
-pub use placement::{adopted_certificate, is_device_unplaced, unknown_certificates};
-pub use removals::{recent_administrators, removed_grantee, removed_people};
-pub(super) use renewal::expired_renewal_refusal_from;
-pub use renewal::{ExpiredCertificate, expired_renewal_refusal};
-pub use restrictions::{
-    RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
+pub use retention::erasure::{
+    ErasureCount, check_person_is_known, due_erasure, erasures, preview_erasure, with_known_logins,
 };
-pub(super) use restrictions::{
-    device_restrictions, is_unplaced, latest_lost_mark, needs_approval, restrictions,
+pub(super) use retention::erasure::{
+    ErasureRules, KeptBecause, credential_with_role, due_erasure_from, erasures_from,
+    stored_audit_records_after,
 };
-pub use sealed::{is_needed, sealed_key, sealed_keys};
-pub(super) use search::{MatchedDevice, matching_devices};
-pub(super) use self_service::SelfServiceUser;
-pub use self_service::self_service_keys;
-pub use service_tokens::{service_token, service_tokens};
-pub(super) use service_tokens::{service_token_from, service_tokens_from};
-pub use session::{admits_login_attempt, login_link, session};
-pub(super) use session::{login_attempts_from, session_from};
-pub use settings::{
-    feeds, setting_days, setting_history, settings, settings_revision, settings_version,
-};
-pub(crate) use settings::{setting_days_from, setting_from, setting_history_from, settings_from};
-pub use setup::{SetupProgress, SetupStep, count_keys, setup_progress};
-pub use users::{
-    PrimaryUserChange, UserSummary, all_users, device_users, primary_user_change,
-    trusted_user_domains, user_domains, users_to_notify,
-};
-pub(super) use users::{
-    TABLES_WITH_USERS, has_user_outside_audit_log, names_user, observed_domains_from,
-    trusted_user_domains_from, user_domains_from,
-};
-pub use volumes::{ReportedKey, reported_keys};
-pub(super) use volumes::{all_keys_of, condition_of, volume_from, volumes_of_device};
 
 /// Maximum number of records that one scan reads from the store.
 pub const SCAN_RECORDS: usize = 1000;

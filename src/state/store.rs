@@ -103,7 +103,7 @@ pub enum Table {
     VolumeKeys = 44,
     /// Index of the devices that are lost or under a legal hold; key: 1 for lost or 2 for a hold,
     /// device id (16 bytes). The values are empty. The table also has the records of devices whose
-    /// enrolment or certificate a restore has lost (`apply/placement.rs`).
+    /// enrolment or certificate a restore has lost (`apply/enrolment/placement.rs`).
     MarkedDevices = 43,
 }
 

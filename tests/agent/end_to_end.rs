@@ -17,7 +17,7 @@ use holdfast_agent::report::compliance;
 use holdfast_agent::spool::Spool;
 use holdfast_agent::unlocks::{SealWith, SystemUnlocks, UnlockInput, UnlockOptions};
 use holdfast_agent::volume::VolumeProvider as _;
-use holdfast_agent::volume_store::VolumeStateStore;
+use holdfast_agent::volume::store::VolumeStateStore;
 use holdfast_cli::pki::IssuedPaths;
 use holdfast_client::{Client, ClientOptions, DisclosureRequest, KeyQuery};
 use holdfast_core::clock::SystemClock;

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use holdfast_agent::VolumeError;
 use holdfast_agent::reconciler::{RegularUnlock, SavedKey, UnlockAvailability, UnlockProvider};
-use holdfast_agent::uploader::Servers;
+use holdfast_agent::servers::uploader::Servers;
 use holdfast_agent::volume::{
     EncryptionPlan, Fingerprint, KeyName, KeyVerification, Progress, RecoveryOutcome, UnlockSecret,
     Volume, VolumeProvider,

@@ -11,7 +11,7 @@ use holdfast_agent::reconciler::{
 };
 use holdfast_agent::spool::Spool;
 use holdfast_agent::unlocks::{SystemUnlocks, UnlockOptions};
-use holdfast_agent::volume_store::VolumeStateStore;
+use holdfast_agent::volume::store::VolumeStateStore;
 use holdfast_client::Client;
 use holdfast_core::clock::SystemClock;
 use holdfast_core::domain::Text;

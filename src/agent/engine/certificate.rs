@@ -7,12 +7,12 @@ use holdfast_core::domain::{DAY_MS, Timestamp};
 
 use super::Agent;
 use super::delivery_error::unavailable;
-use crate::enrolment::{self, Certificate, EnrolmentError, expired_message};
 use crate::machine::Machine;
 use crate::platform;
+use crate::servers::enrolment::{self, Certificate, EnrolmentError, expired_message};
 use crate::servers::is_withdrawn;
+use crate::servers::uploader::DeliveryError;
 use crate::status::{CertificateStatus, Component, ProtectionStatus, VolumeStatus};
-use crate::uploader::DeliveryError;
 
 /// The other error reasons after which no retry can renew an expired certificate, apart from those
 /// of [`is_withdrawn`].
@@ -278,7 +278,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use holdfast_client::console::Show as _;
-    use holdfast_client::setup_file::SetupFile;
+    use holdfast_client::enrolment::setup_file::SetupFile;
     use holdfast_core::crypto::testing::{CertificateSpec, DEVICE, TestCa};
     use holdfast_core::crypto::{EnrolmentToken, system_rng};
     use holdfast_core::domain::Actor;
@@ -286,7 +286,7 @@ mod tests {
     use super::*;
     use crate::config::Config;
     use crate::config::tests::{config, write};
-    use crate::enrolment::identity_path;
+    use crate::servers::enrolment::identity_path;
     use crate::status::{Status, StatusView};
 
     /// Returns an agent whose certificate was issued `days` days ago.

@@ -7,8 +7,8 @@ use holdfast_client::ErrorKind;
 
 use super::{Agent, spool_status};
 use crate::reconciler::{VolumeReport, WaitReason};
+use crate::servers::uploader::DeliveryError;
 use crate::status::Component;
-use crate::uploader::DeliveryError;
 
 impl Agent {
     /// Records a fault for keys or a report that fail while everything else is accepted, and for

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use super::Agent;
 use crate::VolumeError;
-use crate::other_keys::OtherOwner;
 use crate::reconciler::{ReconcileError, UnlockProvider as _, VolumeReport, WaitReason};
 use crate::status::Component;
+use crate::volume::other_keys::OtherOwner;
 use crate::volume::{UnlockSecret, Volume, VolumeProvider as _, VolumeState};
 
 impl Agent {

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use holdfast_core::domain::ProtectorId;
 
 use super::{Agent, DiscoveredVolumes, is_encrypting};
-use crate::other_keys::OtherOwner;
 use crate::platform;
 use crate::reconciler::{ReconcileError, VolumeReport, WaitReason};
 use crate::report::{compliance, reported_findings, set_boot_order};
+use crate::volume::other_keys::OtherOwner;
 use crate::volume::{Volume, VolumeProvider as _};
 
 impl Agent {

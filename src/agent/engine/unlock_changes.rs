@@ -3,7 +3,7 @@
 use holdfast_client::ErrorKind;
 
 use super::Agent;
-use crate::uploader::DeliveryError;
+use crate::servers::uploader::DeliveryError;
 
 /// The name of a change in the description of a delivery error.
 const NAME: &str = "a change of unlock methods";

@@ -14,9 +14,11 @@ use super::setup::StagedSetup;
 use crate::config::{Config, Sources};
 use crate::control;
 use crate::engine::ControlRequest;
-use crate::enrolment::{EnrolmentError, certificate, enrol, pending_setup_path, renew_expired};
 use crate::machine::Machine;
 use crate::platform;
+use crate::servers::enrolment::{
+    EnrolmentError, certificate, enrol, pending_setup_path, renew_expired,
+};
 
 /// Arguments of `enrol`.
 #[derive(Debug, clap::Args)]
@@ -120,7 +122,7 @@ pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
 
 /// Fails if the device has a certificate and the set-up file would replace all CAs that it trusts.
 pub(super) fn refuse_other_cluster(config: &Config, setup: &StagedSetup) -> Result<(), CliError> {
-    if setup.changes_ca() && crate::enrolment::cluster(config).is_some() {
+    if setup.changes_ca() && crate::servers::enrolment::cluster(config).is_some() {
         let what = "node_ca: this device is enrolled under another CA, so the set-up file is for another cluster or out of date. To move the device to that cluster, use --again";
         return Err(CliError::new(Exit::Conflict, what));
     }

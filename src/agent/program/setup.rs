@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf, absolute};
 
 use holdfast_client::console::CliError;
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_core::crypto::Authority;
 use holdfast_core::fs::private::{create_private_dir, replace_private};
 use holdfast_core::fs::{FileSystem as _, StdFs, parent, text};

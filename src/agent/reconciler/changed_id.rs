@@ -7,9 +7,9 @@ use holdfast_core::domain::VolumeId;
 
 use super::{ReconcileError, Reconciler, UnlockProvider};
 use crate::VolumeError;
-use crate::uploader::Servers;
+use crate::servers::uploader::Servers;
+use crate::volume::store::RotationCause;
 use crate::volume::{Volume, VolumeProvider};
-use crate::volume_store::RotationCause;
 
 impl<P, S, U> Reconciler<P, S, U>
 where

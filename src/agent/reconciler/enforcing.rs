@@ -11,11 +11,11 @@ use holdfast_core::domain::{RecoveryKey, Requirement, Timestamp, VolumeId};
 use super::encrypting::has_elapsed;
 use super::{ReconcileError, Reconciler, UnlockProvider, VolumeReport, WaitReason};
 use crate::VolumeError;
+use crate::servers::uploader::Servers;
 use crate::spool::EscrowedKey;
 use crate::unlock_changes::Author;
-use crate::uploader::Servers;
+use crate::volume::store::{RotationCause, VolumeRecord};
 use crate::volume::{Demands, Enforcement, Volume, VolumeProvider, VolumeState};
-use crate::volume_store::{RotationCause, VolumeRecord};
 
 /// Time for which no user is asked for a PIN after Windows has refused to add one.
 const PIN_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);

@@ -12,7 +12,7 @@ use holdfast_core::runtime::random_u64;
 
 use super::encrypting::has_elapsed;
 use super::{ReconcileError, Reconciler, UnlockProvider, WaitReason};
-use crate::uploader::Servers;
+use crate::servers::uploader::Servers;
 use crate::volume::{ProtectorType, Volume, VolumeProvider, VolumeState};
 
 fn foreign_keys(volume: &Volume) -> BTreeSet<ProtectorId> {

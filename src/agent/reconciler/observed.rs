@@ -9,10 +9,10 @@ use super::{
 };
 use crate::VolumeError;
 use crate::planner::{EncryptionPhase, ObservedState};
+use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
-use crate::uploader::Servers;
+use crate::volume::store::VolumeRecord;
 use crate::volume::{KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState};
-use crate::volume_store::VolumeRecord;
 
 impl<P, S, U> Reconciler<P, S, U>
 where

@@ -1,10 +1,10 @@
-//! Decides whether this system may change a volume. See [`crate::other_keys`].
+//! Decides whether this system may change a volume. See [`crate::volume::other_keys`].
 
 use holdfast_core::domain::{VolumeId, VolumeKind};
 
 use super::{AdminKeyStatus, ReconcileError, Reconciler, UnlockProvider, WaitReason};
-use crate::other_keys::OtherOwner;
-use crate::uploader::Servers;
+use crate::servers::uploader::Servers;
+use crate::volume::other_keys::OtherOwner;
 use crate::volume::{KeyName, KeyStatus, Volume, VolumeProvider};
 
 /// Returns the recovery keys and admin keys of any agent that are on a volume.

@@ -5,10 +5,10 @@ use holdfast_proto::v1;
 
 use super::encrypting::has_elapsed;
 use super::{ReconcileError, Reconciler, UnlockProvider};
+use crate::servers::uploader::{DeliveryError, Servers};
 use crate::spool::SpoolError;
-use crate::uploader::{DeliveryError, Servers};
 use crate::volume::VolumeProvider;
-use crate::volume_store::{RotationCause, VolumeRecord};
+use crate::volume::store::{RotationCause, VolumeRecord};
 
 impl<P, S, U> Reconciler<P, S, U>
 where

@@ -4,7 +4,7 @@
 use holdfast_core::domain::{KeyVersion, VolumeId};
 
 use super::{ReconcileError, Reconciler, UnlockProvider};
-use crate::uploader::Servers;
+use crate::servers::uploader::Servers;
 use crate::volume::{KeyName, VolumeProvider};
 
 impl<P, S, U> Reconciler<P, S, U>

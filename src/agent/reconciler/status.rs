@@ -8,11 +8,11 @@ use serde::Serialize;
 
 use super::{AdminKeyStatus, ReconcileError, Reconciler, UnlockProvider};
 use crate::VolumeError;
-use crate::other_keys::OtherOwner;
 use crate::planner::{EncryptionPhase, ObservedState, Step};
-use crate::uploader::Servers;
+use crate::servers::uploader::Servers;
+use crate::volume::other_keys::OtherOwner;
+use crate::volume::store::KeyEvent;
 use crate::volume::{KeyName, KeyStatus, Progress, Volume, VolumeProvider, VolumeState};
-use crate::volume_store::KeyEvent;
 
 /// The condition that a volume is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -6,13 +6,13 @@ use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
 use super::{PlaintextKey, ReconcileError, Reconciler, RegularUnlock, UnlockProvider, WaitReason};
 use crate::VolumeError;
 use crate::planner::{ObservedState, Step};
+use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
-use crate::uploader::Servers;
+use crate::volume::store::{RotationCause, VerificationRecord};
 use crate::volume::{
     EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, Protector,
     ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
-use crate::volume_store::{RotationCause, VerificationRecord};
 
 impl<P, S, U> Reconciler<P, S, U>
 where

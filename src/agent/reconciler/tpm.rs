@@ -7,8 +7,8 @@ use holdfast_core::crypto::Secret;
 use holdfast_core::domain::VolumeId;
 
 use super::{ReconcileError, Reconciler, UnlockProvider, WaitReason};
+use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
-use crate::uploader::Servers;
 use crate::volume::{ProtectorType, Volume, VolumeProvider};
 
 /// The digests for which a new TPM enrolment is requested.

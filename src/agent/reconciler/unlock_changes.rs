@@ -7,10 +7,10 @@ use holdfast_core::domain::VolumeId;
 use holdfast_proto::v1;
 
 use super::{ReconcileError, Reconciler, UnlockProvider};
+use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
-use crate::uploader::Servers;
+use crate::volume::store::VolumeRecord;
 use crate::volume::{Volume, VolumeProvider};
-use crate::volume_store::VolumeRecord;
 
 impl<P, S, U> Reconciler<P, S, U>
 where

@@ -14,8 +14,8 @@ use holdfast_core::domain::AuditPosition;
 use serde::Serialize;
 
 use crate::Context;
+use crate::escrow::receipt::{failed, open, pinned_ca, read_receipt};
 use crate::out_file::OutFile;
-use crate::receipt::{failed, open, pinned_ca, read_receipt};
 
 /// Arguments of `holdfast audit verify`.
 #[derive(Debug, clap::Args)]

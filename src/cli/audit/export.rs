@@ -19,8 +19,8 @@ use serde::Serialize;
 
 use super::times::{TimeArgs, first_at};
 use crate::Context;
+use crate::escrow::receipt::failed;
 use crate::out_file::{refuse_existing, sync_directory};
-use crate::receipt::failed;
 
 /// Arguments of `holdfast audit export`.
 #[derive(Debug, clap::Args)]

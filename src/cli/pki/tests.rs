@@ -293,7 +293,7 @@ fn ca_key_readable_by_others_is_rejected() {
 enum CommandLine {
     #[command(flatten)]
     Cert(PkiCommand),
-    Create(crate::user::CreateArgs),
+    Create(crate::access::user::CreateArgs),
     Generate {
         #[arg(long)]
         out: PathBuf,

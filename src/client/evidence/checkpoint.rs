@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::lines::Lines;
 use super::{EvidenceError, base64_bytes, hex_bytes, not_after_now};
-use crate::receipt::hash;
+use crate::escrow::receipt::hash;
 
 const FORMAT: &str = "holdfast audit checkpoint v1";
 const WHAT: &str = "checkpoint";

@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use super::{
     EvidenceError, MAX_STATEMENT_BYTES, base64_bytes, hex_bytes, not_after_now, read_bounded,
 };
-use crate::receipt::hash;
+use crate::escrow::receipt::hash;
 
 const FORMAT: &str = "holdfast device evidence v1";
 const WHAT: &str = "statement about a device";

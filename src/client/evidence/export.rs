@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{EvidenceError, ResumableExport, format_time, hex_bytes};
 use crate::ChainVerifier;
-use crate::chain::{encode_details, parse_record};
+use crate::audit::chain::{encode_details, parse_record};
 
 pub(super) const FORMAT: &str = "holdfast audit export v1";
 pub(super) const WHAT: &str = "audit export";

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{EvidenceError, base64_bytes, hex_bytes, not_after_now, read_bounded, read_statement};
 use crate::Receipt;
-use crate::receipt::{ExpectedReceipt, fields};
+use crate::escrow::receipt::{ExpectedReceipt, fields};
 
 const FORMAT: &str = "holdfast receipt v1";
 const WHAT: &str = "receipt";

@@ -6,8 +6,8 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::role;
+use crate::access::people::named_identity;
 use crate::console::{Show, TextOutput, dash, time};
-use crate::people::named_identity;
 
 /// The grants, and the credentials to which they apply.
 #[derive(Debug, Serialize)]

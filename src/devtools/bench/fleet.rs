@@ -14,13 +14,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use holdfast_agent::backoff::CALL_BACKOFF;
 use holdfast_agent::config::{Config, Layer};
 use holdfast_agent::fleet::{FleetDevice, FleetError};
+use holdfast_agent::servers::backoff::CALL_BACKOFF;
 use holdfast_cli::Context;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Printer, Show, TextOutput};
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_client::{NewToken, with_causes};
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::TokenBinding;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use holdfast_cli::report::read;
+use holdfast_cli::compliance::report::read;
 use holdfast_client::console::{CliError, Show as _};
 use holdfast_client::views::report_heading;
 use holdfast_client::{Client, DisclosureRequest, KeyQuery, NewToken};

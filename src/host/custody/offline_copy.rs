@@ -5,8 +5,8 @@ use std::io::IsTerminal as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use holdfast_cli::keyring::root_key::is_in_memory;
 use holdfast_cli::pki::{Unlocker, is_encrypted};
-use holdfast_cli::root_key::is_in_memory;
 use holdfast_client::console::CliError;
 use holdfast_core::crypto::RootKey;
 use holdfast_core::domain::ClusterId;

@@ -17,8 +17,8 @@ use holdfast_proto::v1;
 
 use super::rows::is_erased;
 use crate::Portal;
+use crate::access::person::PortalUser;
 use crate::layout::{csv_download, download};
-use crate::person::PortalUser;
 use crate::response::{Failure, HandlerResult};
 
 fn malformed(error: impl ToString) -> Failure {

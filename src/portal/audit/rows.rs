@@ -10,9 +10,9 @@ use holdfast_proto::v1;
 
 use super::wording;
 use crate::Portal;
-use crate::cell::{Cell, Tone, reason_title};
+use crate::layout::cell::{Cell, Tone, reason_title};
+use crate::layout::table::Row;
 use crate::response::Failure;
-use crate::table::Row;
 
 /// Maximum number of characters of a record's details on a page. The CSV file has all of them.
 const MAX_DETAIL_CHARS: usize = 240;

@@ -12,8 +12,8 @@ use holdfast_proto::v1;
 use tokio::time::Instant;
 
 use crate::Portal;
-use crate::cell::{Cell, Link, Tone};
-use crate::person::PortalUser;
+use crate::access::person::PortalUser;
+use crate::layout::cell::{Cell, Link, Tone};
 use crate::response::HandlerResult;
 
 /// How long the portal verifies the hash chain, which is less than the time limit of a request.

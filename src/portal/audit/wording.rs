@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use holdfast_auth::Operation;
 use holdfast_core::domain::{Actor, AuditAction, AuditCode, AuditDetails, Detail, DetailKind};
 
-use crate::cell::{Cell, sentence};
-use crate::changes::{setting_label, setting_line};
+use crate::controls::changes::{setting_label, setting_line};
+use crate::layout::cell::{Cell, sentence};
 
 /// The disclosure limits, each with the details of its previous and its new value.
 const LIMITS: [(&str, Detail, Detail); 5] = [

@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::Time;
 use super::input::Parameters;
 use crate::Portal;
-use crate::person::PortalUser;
+use crate::access::person::PortalUser;
 use crate::problem::Problem;
 use crate::response::Failure;
 

@@ -9,7 +9,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use crate::Portal;
-use crate::person::PortalUser;
+use crate::access::person::PortalUser;
 use crate::problem::Problem;
 use crate::response::Failure;
 

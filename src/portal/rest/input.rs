@@ -8,7 +8,7 @@ use http::request::Parts;
 use serde::de::{DeserializeOwned, Deserializer};
 use serde_json::{Map, Value};
 
-use crate::person::refuse_cross_site;
+use crate::access::person::refuse_cross_site;
 use crate::response::Failure;
 
 /// The parameters in the query of a URL.

@@ -16,7 +16,7 @@ use uuid::Uuid;
 use super::Time;
 use super::input::{JsonBody, Parameters};
 use crate::Portal;
-use crate::person::PortalUser;
+use crate::access::person::PortalUser;
 use crate::problem::Problem;
 use crate::response::Failure;
 

@@ -9,10 +9,12 @@ use prost::Message;
 
 use super::adapter::types::position;
 use super::adapter::wire::*;
-use super::disk_copy_state::DiskCopyState;
+use super::disk_copy::state::DiskCopyState;
 use super::guard::compare;
+use super::health::status;
 use super::membership::{change_from_wire, change_to_wire};
-use super::{forward, root_key, status};
+use super::transport::root_key;
+use super::writes::forward;
 
 /// The time at which the messages are received.
 const NOW: Timestamp = Timestamp::from_millis(1_700_000_000_000);

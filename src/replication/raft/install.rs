@@ -11,7 +11,7 @@ use super::adapter::types::{SnapshotMeta, Vote, position};
 use super::adapter::wire::{check_sender_vote, snapshot_header_from_wire, vote_to_wire};
 use super::api::Refusal;
 use super::guard::snapshots::is_fault;
-use super::peer::{PeerHandle, check_leader};
+use super::transport::peer::{PeerHandle, check_leader};
 use crate::storage::snapshot::{SnapshotError, SnapshotFile};
 
 /// Disk space needed to install a snapshot, as a multiple of its size. It covers the file and the

@@ -1,5 +1,10 @@
 //! Membership changes. Only the leader performs them; a follower forwards them over the peer port.
 
+pub(super) mod addresses;
+mod changes;
+mod relocate;
+mod transfer;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -16,8 +21,8 @@ use super::adapter::wire::{
     log_id_from_wire, log_id_to_wire, member_from_wire, member_to_wire, membership_to_wire,
 };
 use super::api::{Member, RaftError};
-use super::link::LeaderLink;
-use super::peers::ConnectionClass;
+use super::transport::link::LeaderLink;
+use super::transport::peers::ConnectionClass;
 use crate::storage::wal::MAX_ENTRY_BYTES;
 
 /// A learner within this many entries of the leader's last one counts as caught up.
@@ -252,7 +257,7 @@ impl LeaderLink {
             return Ok(Some(format!("is {entries} entries behind")));
         }
         let own = self.applied.meta().position.map_or(0, |position| position.index);
-        Ok(match super::status::query(&self.peers, &member).await {
+        Ok(match super::health::status::query(&self.peers, &member).await {
             Ok(report) => {
                 let left = own.saturating_sub(report.applied_index);
                 (left > MAX_PROMOTION_LAG).then(|| format!("has {left} entries to apply"))

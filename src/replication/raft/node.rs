@@ -19,11 +19,11 @@ use tokio::time::Instant;
 
 use super::api::{Identity, NodeOptions, RaftError, Refusal};
 use super::applied::AppliedState;
-use super::barrier::ReadBarrier;
-use super::contact::ApplyProgress;
-use super::freezer::Freezer;
-use super::link::{LeaderLink, READ_TIMEOUT};
-use super::probe::SelfCheck;
+use super::disk_copy::freezer::Freezer;
+use super::health::probe::SelfCheck;
+use super::reads::barrier::ReadBarrier;
+use super::reads::contact::ApplyProgress;
+use super::transport::link::{LeaderLink, READ_TIMEOUT};
 use crate::storage::layout::DataDir;
 use crate::storage::snapshot::Snapshots;
 use crate::storage::state_store::StateStore;
@@ -132,7 +132,9 @@ impl Node {
             self.check_running()?;
             self.check_disk_space()?;
             #[cfg(feature = "inject-bugs")]
-            if let Some(applied) = super::premature_ack::answer(&self.0.link, &command).await {
+            if let Some(applied) =
+                super::writes::premature_ack::answer(&self.0.link, &command).await
+            {
                 return Ok(applied);
             }
             self.0.link.propose(codec::encode_command(&command)).await

@@ -22,8 +22,8 @@ use parking_lot::Mutex;
 
 use super::adapter::consensus::AttemptError;
 use super::api::RaftError;
-use super::link::LeaderLink;
 use super::scratch::dry_run;
+use super::transport::link::LeaderLink;
 
 /// The simulated outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

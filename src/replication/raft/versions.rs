@@ -7,7 +7,7 @@ use holdfast_state::{Command, CommandBody, StateVersion, codec};
 
 use super::adapter::consensus::AttemptError;
 use super::api::{Member, RaftError, Refusal};
-use super::link::LeaderLink;
+use super::transport::link::LeaderLink;
 
 impl LeaderLink {
     /// Increments the state version if all members support the next one.
@@ -63,7 +63,7 @@ impl LeaderLink {
             let supported_version = if member.id == self.id() {
                 self.applied.supported_version
             } else {
-                super::status::query(&self.peers, member).await.ok()?.supported_version
+                super::health::status::query(&self.peers, member).await.ok()?.supported_version
             };
             (supported_version >= version).then_some(member.id)
         });

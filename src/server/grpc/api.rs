@@ -60,7 +60,7 @@ impl Api {
 /// - `OPERATION(REQUEST) => stream METHOD;` does the same for a server-streaming RPC.
 macro_rules! handlers {
     ($($operation:ident($request:ident) $(=> $($method:ident)+)?;)+) => {
-        pub(super) const HANDLERS: &[$crate::grpc::dispatch::Handler<Api>] = &[$(
+        pub(in crate::grpc) const HANDLERS: &[$crate::grpc::dispatch::Handler<Api>] = &[$(
             $crate::grpc::dispatch::Handler {
                 path: <v1::$request as holdfast_proto::Rpc>::PATH,
                 handle: |api, request| Box::pin(async move {

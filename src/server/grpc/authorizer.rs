@@ -13,8 +13,8 @@ use holdfast_proto::Rpc;
 use holdfast_state::CommandBody;
 use tonic::{Extensions, Request};
 
-use super::bearer::TokenCaller;
 use super::dispatch::CallError;
+use super::middleware::bearer::TokenCaller;
 use holdfast_service::{Context, ServiceError};
 
 /// A request message of the public API.

@@ -1,5 +1,10 @@
 //! `holdfast.v1.ClusterService`.
 
+pub(super) mod backup;
+pub(super) mod fence;
+pub(super) mod peer;
+pub(super) mod settings;
+
 use std::sync::Arc;
 
 use holdfast_auth::Permit;
@@ -13,7 +18,8 @@ use holdfast_state::CommandBody;
 
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
-use super::{decode, encode, root_key};
+use super::keyring::root_key;
+use super::{decode, encode};
 use crate::backups::backup_status;
 use crate::validity::{self, LongLivedCertificates};
 use holdfast_service::{
@@ -265,7 +271,11 @@ fn encode_status(status: &service::Status) -> v1::GetStatusResponse {
         two_person_mode: status.mode.is_two_person(),
         root_key_split: status.root_key_split,
         state_version: status.view.state_version.get(),
-        syncs: status.syncs.iter().map(|one| super::sync::encode_status(one, status.now)).collect(),
+        syncs: status
+            .syncs
+            .iter()
+            .map(|one| super::escrow::sync::encode_status(one, status.now))
+            .collect(),
         restored: status.restored.map(|last| v1::Restored {
             state_time_ms: last.state_time.as_millis(),
             devices: last.devices,

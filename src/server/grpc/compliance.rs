@@ -1,5 +1,8 @@
 //! `holdfast.v1.ComplianceService`.
 
+pub(super) mod policy;
+pub(super) mod report;
+
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;

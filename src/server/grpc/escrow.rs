@@ -1,5 +1,7 @@
 //! `holdfast.v1.EscrowService`.
 
+pub(super) mod sync;
+
 use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::domain::{

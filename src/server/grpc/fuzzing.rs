@@ -5,33 +5,37 @@ use super::authorizer::is_valid;
 
 pub(crate) use super::cluster::fuzz as cluster;
 pub(crate) use super::escrow::fuzz as escrow;
+pub(crate) use super::keyring::root_key::fuzz as root_key;
 pub(crate) use super::recovery::fuzz as recovery;
-pub(crate) use super::root_key::fuzz as root_key;
 
 /// Fuzzes the requests of `AdminService`, `DeviceService` and `SettingsService`.
 pub(crate) fn admin(bytes: &[u8]) -> bool {
-    super::admin::fuzz(bytes)
-        | super::people::fuzz(bytes)
-        | super::device::fuzz(bytes)
-        | super::settings::fuzz(bytes)
-        | super::login::fuzz(bytes)
+    super::access::admin::fuzz(bytes)
+        | super::access::people::fuzz(bytes)
+        | super::devices::fuzz(bytes)
+        | super::cluster::settings::fuzz(bytes)
+        | super::access::login::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `DisclosureControlService`, `ChangeService` and `ErasureService`.
 pub(crate) fn disclosure(bytes: &[u8]) -> bool {
-    super::disclosure_controls::fuzz(bytes)
-        | super::change::fuzz(bytes)
-        | super::erasure::fuzz(bytes)
+    super::controls::fuzz(bytes)
+        | super::controls::change::fuzz(bytes)
+        | super::retention::erasure::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `ComplianceService`, of the compliance policy, and of reports.
 pub(crate) fn compliance(bytes: &[u8]) -> bool {
-    super::compliance::fuzz(bytes) | super::policy::fuzz(bytes) | super::report::fuzz(bytes)
+    super::compliance::fuzz(bytes)
+        | super::compliance::policy::fuzz(bytes)
+        | super::compliance::report::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `AuditService`, `BackupService` and `ReportService`.
 pub(crate) fn audit(bytes: &[u8]) -> bool {
-    super::audit::fuzz(bytes) | super::backup::fuzz(bytes) | super::report::fuzz(bytes)
+    super::audit::fuzz(bytes)
+        | super::cluster::backup::fuzz(bytes)
+        | super::compliance::report::fuzz(bytes)
 }
 
 /// Fuzzes the requests of `EnrolmentService`, which devices call without a valid certificate, and

@@ -13,8 +13,8 @@ use holdfast_state::{Accepted, CommandBody, DeviceMatch, Disclose, FindQuery, Ke
 
 use super::api::{Api, handlers};
 use super::authorizer::{ApiRequest, ChangeRequest, parser};
-use super::deletion::encode_deleted_key;
 use super::page::{MessageBudget, Page};
+use super::retention::deletion::encode_deleted_key;
 use super::{decode, encode};
 use holdfast_service::{DisclosedKey, Disclosure, ProposalResult, ServiceError};
 

@@ -11,10 +11,10 @@ use prost_types::FileDescriptorSet;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
+use super::access::login::LoginServices;
 use super::api::Api;
 use super::authorizer::RequestAuthorizer;
 use super::dispatch::{self, Handler};
-use super::login::LoginServices;
 use crate::config::ReservedPaths;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
@@ -26,24 +26,24 @@ const PUBLIC_PACKAGE: &str = "holdfast.v1";
 
 /// The handlers of all services that require credentials.
 const HANDLERS: &[&[Handler<Api>]] = &[
-    super::admin::HANDLERS,
+    super::access::admin::HANDLERS,
     super::audit::HANDLERS,
-    super::backup::HANDLERS,
-    super::change::HANDLERS,
+    super::cluster::backup::HANDLERS,
+    super::controls::change::HANDLERS,
     super::cluster::HANDLERS,
     super::compliance::HANDLERS,
-    super::device::HANDLERS,
-    super::disclosure_controls::HANDLERS,
+    super::devices::HANDLERS,
+    super::controls::HANDLERS,
     super::enrolment::HANDLERS,
-    super::erasure::HANDLERS,
+    super::retention::erasure::HANDLERS,
     super::escrow::HANDLERS,
-    super::login::HANDLERS,
-    super::root_key::HANDLERS,
-    super::people::HANDLERS,
-    super::policy::HANDLERS,
+    super::access::login::HANDLERS,
+    super::keyring::root_key::HANDLERS,
+    super::access::people::HANDLERS,
+    super::compliance::policy::HANDLERS,
     super::recovery::HANDLERS,
-    super::report::HANDLERS,
-    super::settings::HANDLERS,
+    super::compliance::report::HANDLERS,
+    super::cluster::settings::HANDLERS,
 ];
 
 /// The dependencies of the gRPC services.

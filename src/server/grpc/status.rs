@@ -97,7 +97,7 @@ pub(super) fn from_error(error: &ServiceError, now: Timestamp) -> Status {
     if matches!(line.code, Code::Internal | Code::DataLoss) {
         tracing::error!(reason = line.reason, error = %with_causes(error), event = "grpc.call_failed", "call failed");
     } else {
-        let outcome = super::observe::code_name(line.code);
+        let outcome = super::middleware::observe::code_name(line.code);
         tracing::debug!(outcome, reason = line.reason, error = %with_causes(error), "call refused");
     }
     line.into_status()

@@ -45,6 +45,9 @@ fn device_count_of_a_backup_omits_the_test_device() {
     for device in [DeviceId::from_bytes([1; 16]), DeviceId::SETUP_CHECK] {
         let key = (Table::Devices, Bytes::copy_from_slice(device.as_bytes()));
         Store::commit(&store, WriteSet([(key, Some(Bytes::new()))].into())).unwrap();
-        assert_eq!(crate::backup::count_devices(&store, store.records().len() as u64).unwrap(), 1);
+        assert_eq!(
+            crate::cluster::backup::count_devices(&store, store.records().len() as u64).unwrap(),
+            1
+        );
     }
 }

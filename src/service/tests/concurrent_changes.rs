@@ -17,8 +17,8 @@ use holdfast_state::{
 };
 use proptest::prelude::*;
 
-use crate::keyring_parts::{epoch_record, keyring_parts};
-use crate::rotation::binding_of;
+use crate::keyring::parts::{epoch_record, keyring_parts};
+use crate::keyring::rotation::binding_of;
 use crate::testing::*;
 use crate::{NewRootKey, ServiceError};
 

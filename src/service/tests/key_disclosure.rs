@@ -242,7 +242,7 @@ async fn key_encrypted_to_another_cluster_is_an_integrity_failure() {
     // A different keyring with the same epoch number.
     let other = Bench::ready().await;
     let keyring = query::keyring(other.node.state_store()).unwrap();
-    let parts = crate::keyring_parts::keyring_parts(&keyring.unwrap());
+    let parts = crate::keyring::parts::keyring_parts(&keyring.unwrap());
     let root = RootKey::generate(&mut rng());
     let opener = UnlockedKeyring::unlock(&root, CLUSTER, &parts, &mut rng()).unwrap();
     let sealing = Sealing::with_decryptor(CLUSTER, Arc::new(opener));

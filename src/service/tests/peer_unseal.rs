@@ -10,7 +10,7 @@ use holdfast_core::crypto::{PrivateKey, RootKey, RootKeyTransfer, system_rng};
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, Incarnation, NodeId, RequestId, Text,
 };
-use holdfast_replication::raft::peer::Sender;
+use holdfast_replication::raft::transport::peer::Sender;
 use holdfast_replication::raft::{GivenRootKey, RaftError};
 use holdfast_state::{Applied, Command, CommandBody, Position, Rejection, StateMeta, query};
 
@@ -102,7 +102,7 @@ async fn restarted_member_gets_the_root_key_after_auditing_and_decrypts_keys() {
     assert_eq!(bench.context.counters().root_keys_given(), 1);
     let opener = sealing.decryptor().unwrap();
     let stored = query::sealed_keys(bench.node.state_store(), None, 1).unwrap().remove(0);
-    let binding = crate::rotation::binding_of(&stored, CLUSTER);
+    let binding = crate::keyring::rotation::binding_of(&stored, CLUSTER);
     let opened = opener.open(&binding, holdfast_core::crypto::Part::Key, &stored.sealed).unwrap();
     assert_eq!(opened.expose_secret(), key.as_bytes());
     assert_eq!(asker.request_root_key().await.unwrap(), PeerUnsealOutcome::NotNeeded);

@@ -11,8 +11,8 @@ use holdfast_state::{
     Command, CommandBody, Escrow, Keyring, Rejection, Rekey, Rotate, Wrapped, query,
 };
 
-use crate::keyring_parts::{epoch_record, keyring_parts};
-use crate::rotation::binding_of;
+use crate::keyring::parts::{epoch_record, keyring_parts};
+use crate::keyring::rotation::binding_of;
 use crate::testing::*;
 use crate::{NewRootKey, ServiceError, ShareErrorKind, check_root_key_source, refresh_sealing};
 

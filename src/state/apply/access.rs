@@ -1,10 +1,17 @@
 //! Permission checks, and the commands that only write audit records: actions of administrators
 //! and auditors, and refusals reported by nodes.
 
+mod denial;
+mod grants;
+mod login_link;
+mod people;
+pub(super) mod service_tokens;
+mod session;
+
 use holdfast_core::bug_injection::{self, InjectedBug};
 use holdfast_core::domain::{Actor, AuditOutcome, DeviceScope, Grants, Right};
 
-use super::audit_fields::AuditFields;
+use super::audit::fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::granted_from;
 use crate::records::RememberedResponse;

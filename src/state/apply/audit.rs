@@ -1,5 +1,7 @@
 //! Appends records to the audit log.
 
+pub(super) mod fields;
+
 use std::net::IpAddr;
 
 use holdfast_core::domain::{
@@ -7,7 +9,6 @@ use holdfast_core::domain::{
     DeviceId, DeviceScope, NodeId, PersonalPart, RequestId, Salt, Text,
 };
 
-use super::audit_fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{forwarded_from, read_record, requested_key};
 use crate::records::{Device, KeyRef, keys};
@@ -15,6 +16,7 @@ use crate::{
     Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, Store, StoreError,
     Table, codec,
 };
+use fields::AuditFields;
 
 /// Outcome recorded for a disclosure whose key could not be decrypted. It is the reason that the
 /// requester received.

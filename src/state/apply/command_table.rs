@@ -7,7 +7,7 @@ use holdfast_core::domain::{
     Fingerprint, KeyVersion, Role, SettingEdits,
 };
 
-use super::audit_fields::{self as of, AuditFields};
+use super::audit::fields::{self as of, AuditFields};
 use crate::{CommandBody, ImportAmendment, StateVersion, Transition};
 
 const V1: StateVersion = StateVersion::FIRST;
@@ -103,7 +103,7 @@ table! {
     LinkCredentials { credentials } => V1, Two, Action::UserLink,
         AuditDetails::default().with_all(Detail::Credentials, credentials);
     IssueServiceToken { account, digest, ttl_ms } => V1, Two, Action::ServiceTokenIssue,
-        super::service_tokens::details(account, service_token::id(digest))
+        super::access::service_tokens::details(account, service_token::id(digest))
             .with(Detail::Seconds, ttl_ms / 1000);
     RevokeServiceToken(id) => V1, Alone, Action::ServiceTokenRevoke,
         AuditDetails::of(Detail::Token, id);

@@ -1,6 +1,13 @@
 //! The compliance policy and exemptions from it. The state machine does not interpret the policy's
 //! rules: readers evaluate devices against them.
 
+mod check_in;
+mod device_exemption;
+pub(super) mod findings;
+mod report;
+mod tpm_order;
+mod unlock_change;
+
 use holdfast_core::domain::{Actor, DAY_MS, Detail, DeviceId, Right, Timestamp, User, limits};
 
 use super::{Batch, Context, RuleResult, require_node, require_own_device};
@@ -48,7 +55,7 @@ impl<S: Store> Batch<'_, S> {
         }
         let version = changed.then_some(self.meta.compliance_policy);
         let details =
-            super::audit_fields::compliance_policy(set).with_all(Detail::PolicyVersion, version);
+            super::audit::fields::compliance_policy(set).with_all(Detail::PolicyVersion, version);
         self.finish_change_with(context, changed, details.into())
     }
 

@@ -4,13 +4,15 @@
 //! the command is applied, so a certificate that no log entry names is unusable. The certificate is
 //! stored with the device, so that a retry receives the same, valid certificate.
 
+mod expired_renewal;
+mod placement;
+
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Fingerprint,
     Right, Timestamp, TokenId, limits,
 };
 
-use super::audit_fields::cause;
-use super::placement::cluster_issued_certificate;
+use super::audit::fields::cause;
 use super::{Batch, Context, RuleResult, require_own_device};
 use crate::query::{
     SCAN_RECORDS, agent_ca_count, agent_ca_withdrawn, enrolment_from, needs_ca_migration_from,
@@ -21,6 +23,7 @@ use crate::{
     Accepted, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa, Rejection, Renew, Store,
     StoreError, Table, codec,
 };
+use placement::cluster_issued_certificate;
 
 impl<S: Store> Batch<'_, S> {
     /// Stores the cluster's first or next agent CA, which signs device certificates.

@@ -1,5 +1,11 @@
 //! Escrow: stores a volume's next key, using compare-and-set on the key version.
 
+mod import;
+mod import_amendment;
+pub(super) mod listed_keys;
+pub(super) mod rotation;
+mod sync;
+
 use std::sync::Arc;
 
 use holdfast_core::domain::{
@@ -7,7 +13,7 @@ use holdfast_core::domain::{
     sealed_digest,
 };
 
-use super::audit_fields::{AuditFields, kinds};
+use super::audit::fields::{AuditFields, kinds};
 use super::{Batch, Context, RuleError, RuleResult, check_users, require_own_device};
 use crate::query::{deleted_key_from, foreign_copies, key_record, owning_key, volume_from};
 use crate::records::{Device, KeyRecord, KeyRef, RememberedResponse, Volume, keys};

@@ -1,5 +1,8 @@
 //! Bootstrap and keyring changes: epochs, the root key and the escrow signer.
 
+mod reseal;
+mod seal;
+
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, ClusterId, DeviceScope, Fingerprint, Right, Role, Sealed,
 };

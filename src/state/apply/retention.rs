@@ -1,5 +1,10 @@
 //! The steps of retention that the leader proposes, and the dropping of archived audit records.
 
+mod deletion;
+mod erasure;
+mod removal;
+mod user_erasure;
+
 use holdfast_core::domain::{AuditAction, AuditOutcome};
 
 use super::{Batch, Context, RuleResult, require_node};

@@ -1,5 +1,10 @@
 //! Queries of the compliance policy and exemptions, and the evaluation of devices against them.
 
+pub(super) mod device_exemptions;
+pub(super) mod evidence;
+pub(super) mod export;
+pub(super) mod key_evidence;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{

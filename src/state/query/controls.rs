@@ -1,5 +1,10 @@
 //! Queries of the disclosure controls.
 
+pub(super) mod change_description;
+pub(super) mod decisions;
+pub(super) mod mode;
+pub(super) mod restrictions;
+
 use holdfast_core::domain::ApprovalId;
 
 use super::{

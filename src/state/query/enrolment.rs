@@ -1,5 +1,8 @@
 //! Queries of agent CAs, enrolment tokens and enrolments.
 
+pub(super) mod placement;
+pub(super) mod renewal;
+
 use holdfast_core::domain::{DeviceId, PresentedCertificate, TokenId};
 
 use super::{SCAN_RECORDS, Source, decode_records, key_successor, keys, read_record};

@@ -1,5 +1,7 @@
 //! Queries of the keyring and the seal status.
 
+pub(super) mod sealed;
+
 use super::{
     SCAN_RECORDS, Source, agent_cas_from, decode_records, key_successor, keys, read_record,
 };

@@ -1,5 +1,14 @@
 //! Tests of bootstrap, grants, audited actions and reported refusals.
 
+mod denial;
+mod key_access;
+pub(super) mod login_link;
+pub(super) mod oidc;
+mod operator_renewal;
+mod people;
+mod scope;
+pub(super) mod session;
+
 use holdfast_core::domain::*;
 
 use crate::testing::*;

@@ -1,5 +1,10 @@
 //! Tests of the compliance policy, exemptions, and the evaluation of devices.
 
+pub(super) mod check_in;
+mod report;
+pub(super) mod tpm_order;
+pub(super) mod unlock_change;
+
 use holdfast_core::domain::*;
 
 use crate::testing::*;

@@ -2,6 +2,7 @@
 
 mod approval;
 mod clock;
+mod decisions;
 mod mass_recovery;
 mod model;
 mod modes;

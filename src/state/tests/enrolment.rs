@@ -1,5 +1,9 @@
 //! Tests of enrolment: tokens, agent CAs and the issuing of certificates.
 
+mod expired_renewal;
+mod placement;
+pub(super) mod withdrawal;
+
 use holdfast_core::domain::*;
 
 use crate::testing::*;

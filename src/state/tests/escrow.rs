@@ -1,5 +1,12 @@
 //! Tests of escrow: ownership, compare-and-set, stable receipts and the number of records written.
 
+mod foreign_keys;
+pub(super) mod import;
+mod import_amendment;
+mod listed_keys;
+mod ownership;
+pub(super) mod rotation;
+
 use holdfast_core::domain::*;
 
 use crate::testing::*;

@@ -285,10 +285,13 @@ fn group_history() -> Vec<Command> {
         (agent(1), CommandBody::Escrow(escrow_of(1, 1, 3, 1, 0x33))),
         (operator(MIA), CommandBody::Escrow(escrow_of(1, 1, 4, 2, 0x44))),
         (operator(ROOT), grant(HUGO, Role::HelpDesk)),
-        (agent(3), super::users::report(3, &["eve"], &[("CORP\\ivan", 1), ("PC-3\\ivan", 2)])),
-        (agent(1), super::users::report(1, &["eve"], &[])),
-        (operator(ROOT), super::users::assign("CORP\\maria")),
-        (operator(ROOT), super::users::remove("eve")),
+        (
+            agent(3),
+            super::devices::users::report(3, &["eve"], &[("CORP\\ivan", 1), ("PC-3\\ivan", 2)]),
+        ),
+        (agent(1), super::devices::users::report(1, &["eve"], &[])),
+        (operator(ROOT), super::devices::users::assign("CORP\\maria")),
+        (operator(ROOT), super::devices::users::remove("eve")),
     ];
     bodies.into_iter().zip(1..).map(|((actor, body), id)| command(actor, id, body)).collect()
 }
@@ -402,7 +405,7 @@ fn quotas_and_approvals_match_the_golden_file() {
 #[test]
 fn oidc_commands_match_the_golden_file() {
     let mut rig = Rig::empty();
-    assert_matches_golden(&mut rig, &super::oidc::history(), OIDC);
+    assert_matches_golden(&mut rig, &super::access::oidc::history(), OIDC);
     assert_eq!(query::denials(rig.store(), None, 9).unwrap().len(), 1);
 }
 
@@ -410,12 +413,12 @@ fn oidc_commands_match_the_golden_file() {
 fn ca_withdrawal_and_root_key_transfer_match_the_golden_file() {
     let mut rig = Rig::empty();
     rig.entry(membership(b"voters", &[1, 2]));
-    assert_matches_golden(&mut rig, &super::withdrawal::history(), WITHDRAWAL);
+    assert_matches_golden(&mut rig, &super::enrolment::withdrawal::history(), WITHDRAWAL);
     assert_eq!(query::denials(rig.store(), None, 9).unwrap().len(), 1);
 }
 
 fn signer_history() -> Vec<Command> {
-    let bodies = super::signer::history().into_iter().zip(1..);
+    let bodies = super::keyring::signer::history().into_iter().zip(1..);
     bodies.map(|((actor, body), id)| command(actor, id, body)).collect()
 }
 
@@ -437,10 +440,11 @@ fn policies_and_exemptions_match_the_golden_file() {
 #[test]
 fn an_erasure_matches_the_golden_file() {
     let mut rig = Rig::empty();
-    let bodies = super::erasure::history().into_iter().zip(1..);
+    let bodies = super::retention::erasure::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| {
         let command = command(actor, id, body);
-        let time = at(command.time.as_millis() + super::erasure::delay_ms(&command.body));
+        let time =
+            at(command.time.as_millis() + super::retention::erasure::delay_ms(&command.body));
         Command { salt: Salt([id as u8; 16]), time, ..command }
     });
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), ERASURE);
@@ -462,7 +466,7 @@ fn settings_and_deletions_match_the_golden_file() {
 #[test]
 fn settings_match_the_golden_file() {
     let mut rig = Rig::empty();
-    let bodies = super::settings::history().into_iter().zip(1..);
+    let bodies = super::cluster::settings::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), SETTINGS_FILE);
     let settings = query::settings(rig.store(), &SettingGroup::ALL).unwrap();
@@ -472,7 +476,7 @@ fn settings_match_the_golden_file() {
 
 #[test]
 fn tpm_order_matches_the_golden_file() {
-    let bodies = super::tpm_order::history().into_iter().zip(1..);
+    let bodies = super::compliance::tpm_order::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     assert_matches_golden(&mut Rig::empty(), &history.collect::<Vec<_>>(), TPM_ORDER);
 }
@@ -480,7 +484,7 @@ fn tpm_order_matches_the_golden_file() {
 #[test]
 fn deferred_rotation_matches_the_golden_file() {
     let mut rig = Rig::empty();
-    let bodies = super::rotation::history().into_iter().zip(1..);
+    let bodies = super::escrow::rotation::history().into_iter().zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), DEFERRAL);
     let hours = query::disclosed_key_hours(rig.store(), device(1)).unwrap();
@@ -494,7 +498,7 @@ fn imports_match_the_golden_file() {
     let mut rig = Rig::empty();
     // The second escrow marks the volume of the first as moved.
     let moved = [8, 9].map(|d| (agent(d), CommandBody::Escrow(escrow_of(d, 8, d, 0, d))));
-    let bodies = super::import::history().into_iter().chain(moved).zip(1..);
+    let bodies = super::escrow::import::history().into_iter().chain(moved).zip(1..);
     let history = bodies.map(|((actor, body), id)| command(actor, id, body));
     assert_matches_golden(&mut rig, &history.collect::<Vec<_>>(), IMPORTS);
     // The merge was undone, so the escrowed key and the two imported keys are separate again.

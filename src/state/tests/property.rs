@@ -9,8 +9,8 @@ use bytes::Bytes;
 use holdfast_core::domain::*;
 use proptest::prelude::*;
 
+use super::access::oidc::person;
 use super::model::Model;
-use super::oidc::person;
 use super::steps::{
     ActorChoice, BodyChoice, CertificateChoice, OPERATORS, PEOPLE, Step, body_of, boot_step,
     permitted_actor, step, tick,

@@ -2,6 +2,7 @@
 
 mod archive;
 mod deletion;
+pub(super) mod erasure;
 mod model;
 
 use holdfast_core::domain::*;
@@ -24,7 +25,7 @@ fn rig_with_keys() -> Rig {
 }
 
 fn set(key: &str, value: &str) -> CommandBody {
-    super::settings::edit(&format!("{key}={value}"))
+    super::cluster::settings::edit(&format!("{key}={value}"))
 }
 
 fn settings(rig: &Rig) -> Settings {

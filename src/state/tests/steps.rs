@@ -3,8 +3,8 @@
 use holdfast_core::domain::*;
 use proptest::prelude::*;
 
+use super::access::oidc::person;
 use super::model::Model;
-use super::oidc::person;
 use crate::testing::*;
 use crate::*;
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_core::crypto::testing::TestCa;
 use tokio::process::Command;
 

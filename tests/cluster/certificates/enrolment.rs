@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use holdfast_cli::pki::{IssuedPaths, Subject};
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_client::{Client, ClientOptions};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DeviceId, Timestamp};

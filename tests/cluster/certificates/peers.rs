@@ -17,7 +17,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::peer::v1::peer_service_client::PeerServiceClient;
 use holdfast_proto::v1;
-use holdfast_replication::raft::peer::{
+use holdfast_replication::raft::transport::peer::{
     CLUSTER, FROM_INCARNATION, FROM_NODE, PROTOCOL, TO_INCARNATION, TO_NODE,
 };
 use tonic::service::interceptor::InterceptedService;

@@ -3,7 +3,7 @@
 
 use holdfast_agent::config::{Config, Layer};
 use holdfast_agent::fleet::FleetDevice;
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use rustix::process::Signal;

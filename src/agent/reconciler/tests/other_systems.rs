@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::bitlocker::fake::{FakeProtector, FakeWindows, NUMERICAL_PASSWORD};
-use crate::other_keys::OtherOwner;
+use crate::volume::other_keys::OtherOwner;
 
 #[tokio::test]
 async fn volume_of_another_system_is_changed_only_on_an_order() {

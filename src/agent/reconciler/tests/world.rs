@@ -68,7 +68,7 @@ pub(super) struct Inner {
     pub(super) claimed: Option<KeyVersion>,
     pub(super) rotation_due: bool,
     /// The servers' classification of other systems' keys.
-    pub(super) other_keys: crate::other_keys::OtherKeys,
+    pub(super) other_keys: crate::volume::other_keys::OtherKeys,
     pub(super) rules: holdfast_core::domain::Rules,
     pub(super) secret_known: bool,
     /// True if the TPM should unlock the volume, but cannot be enrolled.

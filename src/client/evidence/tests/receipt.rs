@@ -10,7 +10,7 @@ use prost::Message as _;
 use serde_json::{Value, json};
 
 use super::super::*;
-use crate::receipt::ExpectedReceipt;
+use crate::escrow::receipt::ExpectedReceipt;
 use crate::{Receipt, with_causes};
 
 const DAY: u64 = 86_400_000;

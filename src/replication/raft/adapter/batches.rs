@@ -15,7 +15,7 @@ use super::consensus::AttemptError;
 use super::machine::StateMachine;
 use super::types::{CommandBytes, TypeConfig};
 use crate::raft::api::RaftError;
-use crate::raft::group_commit::{BatchCollector, MAX_BATCH_COMMANDS};
+use crate::raft::writes::group_commit::{BatchCollector, MAX_BATCH_COMMANDS};
 
 type ReplySender = oneshot::Sender<Result<Applied, AttemptError>>;
 

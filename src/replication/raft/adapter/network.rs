@@ -29,9 +29,9 @@ use super::wire::{
     vote_to_wire,
 };
 use crate::raft::api::Member;
-use crate::raft::confirm::LogicalTime;
-use crate::raft::distance::RESPONSE_TIMEOUT;
-use crate::raft::peers::{ConnectionClass, PeerClient, Peers};
+use crate::raft::health::distance::RESPONSE_TIMEOUT;
+use crate::raft::reads::confirm::LogicalTime;
+use crate::raft::transport::peers::{ConnectionClass, PeerClient, Peers};
 use crate::storage::snapshot::SnapshotFile;
 
 /// Maximum number of snapshot chunks that are read ahead of the network.

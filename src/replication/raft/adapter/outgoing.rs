@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::raft::confirm::LogicalTime;
-use crate::raft::distance::RESPONSE_TIMEOUT;
+use crate::raft::health::distance::RESPONSE_TIMEOUT;
+use crate::raft::reads::confirm::LogicalTime;
 
 /// Minimum supported link speed (128 kbit/s), from which a large request gets extra time. Such a
 /// link can still deliver a batch of the maximum size. With a fixed timeout, that batch would be

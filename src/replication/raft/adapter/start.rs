@@ -11,7 +11,7 @@ use super::log_store::LogStore;
 use super::machine::StateMachine;
 use super::network::Network;
 use crate::raft::api::{RaftTimeouts, StorageSizes};
-use crate::raft::contact::QUORUM_FRESHNESS_WINDOW;
+use crate::raft::reads::contact::QUORUM_FRESHNESS_WINDOW;
 
 /// Maximum number of entries in one replication request.
 const MAX_PAYLOAD_ENTRIES: u64 = 512;

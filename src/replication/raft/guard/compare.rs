@@ -18,7 +18,7 @@ use super::ticker::Ticker;
 use crate::raft::api::Member;
 use crate::raft::applied::IndexedDigest;
 use crate::raft::node::Node;
-use crate::raft::peers::{ConnectionClass, Peers};
+use crate::raft::transport::peers::{ConnectionClass, Peers};
 
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between comparisons while this node's clock is skewed, so that the end of the fault is

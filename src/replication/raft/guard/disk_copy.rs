@@ -8,7 +8,7 @@ use std::time::Duration;
 use holdfast_core::faults::FaultKind;
 use tokio::time::sleep;
 
-use crate::raft::distance::RESPONSE_TIMEOUT;
+use crate::raft::health::distance::RESPONSE_TIMEOUT;
 use crate::raft::node::Node;
 
 /// Interval at which a copy checks whether it has caught up, and surveys the other voters.

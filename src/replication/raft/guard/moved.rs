@@ -13,7 +13,7 @@ use super::ticker::Ticker;
 use crate::raft::api::Member;
 use crate::raft::membership::{Change, change_to_wire};
 use crate::raft::node::Node;
-use crate::raft::peers::ConnectionClass;
+use crate::raft::transport::peers::ConnectionClass;
 
 /// Interval between checks of whether this node's address has changed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

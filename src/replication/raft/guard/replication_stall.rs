@@ -26,7 +26,7 @@ use crate::raft::adapter::types::Vote;
 use crate::raft::adapter::wire::vote_to_wire;
 use crate::raft::api::{Member, MemberReport, MemberRole};
 use crate::raft::node::Node;
-use crate::raft::peers::ConnectionClass;
+use crate::raft::transport::peers::ConnectionClass;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long an entry may stay uncommitted, or responses may be late, before the leader queries the
@@ -195,7 +195,7 @@ async fn query_voter(node: &Node, member: Member, matched_if_alive: Option<u64>)
     let (last_log_index, disk_low) = if own {
         index_and_disk_low(&node.report())
     } else {
-        let question = crate::raft::status::query(&node.0.link.peers, &member);
+        let question = crate::raft::health::status::query(&node.0.link.peers, &member);
         match tokio::time::timeout(election_timeout(node), question).await {
             Ok(answer) => index_and_disk_low(&answer.ok()?),
             Err(_) => (matched_if_alive?, false),

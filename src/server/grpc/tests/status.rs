@@ -11,7 +11,7 @@ use holdfast_state::{Rejection, StoreError, Unusable};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
-use crate::grpc::observe::code_name;
+use crate::grpc::middleware::observe::code_name;
 use crate::grpc::status::{client_too_old, from_error, incomplete, overloaded};
 use holdfast_service::{ServiceError, ShareError, ShareErrorKind};
 

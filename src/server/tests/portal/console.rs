@@ -1,6 +1,6 @@
 //! Tests of the administration console: its lists, its actions and the auditor's pages.
 
-use holdfast_client::setup_file::SetupFile;
+use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_core::domain::limits;
 
 use super::browser::Page;

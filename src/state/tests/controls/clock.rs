@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::clock::MAX_CLOCK_STEPS;
-use crate::tests::oidc::{person, send_with_roles};
+use crate::tests::access::oidc::{person, send_with_roles};
 use CommandBody::{AcceptClock, ApplyDueChanges, ApproveChange};
 
 const DAY: u64 = 24 * HOUR;
@@ -64,7 +64,7 @@ fn applies_due_changes(rig: &mut Rig) -> bool {
 /// Lets both administrators shorten a retention period, which then waits.
 fn begin_waiting(rig: &mut Rig) {
     let days = 3000 - rig.machine.meta().changes_proposed;
-    rig.agree(crate::tests::settings::edit(&format!("retention.audit_days={days}")));
+    rig.agree(crate::tests::cluster::settings::edit(&format!("retention.audit_days={days}")));
 }
 
 fn accept_by_both(rig: &mut Rig) {
@@ -284,7 +284,7 @@ fn way_back_needs_a_second_administrator_who_sees_the_same_clock() {
 fn accepted_step_shortens_no_retention_period() {
     let mut rig = running();
     for setting in ["retention.audit_days=90", "retention.retired_device_days=90"] {
-        rig.enact(crate::tests::settings::edit(setting));
+        rig.enact(crate::tests::cluster::settings::edit(setting));
     }
     let (transition, reason) = (Transition::Retire, name("sold"));
     let retire = StateChange { device: device(1), transition, reason };

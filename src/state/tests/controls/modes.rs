@@ -3,9 +3,9 @@
 use CommandBody::{ApplyDueChanges, ApproveChange, SetMode};
 
 use super::*;
-use crate::tests::erasure::erase;
-use crate::tests::oidc::person;
-use crate::tests::settings::edit;
+use crate::tests::access::oidc::person;
+use crate::tests::cluster::settings::edit;
+use crate::tests::retention::erasure::erase;
 
 const APPLIED: Accepted = Accepted::Done { changed: true };
 

@@ -4,10 +4,10 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::tests::access::oidc::person;
+use crate::tests::cluster::settings::edit;
 use crate::tests::enrolment::issued_certificate;
-use crate::tests::oidc::person;
-use crate::tests::self_service::self_service_request;
-use crate::tests::settings::edit;
+use crate::tests::recovery::self_service::self_service_request;
 
 /// The keys of a lost device, of a device in `vip`, of a device that has the disk of the latter,
 /// and of a device that is merged with it, and a key that was imported under its host name.
@@ -107,7 +107,7 @@ fn command(rig: &Rig, (kind, _, a, b): Step) -> CommandBody {
         17 => CommandBody::UnmergeDevice { old: device(d) },
         18 => CommandBody::EndInheritance { volume: volume(1), device: (a > b).then(|| device(d)) },
         19 => CommandBody::DeleteDevice { device: device(d), reason: name("x") },
-        20 => crate::tests::erasure::erase("eve", &[own(a)]),
+        20 => crate::tests::retention::erasure::erase("eve", &[own(a)]),
         21 => CommandBody::ImportKeys(vec![imported(device(d), RESTRICTED[pick % 5], 9)]),
         22 => CommandBody::RegisterDevice(Registration {
             device: device(d),

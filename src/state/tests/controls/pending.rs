@@ -4,7 +4,7 @@
 use CommandBody::{ApplyDueChanges, ApproveChange, CancelChange};
 
 use super::*;
-use crate::tests::oidc::{person, send_with_roles};
+use crate::tests::access::oidc::{person, send_with_roles};
 
 fn pending(rig: &Rig) -> Vec<u64> {
     let changes = query::pending_changes(rig.store(), 0, usize::MAX).unwrap();

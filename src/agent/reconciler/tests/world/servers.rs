@@ -72,7 +72,7 @@ impl Servers for World {
         Some((self.0.lock().rules.clone(), Timestamp::default()))
     }
 
-    fn other_keys(&self) -> crate::other_keys::OtherKeys {
+    fn other_keys(&self) -> crate::volume::other_keys::OtherKeys {
         self.0.lock().other_keys.clone()
     }
 

@@ -1,0 +1,197 @@
+//! Handles several volumes with the same id: a disk and its copy (a clone or snapshot), or a file
+//! and the loop device that it backs.
+//!
+//! The servers identify a volume only by its id. Two volumes with one id would supersede each
+//! other's keys endlessly, so only one of them is managed and reported, and the others are left
+//! unchanged.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use holdfast_core::domain::VolumeId;
+
+use super::store::VolumeRecord;
+use super::{Finding, FindingKind, KeyStatus, Volume, VolumeState};
+
+/// A volume that has the same id as another volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Duplicate {
+    /// Path of the duplicate volume's block device or file.
+    pub(crate) path: PathBuf,
+    /// Path of the volume with the same id that is managed instead of the duplicate.
+    pub(crate) of: PathBuf,
+    /// True if the duplicate and the managed volume are the same storage: a file and the loop
+    /// device that it backs.
+    pub(crate) is_same_storage: bool,
+}
+
+impl fmt::Display for Duplicate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (path, of) = (self.path.display(), self.of.display());
+        write!(
+            f,
+            "another disk has the same id: {path} is a copy of {of} (a clone or snapshot) and stays as it is; detach it, or give it an id of its own"
+        )
+    }
+}
+
+/// Keeps one volume per id in `found`, and returns the others. Prefers the volume that is in use,
+/// then the one with the last verified key, and only then the one at the last known path, because
+/// disk names change. `file_of` returns the backing file of a loop device.
+pub(crate) fn remove_duplicates<'a>(
+    found: &mut Vec<Volume>,
+    record_of: impl Fn(VolumeId) -> Option<&'a VolumeRecord>,
+    file_of: impl Fn(&Path) -> Option<PathBuf>,
+) -> Vec<Duplicate> {
+    let mut chosen = BTreeMap::new();
+    for volume in found.iter() {
+        let Some(id) = volume.id else { continue };
+        // Being attached does not count as in use: while cryptsetup encrypts a file, it attaches a
+        // loop device of its own.
+        let in_use = volume.state == VolumeState::Protected || !volume.mount_points.is_empty();
+        let record = record_of(id);
+        let verification = record.and_then(|record| record.verification.as_ref());
+        let has_key = verification.is_some_and(|verification| {
+            volume.key_status(verification.protector) == Some(KeyStatus::Present)
+        });
+        let rank = (in_use, has_key, record.is_some_and(|record| record.path == volume.path));
+        let (best, path) = chosen.entry(id).or_insert_with(|| (rank, volume.path.clone()));
+        if rank > *best {
+            (*best, *path) = (rank, volume.path.clone());
+        }
+    }
+    let bytes_of = |path: &Path| file_of(path).unwrap_or_else(|| path.to_owned());
+    let (mut duplicates, mut findings) = (Vec::new(), Vec::new());
+    found.retain(|volume| {
+        let of = volume.id.and_then(|id| chosen.get(&id)).map(|(_, path)| path);
+        let Some(of) = of.filter(|of| **of != volume.path) else { return true };
+        let (path, is_same) = (volume.path.clone(), bytes_of(&volume.path) == bytes_of(of));
+        // A copy has the same volume key, so whatever opens the copy also decrypts the original.
+        let exposed = volume.findings.iter().filter(|it| it.kind <= FindingKind::EmptyPassphrase);
+        for finding in exposed.filter(|_| !is_same) {
+            let text = format!("on its copy {}, {}", path.display(), finding.text);
+            findings.push((of.clone(), Finding::exposed(None, text)));
+        }
+        duplicates.push(Duplicate { path, of: of.clone(), is_same_storage: is_same });
+        false
+    });
+    for (of, finding) in findings {
+        if let Some(original) = found.iter_mut().find(|volume| volume.path == of) {
+            original.add_finding(finding);
+        }
+    }
+    duplicates
+}
+
+/// Returns the paths of the volumes to manage, without duplicates.
+pub(crate) fn without_duplicates(paths: Vec<PathBuf>, duplicates: &[Duplicate]) -> Vec<PathBuf> {
+    let mut kept = Vec::with_capacity(paths.len());
+    for path in paths {
+        let path = match duplicates.iter().find(|duplicate| duplicate.path == path) {
+            Some(duplicate) if duplicate.is_same_storage => duplicate.of.clone(),
+            Some(_) => continue,
+            None => path,
+        };
+        if !kept.contains(&path) {
+            kept.push(path);
+        }
+    }
+    kept
+}
+
+/// Returns a message for the user if any volume is a copy of another.
+pub(crate) fn fault(duplicates: &[Duplicate]) -> Option<String> {
+    let copies = duplicates.iter().filter(|duplicate| !duplicate.is_same_storage);
+    let copies: Vec<String> = copies.map(ToString::to_string).collect();
+    (!copies.is_empty()).then(|| copies.join("; "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::volume::store::VerificationRecord;
+    use crate::volume::{KeyName, Protector, ProtectorType};
+    use holdfast_core::domain::{KeyVersion, ProtectorId};
+
+    const ID: VolumeId = VolumeId::from_bytes([7; 16]);
+
+    const KEY: ProtectorId = ProtectorId::from_bytes([8; 16]);
+
+    fn volume((path, state): (&str, VolumeState)) -> Volume {
+        Volume::bare(Path::new(path), Some(ID), state)
+    }
+
+    /// Returns the path that is kept and the duplicate, for two volumes with one id. The disk at
+    /// `/dev/vdb` was managed before and had the key.
+    fn deduplicate(volumes: [Volume; 2]) -> (PathBuf, Duplicate) {
+        let mut found = Vec::from(volumes);
+        let file_of = |path: &Path| path.ends_with("loop0").then(|| "/srv/disk.img".into());
+        let (fingerprint, verified_at_ms) = (String::new(), 0);
+        let verification =
+            VerificationRecord { protector: KEY, version: 1, fingerprint, verified_at_ms };
+        let mut record = VolumeRecord::new(ID, Path::new("/dev/vdb"));
+        record.verification = Some(verification);
+        let mut deduplicate = remove_duplicates(&mut found, |_| Some(&record), file_of);
+        assert_eq!((found.len(), deduplicate.len()), (1, 1));
+        (found.remove(0).path, deduplicate.remove(0))
+    }
+
+    #[test]
+    fn exposed_key_of_a_copy_exposes_the_original() {
+        let mut found = [("/dev/vda", VolumeState::Protected), ("/dev/vdb", VolumeState::Locked)]
+            .map(volume)
+            .to_vec();
+        found[1].add_finding(Finding::exposed(Some(3), "a key is exposed".to_owned()));
+        remove_duplicates(&mut found, |_| None, |_| None);
+        let text = "on its copy /dev/vdb, a key is exposed".to_owned();
+        assert_eq!(found[0].findings, [Finding::exposed(None, text)]);
+    }
+
+    #[test]
+    fn disk_in_use_is_managed_and_its_copy_is_left_alone() {
+        use VolumeState::{Locked, Protected};
+        for (volumes, kept, copy) in [
+            ([("/dev/vda", Locked), ("/dev/vdb", Locked)], "/dev/vdb", "/dev/vda"),
+            ([("/dev/vdb", Locked), ("/dev/vdc", Protected)], "/dev/vdc", "/dev/vdb"),
+            ([("/dev/vdc", Protected), ("/dev/vdb", Protected)], "/dev/vdb", "/dev/vdc"),
+        ] {
+            let (path, duplicate) = deduplicate(volumes.map(volume));
+            assert_eq!((path.as_path(), duplicate.path.as_path()), (kept.as_ref(), copy.as_ref()));
+            let paths = without_duplicates(
+                vec![copy.into(), kept.into()],
+                std::slice::from_ref(&duplicate),
+            );
+            assert_eq!(paths, [path]);
+            assert!(fault(&[duplicate]).unwrap().contains("another disk has the same id"));
+        }
+    }
+
+    #[test]
+    fn copy_at_the_originals_path_does_not_replace_the_original() {
+        let [mut disk, copy] =
+            ["/dev/vda", "/dev/vdb"].map(|path| volume((path, VolumeState::Locked)));
+        let name = KeyName { id: KEY, version: KeyVersion::new(1) };
+        let own = Some((name, KeyStatus::Present));
+        disk.protectors.push(Protector {
+            kind: ProtectorType::RecoveryKey,
+            own,
+            slot: None,
+            identity: None,
+        });
+        assert_eq!(deduplicate([copy, disk]).0, Path::new("/dev/vda"));
+    }
+
+    #[test]
+    fn file_and_its_loop_device_are_one_volume_without_a_fault() {
+        let volumes =
+            [("/srv/disk.img", VolumeState::Locked), ("/dev/loop0", VolumeState::Protected)];
+        let (path, duplicate) = deduplicate(volumes.map(volume));
+        assert_eq!(path, Path::new("/dev/loop0"));
+        assert_eq!(
+            without_duplicates(vec!["/srv/disk.img".into()], std::slice::from_ref(&duplicate)),
+            [path]
+        );
+        assert_eq!(fault(&[duplicate]), None);
+    }
+}

@@ -1,0 +1,246 @@
+//! The subcommands of `holdfast user` that manage roles and link credentials.
+
+use std::path::PathBuf;
+
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use holdfast_client::access::people::{PersonName, credential_text};
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
+use holdfast_client::views::{ChangedView, PeopleView};
+use holdfast_client::{Client, wire};
+use holdfast_core::domain::{Actor, DeviceScope, Grantee, GroupName, Role};
+use serde::Serialize;
+
+use crate::Context;
+use crate::keyring::root_key::{combine_shares, load_root_key};
+
+/// The subcommands of `holdfast user` that manage roles and link credentials.
+#[derive(Debug, clap::Subcommand)]
+pub enum GrantCommand {
+    /// Grant a role to a person, a service account or a group of the identity provider
+    ///
+    /// In two-person mode, this needs a second administrator.
+    ///
+    /// Example: `holdfast user grant helen help-desk --group finance`
+    Grant(AddArgs),
+    /// Revoke a role from a person, a service account or a group of the identity provider
+    ///
+    /// Example: `holdfast user revoke helen help-desk`
+    Revoke(GrantArgs),
+    /// Declare which certificates and logins belong to one person
+    ///
+    /// Name all credentials of the person: their earlier links end. The credentials then share their
+    /// roles, their quota and any denial. In two-person mode, this needs a second administrator, and
+    /// a certificate and a login count as two people only after the certificate is linked to its
+    /// holder's logins, or marked with --no-login.
+    ///
+    /// Example: `holdfast user link operator/helen login/helen`
+    Link {
+        /// Credentials, each as a name, operator/NAME, login/NAME or the identity of a login
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// State that the holder of the certificates has no login
+        #[arg(long)]
+        no_login: bool,
+    },
+    /// Appoint a second administrator with the root key
+    ///
+    /// This works only in two-person mode while fewer than two administrators remain, also while
+    /// the cluster is sealed. The root key approves this one grant and its link, and nothing else.
+    ///
+    /// Example: `holdfast user appoint operator/ruth --key-file root.key`
+    Appoint(AppointArgs),
+    /// List the grants and the people who have roles, or find a person
+    List {
+        /// Show the people whose name or identity contains this text, with or without a role
+        #[arg(value_name = "TEXT")]
+        search: Option<String>,
+    },
+}
+
+/// Arguments of `holdfast user appoint`.
+#[derive(Debug, clap::Args)]
+pub struct AppointArgs {
+    /// New administrator, named as for `holdfast user grant`
+    name: String,
+    /// Another credential of the same person (repeatable)
+    #[arg(long, value_name = "NAME")]
+    link: Vec<String>,
+    /// State that the person has no login
+    #[arg(long)]
+    no_login: bool,
+    /// File with the current root key
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// File with a share of the root key, instead of --key-file (repeat for each share)
+    ///
+    /// Without either option, the shares are prompted for without echo.
+    #[arg(long = "share-file", value_name = "FILE", conflicts_with = "key_file")]
+    share_files: Vec<PathBuf>,
+}
+
+/// A grantee and a role.
+#[derive(Debug, clap::Args)]
+pub struct GrantArgs {
+    /// Person, group/NAME for a provider's group, or service/NAME for a service account
+    ///
+    /// A person is an identity, the name in a certificate, or an account name from Active Directory
+    /// or self_service.claims. For any other name, the command lists the identities that have it.
+    /// operator/NAME selects a certificate, and login/NAME a login.
+    name: String,
+    /// Role to grant or revoke
+    #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|role| role.parse::<Role>()))]
+    role: Role,
+}
+
+/// A grantee, a role, and the scope of the grant.
+#[derive(Debug, clap::Args)]
+pub struct AddArgs {
+    #[command(flatten)]
+    grant: GrantArgs,
+    /// Limit the grant to the devices of this group (repeatable)
+    ///
+    /// The groups replace those granted before. Without any group, the grant applies to all
+    /// devices.
+    #[arg(long = "group", value_name = "NAME")]
+    groups: Vec<GroupName>,
+}
+
+/// The result of a grant or a revocation.
+#[derive(Debug, Serialize)]
+struct RoleChangeView {
+    #[serde(flatten)]
+    changed: ChangedView,
+    /// What limits the effect of the command, and the pending changes that it has replaced.
+    notes: Vec<String>,
+}
+
+impl Show for RoleChangeView {
+    fn text_output(&self) -> TextOutput {
+        self.changed.text_output().lines(self.notes.iter().cloned())
+    }
+}
+
+/// The grantee that a name stands for with respect to one role.
+struct Target {
+    /// How the output names the person or the group.
+    shown: String,
+    grantee: Grantee,
+    /// What the person also has the role through, as notes for the output.
+    notes: Vec<String>,
+}
+
+impl GrantArgs {
+    async fn target(&self, client: &Client) -> Result<Target, CliError> {
+        if self.name.starts_with(Grantee::GROUP_PREFIX) {
+            let grantee = self.name.parse()?;
+            return Ok(Target { shown: self.name.clone(), grantee, notes: Vec::new() });
+        }
+        let credential = client.credential(PersonName(&self.name)).await?;
+        let of_role = credential.grants.iter().filter(|one| one.role() == wire::role(self.role));
+        let groups = of_role
+            .map(|one| &one.grantee)
+            .filter(|grantee| matches!(grantee.parse(), Ok(Grantee::Group(_))));
+        let shown = match credential.identity.parse() {
+            Ok(Actor::Operator(name)) => name.to_string(),
+            _ => credential_text(&credential),
+        };
+        let note = |group| format!("BUT at the last login, {shown} had this role through {group}");
+        Ok(Target {
+            grantee: credential.identity.parse()?,
+            notes: groups.map(note).collect(),
+            shown,
+        })
+    }
+}
+
+pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResult {
+    let client = context.connection.client()?;
+    match command {
+        GrantCommand::Grant(args) => context.printer.print(&grant(&client, args).await?)?,
+        GrantCommand::Revoke(args) => {
+            let Target { shown, grantee, mut notes } = args.target(&client).await?;
+            // A script that removes a person must not see success while the role remains.
+            let keeps_role = !notes.is_empty();
+            let done = client.revoke(&grantee, args.role).await?;
+            let (changed, replaced) = (done.changed, done.replaced_changes.iter());
+            notes.extend(replaced.map(|id| format!("this replaces pending change {id}")));
+            let what = format!("role {} revoked from {shown}", args.role);
+            let changed = ChangedView { what, changed };
+            context.printer.print(&RoleChangeView { changed, notes })?;
+            if keeps_role {
+                let what = format!(
+                    "{shown} keeps the role through a group: remove them from the group at the \
+                     identity provider, or deny them with `holdfast cert deny`"
+                );
+                return Err(CliError::new(Exit::Conflict, what));
+            }
+        }
+        GrantCommand::Link { names, no_login } => {
+            context.printer.print(&link(&client, &names, no_login).await?)?;
+        }
+        GrantCommand::Appoint(args) => {
+            context.printer.print(&appoint(context, &client, args).await?)?
+        }
+        GrantCommand::List { search } => {
+            let search = search.unwrap_or_default();
+            let grants = if search.is_empty() { client.grants().await? } else { Vec::new() };
+            context.printer.print(&PeopleView::new(grants, client.credentials(&search).await?))?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliError> {
+    let (role, reach) = (args.grant.role, DeviceScope::of(args.groups)?);
+    reach.check(role)?;
+    let Target { shown, grantee, notes } = args.grant.target(client).await?;
+    let changed = client.grant_for(&grantee, role, &reach).await?.changed;
+    let what = format!("{shown} has the role {role} for {reach}");
+    Ok(RoleChangeView { changed: ChangedView { what, changed }, notes })
+}
+
+/// Returns the identities of all credentials of one person.
+async fn person(
+    client: &Client,
+    names: &[String],
+    no_login: bool,
+) -> Result<Vec<String>, CliError> {
+    let mut identities = Vec::new();
+    for name in names {
+        identities.push(client.credential(PersonName(name)).await?.identity);
+    }
+    // A forgotten login would make its owner count as two people.
+    let has_login = identities.iter().any(|one| matches!(one.parse(), Ok(Actor::Oidc(_))));
+    if has_login == no_login {
+        return Err(CliError::usage(match has_login {
+            true => "--no-login cannot be combined with a login",
+            false => "name the person's login too, as login/NAME, or give --no-login",
+        }));
+    }
+    Ok(identities)
+}
+
+async fn link(client: &Client, names: &[String], no_login: bool) -> Result<ChangedView, CliError> {
+    let identities = person(client, names, no_login).await?;
+    let what = format!("one person has exactly {}", identities.join(", "));
+    Ok(ChangedView { what, changed: client.link_credentials(identities).await? })
+}
+
+async fn appoint(
+    context: &Context,
+    client: &Client,
+    args: AppointArgs,
+) -> Result<ChangedView, CliError> {
+    let identity = client.credential(PersonName(&args.name)).await?.identity;
+    let link = match args.link.is_empty() && !args.no_login {
+        true => Vec::new(),
+        false => person(client, &[args.link, vec![args.name]].concat(), args.no_login).await?,
+    };
+    let root = match &args.key_file {
+        Some(path) => load_root_key(path)?,
+        None => combine_shares(context, &args.share_files, "the root key")?.0,
+    };
+    let what = format!("{identity} has the role administrator, approved with the root key");
+    client.appoint_administrator(identity, link, &root).await?;
+    Ok(ChangedView { what, changed: true })
+}

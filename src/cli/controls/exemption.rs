@@ -1,0 +1,227 @@
+//! `holdfast approval exemption`: temporary exemptions of users, devices and volumes from the
+//! encryption policy.
+
+use holdfast_client::Client;
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
+use holdfast_client::views::{ChangedView, user_text};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::{DeviceId, ExemptionSubject, User, VolumeId, limits};
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use crate::Context;
+use crate::devices::named::{self, NamedDevice};
+use crate::values::guid;
+
+/// Subcommands of `holdfast approval exemption`.
+#[derive(Debug, clap::Subcommand)]
+pub enum ExemptionCommand {
+    /// Request an exemption from the encryption policy for a user, a device or a volume
+    ///
+    /// The exemption applies until the request is decided, for at most 7 days.
+    ///
+    /// With a user, --device names one of the user's devices for the approver. That is required if
+    /// your grant is limited to groups, and the request then applies to this device only.
+    ///
+    /// Example: `holdfast approval exemption request alice@corp.example --device laptop-0042
+    /// --reason INC-4711`
+    Request {
+        #[command(flatten)]
+        subject: SubjectArgs,
+        /// Reason for the request
+        #[arg(long)]
+        reason: String,
+    },
+    /// Exempt a user, a device or a volume from the encryption policy
+    ///
+    /// A device is also exempt if all its users are. The agent does not start to encrypt a volume
+    /// that is exempt, or whose device was exempted with --device. Escrowed keys stay.
+    ///
+    /// Example: `holdfast approval exemption approve --device build-12 --volume /scratch --reason
+    /// INC-4711`
+    Approve {
+        #[command(flatten)]
+        subject: SubjectArgs,
+        /// Duration of the exemption in days
+        #[arg(long, value_name = "N", default_value_t = limits::DEFAULT_EXEMPTION_DAYS, value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_EXEMPTION_DAYS)))]
+        days: u32,
+        /// Reason for the decision
+        #[arg(long)]
+        reason: String,
+    },
+    /// Deny an exemption request, or end an exemption
+    Deny {
+        #[command(flatten)]
+        subject: SubjectArgs,
+        /// Reason for the decision
+        #[arg(long)]
+        reason: String,
+    },
+    /// List all exemptions
+    List,
+}
+
+/// The user, device or volume that an exemption command is about.
+#[derive(Debug, clap::Args)]
+pub struct SubjectArgs {
+    /// User, as domain\name or name@domain; omit it for a device or a volume
+    #[arg(required_unless_present = "device")]
+    user: Option<User>,
+    /// Id or host name of the device
+    #[arg(long, value_parser = named::device)]
+    device: Option<NamedDevice>,
+    /// Id, mount point or drive letter of one volume of the device
+    #[arg(long, requires = "device", conflicts_with = "user")]
+    volume: Option<String>,
+}
+
+/// The subject of an exemption command, after its device and volume were looked up.
+struct Subject {
+    subject: ExemptionSubject,
+    device: Option<DeviceId>,
+    /// The subject's name for messages.
+    name: String,
+}
+
+impl SubjectArgs {
+    async fn look_up(self, client: &Client) -> Result<Subject, CliError> {
+        let device = match &self.device {
+            Some(device) => Some(device.id(client).await?),
+            None => None,
+        };
+        let (name, subject) = match (self.user, device, self.volume) {
+            (Some(user), ..) => (user.to_string(), ExemptionSubject::User(user)),
+            (None, Some(device), Some(volume)) => {
+                let volume = volume_id(client, device, &volume).await?;
+                (format!("volume {volume} of device {device}"), ExemptionSubject::Volume(volume))
+            }
+            (None, Some(device), None) => (format!("device {device}"), ExemptionSubject::Device),
+            (None, None, _) => return Err(CliError::usage("name a user, or pass --device")),
+        };
+        Ok(Subject { subject, device, name })
+    }
+}
+
+/// Returns the id of a volume, given as an id or as its place in the device's last report.
+async fn volume_id(client: &Client, device: DeviceId, text: &str) -> Result<VolumeId, CliError> {
+    if let Ok(id) = guid::<VolumeId>(text) {
+        return Ok(id);
+    }
+    let known = client.device(device, false).await?.device.unwrap_or_default();
+    let is_it = |report: &&v1::VolumeCompliance| {
+        let at = report.mount_point.trim_end_matches('\\');
+        at == text || (at.ends_with(':') && at.eq_ignore_ascii_case(text.trim_end_matches('\\')))
+    };
+    let present = known.volumes.iter().filter(|volume| !volume.gone);
+    let found = present.filter_map(|volume| volume.compliance.as_ref()).filter(is_it);
+    match found.collect::<Vec<_>>().as_slice() {
+        [report] => Ok(report.volume_id.parse::<VolumeId>()?),
+        [] => {
+            let what = format!(
+                "--volume: the device reports no volume at {text:?}; `holdfast device show` lists its volumes"
+            );
+            Err(CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_VOLUME"))
+        }
+        _ => {
+            let what =
+                format!("--volume: the device reports several volumes at {text:?}: give the id");
+            Err(CliError::new(Exit::Conflict, what))
+        }
+    }
+}
+
+pub(super) async fn run(context: &Context, command: ExemptionCommand) -> CommandResult {
+    let client = context.connection.client()?;
+    match command {
+        ExemptionCommand::Request { subject, reason } => {
+            let Subject { subject, device, name } = subject.look_up(&client).await?;
+            let changed = client.request_exemption(&subject, device, &reason).await?;
+            let what = format!("an exemption for {name} is requested or already active");
+            context.printer.print(&ChangedView { what, changed })?;
+        }
+        ExemptionCommand::Approve { subject, days, reason } => {
+            let Subject { subject, device, name } = subject.look_up(&client).await?;
+            client.decide_exemption(&subject, device, Some(days), &reason).await?;
+            let what = format!("{name} is exempt for {days} days");
+            context.printer.print(&ChangedView { what, changed: true })?;
+        }
+        ExemptionCommand::Deny { subject, reason } => {
+            let Subject { subject, device, name } = subject.look_up(&client).await?;
+            client.decide_exemption(&subject, device, None, &reason).await?;
+            let what = format!("exemption denied for {name}");
+            context.printer.print(&ChangedView { what, changed: true })?;
+        }
+        ExemptionCommand::List => {
+            let exemptions = client.exemptions().await?;
+            let exemptions = exemptions.into_iter().map(ExemptionView::from).collect();
+            context.printer.print(&ExemptionsView { exemptions })?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+#[derive(Serialize)]
+struct ExemptionsView {
+    exemptions: Vec<ExemptionView>,
+}
+
+#[derive(Serialize)]
+struct ExemptionView {
+    /// The exempted user; empty for a device or a volume.
+    user: String,
+    state: &'static str,
+    until_ms: u64,
+    by: String,
+    at_ms: u64,
+    reason: String,
+    device_id: String,
+    /// The exempted volume; empty for a user or a whole device.
+    volume_id: String,
+    /// Whether the exemption applies only to the device `device_id`.
+    device_only: bool,
+}
+
+impl From<v1::Exemption> for ExemptionView {
+    fn from(exemption: v1::Exemption) -> Self {
+        let state = match exemption.state() {
+            _ if exemption.until_ms <= SystemClock.now().as_millis() => "over",
+            v1::ExemptionState::Requested => "requested",
+            v1::ExemptionState::Approved => "approved",
+            v1::ExemptionState::Refused => "refused",
+            v1::ExemptionState::Unspecified => "unknown",
+        };
+        Self {
+            user: exemption.user.as_ref().map(user_text).unwrap_or_default(),
+            state,
+            until_ms: exemption.until_ms,
+            by: exemption.by,
+            at_ms: exemption.at_ms,
+            reason: exemption.reason,
+            device_id: exemption.device_id,
+            volume_id: exemption.volume_id,
+            device_only: exemption.device_only,
+        }
+    }
+}
+
+impl Show for ExemptionsView {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.exemptions.iter().map(|one| {
+            [
+                dash(&one.user),
+                one.state.to_owned(),
+                time(one.until_ms),
+                one.by.clone(),
+                one.reason.clone(),
+                dash(&one.device_id),
+                match (one.volume_id.as_str(), one.device_only) {
+                    ("", true) => "that device".to_owned(),
+                    ("", false) => "all devices".to_owned(),
+                    (volume, _) => format!("volume {volume}"),
+                },
+            ]
+        });
+        TextOutput::new()
+            .table(["user", "state", "until", "by", "reason", "device", "applies to"], rows)
+    }
+}

@@ -1,0 +1,210 @@
+//! `holdfast device enrol` and `holdfast cert renew-device`: obtain a device's certificate without
+//! the agent. `holdfast device register` creates a device's record without a token.
+
+use std::path::{Path, PathBuf};
+
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
+use holdfast_client::enrolment::setup_file::SetupFile;
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, ClientError, ErrorReason, NewCertificate};
+use holdfast_core::crypto::{DeviceKey, Leaf, certificate_pem};
+use holdfast_core::domain::{Actor, DeviceId, Fingerprint, FirmwareUuid, GroupName, TokenId};
+use holdfast_core::tls::Identity;
+use serde::Serialize;
+
+use crate::Context;
+use crate::out_file::{OutFile, refuse_existing};
+use crate::pki::{create_private_dir, read_private, write_private};
+use crate::values::guid;
+
+/// Arguments of `holdfast device enrol`.
+#[derive(Debug, clap::Args)]
+pub struct EnrolArgs {
+    /// Set-up file with the enrolment token, from `holdfast token create`
+    #[arg(long, value_name = "FILE")]
+    token_file: PathBuf,
+    /// Firmware UUID of the machine, through which it inherits restrictions
+    #[arg(long, value_name = "UUID", value_parser = guid::<FirmwareUuid>)]
+    firmware_uuid: Option<FirmwareUuid>,
+    /// Output directory for the certificate and its private key
+    ///
+    /// The private key is generated locally and never sent.
+    #[arg(long, value_name = "DIR")]
+    out: PathBuf,
+}
+
+/// Arguments of `holdfast device register`.
+#[derive(Debug, clap::Args)]
+pub struct RegisterArgs {
+    /// Device id
+    #[arg(value_parser = guid::<DeviceId>)]
+    device: DeviceId,
+    /// Add the device to this group
+    #[arg(long, value_name = "NAME")]
+    group: Option<GroupName>,
+    /// Certificate that the device may renew, although a restore has lost its record
+    #[arg(long, value_name = "sha256:HEX")]
+    certificate: Option<Fingerprint>,
+    /// Firmware UUID of the machine, through which it inherits restrictions
+    #[arg(long, value_name = "UUID", value_parser = guid::<FirmwareUuid>)]
+    firmware_uuid: Option<FirmwareUuid>,
+}
+
+pub(super) async fn register(context: &Context, args: RegisterArgs) -> CommandResult {
+    let RegisterArgs { device, group, certificate, firmware_uuid } = args;
+    let client = context.connection.client()?;
+    let changed =
+        client.register_device(device, group.as_ref(), certificate, firmware_uuid).await?;
+    context
+        .printer
+        .print(&ChangedView { what: format!("device {device} is registered"), changed })?;
+    Ok(Exit::Ok)
+}
+
+pub(super) async fn run(context: &Context, args: &EnrolArgs) -> CommandResult {
+    let token = SetupFile::read_private(&args.token_file)?.token;
+    let client = Client::open(context.connection.anonymous_options()?)?;
+    let target = CertificateTarget::prepare(&args.out, pending_device(&args.out, token.id())?)?;
+    let got =
+        client.enrol(&token, args.firmware_uuid, &target.key).await.map_err(with_retry_hint)?;
+    finish(context, target, got)
+}
+
+/// Returns the id that an enrolment with this token is going to get, and saves its key in `out`.
+/// The key of an interrupted attempt is used again, so that it creates no second device.
+fn pending_device(out: &Path, token: TokenId) -> Result<DeviceId, CliError> {
+    create_private_dir(out)?;
+    let named = |key: &DeviceKey| {
+        let device = DeviceId::assigned(token, key.public_key());
+        (device, out.join(format!("agent-{device}.key")))
+    };
+    let unreadable = |error| CliError::failed(format!("{}: {error}", out.display()));
+    for entry in std::fs::read_dir(out).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
+        if path.extension().is_some_and(|kind| kind == "key")
+            && !path.with_extension("pem").exists()
+            && let Ok(key) = DeviceKey::from_pem(read_private(&path)?.as_bytes())
+            && named(&key).1 == path
+        {
+            return Ok(named(&key).0);
+        }
+    }
+    let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
+    let (device, path) = named(&key);
+    write_private(&path, key.expose_pem().as_bytes())?;
+    Ok(device)
+}
+
+pub(crate) async fn renew(context: &Context, out: &Path) -> CommandResult {
+    let options = context.connection.options()?;
+    let files = options.identity.clone();
+    let files = files.ok_or_else(|| CliError::usage("give --cert and --key"))?;
+    let identity = Identity::load(&files.cert, &files.key)
+        .map_err(|error| CliError::usage(holdfast_client::with_causes(&error)))?;
+    let device = device_of(identity.leaf())?;
+    let old = identity.chain().first().map(|der| Fingerprint::of(der));
+    let old = old.ok_or_else(|| CliError::usage("--cert holds no certificate"))?;
+    let client = Client::open(options)?;
+    let target = CertificateTarget::prepare(out, device)?;
+    let got = client.renew_certificate(device, old, &target.key).await.map_err(with_retry_hint);
+    let got = got.map_err(|mut error| {
+        if error.has_reason(ErrorReason::RenewalTooEarly) {
+            error.add_advice(format!(
+                "from {} on",
+                time(identity.leaf().renewable_from().as_millis())
+            ));
+        }
+        error
+    })?;
+    finish(context, target, got)
+}
+
+/// Adds a retry hint to the error of an enrolment or renewal whose outcome is unknown. A retry is
+/// safe, because it uses the saved private key.
+fn with_retry_hint(error: ClientError) -> CliError {
+    let unknown = matches!(error, ClientError::Unreachable { outcome_unknown: true, .. });
+    let mut error = CliError::from(error);
+    if unknown {
+        let what =
+            "or just run the same command again: with the same key it gets the same certificate";
+        error.add_advice(what.to_owned());
+    }
+    error
+}
+
+fn device_of(leaf: &Leaf) -> Result<DeviceId, CliError> {
+    match Actor::parse_spiffe_uri(&leaf.uri) {
+        Ok((_, Actor::Agent(device))) => Ok(device),
+        _ => Err(CliError::usage(format!("--cert is not a device's: {}", leaf.uri))),
+    }
+}
+
+/// The key pair for a requested device certificate, and the paths where the certificate and private
+/// key are saved.
+struct CertificateTarget {
+    certificate: PathBuf,
+    private_key: PathBuf,
+    key: DeviceKey,
+}
+
+impl CertificateTarget {
+    /// Generates and saves the device's private key, or loads the key of an interrupted attempt,
+    /// for which the cluster returns the same certificate again. The certificate file must not
+    /// exist yet.
+    fn prepare(out: &Path, device: DeviceId) -> Result<Self, CliError> {
+        create_private_dir(out)?;
+        let certificate = out.join(format!("agent-{device}.pem"));
+        let private_key = out.join(format!("agent-{device}.key"));
+        refuse_existing(&certificate)?;
+        let key = if private_key.exists() {
+            let pem = read_private(&private_key)?;
+            DeviceKey::from_pem(pem.as_bytes())
+                .map_err(|error| CliError::usage(format!("{}: {error}", private_key.display())))?
+        } else {
+            let key = DeviceKey::generate().map_err(|error| CliError::failed(error.to_string()))?;
+            write_private(&private_key, key.expose_pem().as_bytes())?;
+            key
+        };
+        Ok(Self { certificate, private_key, key })
+    }
+}
+
+fn finish(context: &Context, target: CertificateTarget, got: NewCertificate) -> CommandResult {
+    let Some(first) = got.chain.first() else {
+        return Err(CliError::failed("the answer holds no certificate"));
+    };
+    let file = OutFile::create(&target.certificate)?;
+    file.write(certificate_pem(first).as_bytes())?;
+    context.printer.print(&EnrolledView {
+        device: got.device,
+        certificate: target.certificate,
+        private_key: target.private_key,
+        fingerprint: Fingerprint::of(first).to_string(),
+        not_after_ms: got.not_after_ms,
+    })?;
+    Ok(Exit::Ok)
+}
+
+/// Output of an enrolment or a renewal: the files, fingerprint and expiry of the new device
+/// certificate.
+#[derive(Debug, Serialize)]
+struct EnrolledView {
+    device: DeviceId,
+    certificate: PathBuf,
+    private_key: PathBuf,
+    fingerprint: String,
+    not_after_ms: u64,
+}
+
+impl Show for EnrolledView {
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().key_values([
+            ("device", self.device.to_string()),
+            ("certificate", self.certificate.display().to_string()),
+            ("private key", self.private_key.display().to_string()),
+            ("fingerprint", self.fingerprint.clone()),
+            ("valid until", time(self.not_after_ms)),
+        ])
+    }
+}

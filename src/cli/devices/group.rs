@@ -1,0 +1,171 @@
+//! `holdfast device group`: manages the group membership of devices. Grants can be limited to
+//! groups.
+
+use holdfast_client::Client;
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput};
+use holdfast_client::views::ChangedView;
+use holdfast_core::domain::GroupName;
+use serde::Serialize;
+
+use crate::Context;
+use crate::devices::named::{self, NamedDevice};
+
+/// Subcommands of `holdfast device group`.
+#[derive(Debug, clap::Subcommand)]
+pub enum GroupCommand {
+    /// Create groups
+    ///
+    /// Devices, tokens, grants, the policy and dual control can name only a group that exists. Two
+    /// names must differ in more than their case.
+    Create {
+        /// Group names: 1 to 64 letters, digits and any of . - _
+        #[arg(required = true)]
+        groups: Vec<GroupName>,
+    },
+    /// Delete a group that nothing uses
+    Delete {
+        /// Group name
+        group: GroupName,
+    },
+    /// Add devices to a group
+    ///
+    /// After a restore, this places an unplaced device, and lets it renew its certificate.
+    Add(GroupArgs),
+    /// Remove devices from a group
+    ///
+    /// This works whether an administrator or an enrolment added them.
+    Remove(GroupArgs),
+    /// List all groups, or those of a device
+    List {
+        /// Device id, or host name if the device has checked in
+        #[arg(value_parser = named::device)]
+        device: Option<NamedDevice>,
+    },
+}
+
+/// A group and a list of devices.
+#[derive(Debug, clap::Args)]
+pub struct GroupArgs {
+    /// Group name: 1 to 64 letters, digits and any of . - _
+    group: GroupName,
+    /// Device ids, or host names of devices that have checked in
+    #[arg(required = true, value_parser = named::device)]
+    devices: Vec<NamedDevice>,
+}
+
+pub(crate) async fn run(context: &Context, command: GroupCommand) -> CommandResult {
+    let client = context.connection.client()?;
+    match command {
+        GroupCommand::Add(args) => return change(context, &client, args, true).await,
+        GroupCommand::Remove(args) => return change(context, &client, args, false).await,
+        GroupCommand::Create { groups } => {
+            let mut changed = false;
+            for group in &groups {
+                changed |= client.create_group(group).await?;
+            }
+            let names: Vec<_> = groups.iter().map(GroupName::as_str).collect();
+            let what = format!("created: {}", names.join(", "));
+            context.printer.print(&ChangedView { what, changed })?;
+        }
+        GroupCommand::Delete { group } => {
+            let changed = client.delete_group(&group).await?;
+            context.printer.print(&ChangedView { what: format!("deleted: {group}"), changed })?;
+        }
+        GroupCommand::List { device: None } => {
+            let groups = client.groups().await?.into_iter().map(|group| group.name).collect();
+            context.printer.print(&GroupsView { device_id: None, groups })?;
+        }
+        GroupCommand::List { device: Some(device) } => {
+            let device = device.id_to_read(context, &client).await?;
+            let groups = client.device_groups(device).await?;
+            context.printer.print(&GroupsView { device_id: Some(device.to_string()), groups })?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+/// Adds devices to a group or removes them, one at a time.
+async fn change(
+    context: &Context,
+    client: &Client,
+    GroupArgs { group, devices }: GroupArgs,
+    into: bool,
+) -> CommandResult {
+    let mut done = ChangesView { group: group.to_string(), into, devices: Vec::new() };
+    let all = devices.len();
+    // Resolve all names first, so that nothing is changed if one of them is unknown.
+    let mut ids = Vec::with_capacity(all);
+    for device in devices {
+        ids.push(device.id(client).await?);
+    }
+    for device in ids {
+        let changed = if into {
+            client.add_to_group(device, &group).await
+        } else {
+            client.remove_from_group(device, &group).await
+        };
+        let (changed, pending) = match changed {
+            Ok(changed) => (changed, None),
+            Err(error) if error.is_pending() => (false, Some(error.to_string())),
+            Err(error) => {
+                let mut error = CliError::from(error);
+                error.add_advice(format!(
+                    "{} of {all} devices are done: repeat it",
+                    done.devices.len()
+                ));
+                return Err(error);
+            }
+        };
+        done.devices.push(ChangeView { device_id: device.to_string(), changed, pending });
+    }
+    context.printer.print(&done)?;
+    let is_pending = done.devices.iter().any(|device| device.pending.is_some());
+    Ok(if is_pending { Exit::Pending } else { Exit::Ok })
+}
+
+/// The result of adding devices to a group or removing them.
+#[derive(Debug, Serialize)]
+struct ChangesView {
+    group: String,
+    into: bool,
+    devices: Vec<ChangeView>,
+}
+
+#[derive(Debug, Serialize)]
+struct ChangeView {
+    device_id: String,
+    /// Whether this call changed the device's group membership.
+    changed: bool,
+    /// The server's message if the change is pending instead of applied.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pending: Option<String>,
+}
+
+impl Show for ChangesView {
+    fn text_output(&self) -> TextOutput {
+        let is = if self.into { "is" } else { "is not" };
+        self.devices.iter().fold(TextOutput::new(), |output, device| {
+            if let Some(pending) = &device.pending {
+                return output.line(format!("{}: {pending}", device.device_id));
+            }
+            let note = if device.changed { "" } else { " (nothing changed)" };
+            output.line(format!("{} {is} in the group {}{note}", device.device_id, self.group))
+        })
+    }
+}
+
+/// Output of `holdfast device group list`: all groups, or those of one device.
+#[derive(Debug, Serialize)]
+struct GroupsView {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    device_id: Option<String>,
+    groups: Vec<String>,
+}
+
+impl Show for GroupsView {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.groups.iter().map(|group| [group.clone()]);
+        TextOutput::new().table(["group"], rows)
+    }
+}

@@ -1,0 +1,189 @@
+//! `holdfast device merge` and `unmerge`: link two records of the same machine, and undo the link.
+//!
+//! Key ids are not secret and a device can report any name, so only a merge of two named records
+//! gives access to keys.
+
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
+use holdfast_client::views::ChangedView;
+use holdfast_client::{Client, ClientError};
+use holdfast_core::domain::DeviceId;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use crate::Context;
+use crate::devices::named::{self, NamedDevice};
+
+/// Arguments of `holdfast device merge`.
+#[derive(Debug, clap::Args)]
+pub struct MergeArgs {
+    /// Id or host name of the record to merge
+    #[arg(value_parser = named::device, required_unless_present = "imported")]
+    old: Option<NamedDevice>,
+    /// Id or host name of the record that stands for the machine from now on
+    #[arg(value_parser = named::device, required_unless_present = "imported")]
+    new: Option<NamedDevice>,
+    /// Match all imported devices to enrolled devices by host name
+    ///
+    /// Without --yes, the matches are only listed.
+    #[arg(long, conflicts_with_all = ["old", "new"])]
+    imported: bool,
+    /// With --imported, merge all unambiguous matches
+    ///
+    /// A match is unambiguous if exactly one device reports the imported name together with one of
+    /// its key ids. A device can report any name and key id. These merges therefore give no
+    /// group access to any key. To give it, merge the two ids of a machine that you have verified.
+    #[arg(long, conflicts_with_all = ["old", "new"])]
+    yes: bool,
+}
+
+/// Arguments of `holdfast device unmerge`.
+#[derive(Debug, clap::Args)]
+pub struct UnmergeArgs {
+    /// Id or host name of the merged record, or the full name under which it was imported
+    ///
+    /// `holdfast device show` lists the records that were merged into a device.
+    #[arg(value_parser = named::device)]
+    old: NamedDevice,
+}
+
+/// The result of merging two named records.
+#[derive(Serialize)]
+struct MergedView {
+    old_device_id: String,
+    new_device_id: String,
+}
+
+impl Show for MergedView {
+    fn text_output(&self) -> TextOutput {
+        let Self { old_device_id: old, new_device_id: new } = self;
+        TextOutput::new().line(format!("device {old} was merged into {new}"))
+    }
+}
+
+pub(crate) async fn run(context: &Context, args: MergeArgs) -> CommandResult {
+    let client = context.connection.client()?;
+    let Some((old, new)) = args.old.zip(args.new) else {
+        return merge_imported(context, &client, args.yes).await;
+    };
+    let (old, new) = (old.id(&client).await?, new.id(&client).await?);
+    client.merge_device(old, new).await?;
+    let view = MergedView { old_device_id: old.to_string(), new_device_id: new.to_string() };
+    context.printer.print(&view)?;
+    Ok(Exit::Ok)
+}
+
+pub(crate) async fn unmerge(context: &Context, UnmergeArgs { old }: UnmergeArgs) -> CommandResult {
+    let client = context.connection.client()?;
+    let (id, _) = old.resolve(&client, v1::NamePurpose::Unmerge).await?;
+    client.unmerge_device(id).await?;
+    let what = format!("the merge of device {id} is undone");
+    context.printer.print(&ChangedView { what, changed: true })?;
+    Ok(Exit::Ok)
+}
+
+/// What happened to one match of an imported and an enrolled device.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+enum MatchResult {
+    /// The match is unambiguous, and `--yes` was not given.
+    Listed,
+    /// An administrator must verify the machine and merge the two ids.
+    Ambiguous,
+    Merged,
+    /// The merge waits for a second administrator.
+    Pending,
+    /// The servers refused the merge.
+    Refused,
+}
+
+#[derive(Serialize)]
+struct MatchView {
+    imported_name: String,
+    imported_id: String,
+    host_name: String,
+    device_id: String,
+    result: MatchResult,
+    /// The result in words.
+    details: String,
+}
+
+/// Imported and enrolled devices whose host names match.
+#[derive(Serialize)]
+struct MatchesView {
+    devices: Vec<MatchView>,
+}
+
+impl Show for MatchesView {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.devices.iter().map(|one| {
+            [&one.imported_name, &one.imported_id, &one.host_name, &one.device_id, &one.details]
+                .map(String::clone)
+        });
+        TextOutput::new().table(["imported as", "old id", "agent's name", "new id", "result"], rows)
+    }
+}
+
+async fn merge_imported(context: &Context, client: &Client, yes: bool) -> CommandResult {
+    let mut devices = Vec::new();
+    for found in client.host_name_matches().await? {
+        let (result, details) = match (found.ambiguous, yes) {
+            (true, _) => (MatchResult::Ambiguous, "ambiguous".to_owned()),
+            (false, false) => (MatchResult::Listed, "unambiguous".to_owned()),
+            (false, true) => merge_match(client, &found).await?,
+        };
+        let v1::HostNameMatch { imported_name, imported_id, host_name, device_id, .. } = found;
+        devices.push(MatchView {
+            imported_name,
+            imported_id,
+            host_name,
+            device_id,
+            result,
+            details,
+        });
+    }
+    let view = MatchesView { devices };
+    context.printer.print(&view)?;
+    let has = |result| view.devices.iter().any(|one| one.result == result);
+    let (exit, what) = if has(MatchResult::Refused) {
+        (Exit::Partial, "the servers refused some merges: see the column \"result\"")
+    } else if has(MatchResult::Pending) {
+        (Exit::Pending, "some merges wait for a second administrator: see the column \"result\"")
+    } else if has(MatchResult::Merged) {
+        return Ok(Exit::Ok);
+    } else if has(MatchResult::Listed) {
+        (
+            Exit::Conflict,
+            "nothing was merged: these matches rest on what the devices report about themselves. Pass --yes to merge the unambiguous ones",
+        )
+    } else if has(MatchResult::Ambiguous) {
+        (
+            Exit::Conflict,
+            "nothing was merged, because every match is ambiguous: verify each machine, then pass its two ids to `holdfast device merge`",
+        )
+    } else {
+        (
+            Exit::NotFound,
+            "nothing was merged: no imported device has the name of an enrolled device",
+        )
+    };
+    Err(CliError::new(exit, what))
+}
+
+/// Merges one match. A refusal concerns only this pair, so it must not stop the migration.
+async fn merge_match(
+    client: &Client,
+    found: &v1::HostNameMatch,
+) -> Result<(MatchResult, String), ClientError> {
+    let (old, new) = (response_id(&found.imported_id)?, response_id(&found.device_id)?);
+    match client.merge_match(old, new).await {
+        Ok(()) => Ok((MatchResult::Merged, "merged; no group gains access".to_owned())),
+        Err(error) if error.is_pending() => Ok((MatchResult::Pending, error.to_string())),
+        Err(error @ ClientError::Refused(_)) => Ok((MatchResult::Refused, error.to_string())),
+        Err(error) => Err(error),
+    }
+}
+
+/// Parses a device id in a server's response.
+fn response_id(text: &str) -> Result<DeviceId, ClientError> {
+    text.parse::<DeviceId>().map_err(|error| ClientError::BadResponse(error.to_string()))
+}

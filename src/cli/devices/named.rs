@@ -1,0 +1,207 @@
+//! Device references on the command line: an id or a search term. A user at a locked laptop knows
+//! its name or its serial number, not its UUID.
+
+use std::str::FromStr as _;
+
+use holdfast_client::access::people::PersonName;
+use holdfast_client::console::{CliError, Exit};
+use holdfast_client::views::{DeviceMatchView, earlier_records_warning};
+use holdfast_client::{Client, ClientError};
+use holdfast_core::domain::{Actor, DenialSubject, DeviceId, SearchTerm};
+use holdfast_proto::v1;
+
+use crate::values::guid;
+use crate::{Context, NamedNode};
+
+/// The prefix of a device's actor name.
+const AGENT_PREFIX: &str = "agent/";
+/// The prefix of a server's actor name.
+const NODE_PREFIX: &str = "node/";
+/// Maximum number of matching devices that a message describes.
+const MAX_DESCRIBED: usize = 10;
+
+/// A reference to a device on the command line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NamedDevice {
+    Id(DeviceId),
+    /// A host name, serial number or volume id that the device reports.
+    Term(SearchTerm),
+}
+
+/// Parses a device id, with or without braces. Any other text is treated as a search term.
+pub(crate) fn device(text: &str) -> Result<NamedDevice, String> {
+    match guid::<DeviceId>(text.trim()) {
+        Ok(id) => Ok(NamedDevice::Id(id)),
+        Err(_) => SearchTerm::new("device", text).map(NamedDevice::Term).map_err(|e| e.to_string()),
+    }
+}
+
+impl NamedDevice {
+    /// Returns the id of the device for a command that changes it.
+    pub(crate) async fn id(&self, client: &Client) -> Result<DeviceId, CliError> {
+        Ok(self.resolve(client, v1::NamePurpose::Change).await?.0)
+    }
+
+    /// Returns the id of the device for a command that only reads.
+    pub(crate) async fn id_to_read(
+        &self,
+        context: &Context,
+        client: &Client,
+    ) -> Result<DeviceId, CliError> {
+        self.id_with_matches(context, client, v1::NamePurpose::Read).await
+    }
+
+    /// Like [`Self::id`], for a mark or a change of users. The caller sees the retired records
+    /// that the name has not selected, because one of them may be the intended machine.
+    pub(crate) async fn id_to_mark(
+        &self,
+        context: &Context,
+        client: &Client,
+    ) -> Result<DeviceId, CliError> {
+        self.id_with_matches(context, client, v1::NamePurpose::Change).await
+    }
+
+    /// Returns the id of the device. Unless a host name matches one device alone, the matches are
+    /// described on standard error.
+    async fn id_with_matches(
+        &self,
+        context: &Context,
+        client: &Client,
+        purpose: v1::NamePurpose,
+    ) -> Result<DeviceId, CliError> {
+        let (id, found) = self.resolve(client, purpose).await?;
+        if found.len() > 1 || found.iter().any(|one| one.matched_by() != v1::MatchKind::HostName) {
+            context.printer.progress(describe(&found));
+        }
+        Ok(id)
+    }
+
+    /// Returns the device that the servers select, and all records that match.
+    pub(crate) async fn resolve(
+        &self,
+        client: &Client,
+        purpose: v1::NamePurpose,
+    ) -> Result<(DeviceId, Vec<v1::Device>), CliError> {
+        let term = match self {
+            Self::Id(id) => return Ok((*id, Vec::new())),
+            Self::Term(term) => term,
+        };
+        let found = client.resolve_device(term, purpose).await?;
+        if found.device_id.is_empty() {
+            return Err(not_selected(term, purpose, &found.matches));
+        }
+        let id = found.device_id.parse::<DeviceId>();
+        Ok((id.map_err(|error| ClientError::BadResponse(error.to_string()))?, found.matches))
+    }
+}
+
+/// Names on standard error the earlier records that a new restriction of a device does not cover.
+pub(crate) async fn warn_of_earlier_records(context: &Context, client: &Client, device: DeviceId) {
+    let warning = match client.device(device, false).await {
+        Ok(found) => found.links.as_ref().and_then(earlier_records_warning),
+        Err(error) => Some(format!(
+            "the change was applied, but the machine's earlier records could not be read: {error}"
+        )),
+    };
+    if let Some(warning) = warning {
+        context.printer.progress(warning);
+    }
+}
+
+/// Returns the error for a term that selects none of its matches.
+fn not_selected(term: &SearchTerm, purpose: v1::NamePurpose, found: &[v1::Device]) -> CliError {
+    let each = describe(found);
+    let what = match found.len() {
+        0 if purpose == v1::NamePurpose::Unmerge => format!(
+            "\"{term}\" does not identify one merged record: give its id, which `holdfast device show` lists for the device that it was merged into"
+        ),
+        0 => format!(
+            "no device that you may see has the host name, serial number or volume id \"{term}\"; `holdfast device list` shows their names"
+        ),
+        1 => format!(
+            "\"{term}\" is only a former name of a device, or names a merged record, so give the id: {each}"
+        ),
+        count => format!(
+            "{count} devices match \"{term}\", give the id: {each}. If one has replaced the others, retire those (`holdfast report replaced-devices`)"
+        ),
+    };
+    match found {
+        [] => CliError::new(Exit::NotFound, what).with_reason("UNKNOWN_DEVICE"),
+        _ => CliError::new(Exit::Conflict, what),
+    }
+}
+
+fn describe(found: &[v1::Device]) -> String {
+    let described = found.iter().take(MAX_DESCRIBED);
+    let mut each: Vec<_> = described.map(|one| DeviceMatchView::from(one).in_words()).collect();
+    if found.len() > MAX_DESCRIBED {
+        each.push("`holdfast device list --search` lists the others".to_owned());
+    }
+    each.join("; ")
+}
+
+/// The subject of a deny-list entry, as given on the command line.
+#[derive(Debug, Clone)]
+pub(crate) enum NamedSubject {
+    /// A subject that is already in the deny-list's format and needs no lookup.
+    Known(DenialSubject),
+    /// A person given by name.
+    Person(String),
+    /// A device given by host name.
+    Device(NamedDevice),
+    /// A server given by host name.
+    Node(NamedNode),
+}
+
+/// Parses a deny-list subject, `agent/` or `node/` followed by a host name, or a person's name.
+pub(crate) fn subject(text: &str) -> Result<NamedSubject, String> {
+    DenialSubject::from_str(text).map(NamedSubject::Known).or_else(|error| {
+        let device = text.strip_prefix(AGENT_PREFIX).map(device);
+        let device = device.and_then(Result::ok).map(NamedSubject::Device);
+        let node = text.strip_prefix(NODE_PREFIX).and_then(|name| name.parse().ok());
+        let person = PersonName(text).is_name().then(|| NamedSubject::Person(text.to_owned()));
+        device.or(node.map(NamedSubject::Node)).or(person).ok_or_else(|| error.to_string())
+    })
+}
+
+impl NamedSubject {
+    /// Resolves a name, if any, and returns the deny-list subject.
+    pub(crate) async fn resolve(self, client: &Client) -> Result<DenialSubject, CliError> {
+        match self {
+            Self::Known(subject) => Ok(subject),
+            Self::Person(name) => {
+                Ok(client.credential(PersonName(&name)).await?.identity.parse()?)
+            }
+            Self::Node(node) => Ok(DenialSubject::Identity(Actor::Node(node.id(client).await?))),
+            Self::Device(device) => {
+                Ok(DenialSubject::Identity(Actor::Agent(device.id(client).await?)))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: &str = "1854c11f-6b44-08b0-91db-121a2fbf9ac0";
+
+    #[test]
+    fn anything_but_an_id_is_a_search_term() {
+        assert_eq!(device(&format!("{{{ID}}}")), Ok(NamedDevice::Id(ID.parse().unwrap())));
+        assert!(matches!(device("PC-123"), Ok(NamedDevice::Term(_))));
+        assert!(device(" ").is_err());
+    }
+
+    #[test]
+    fn denial_subject_accepts_agent_with_host_name() {
+        assert!(matches!(subject(&format!("agent/{ID}")), Ok(NamedSubject::Known(_))));
+        assert!(matches!(subject("node/2"), Ok(NamedSubject::Known(_))));
+        assert!(matches!(subject("node/keys2"), Ok(NamedSubject::Node(_))));
+        assert!(matches!(subject("agent/PC-123"), Ok(NamedSubject::Device(_))));
+        assert!(matches!(subject("hugo"), Ok(NamedSubject::Person(_))));
+        for wrong in ["agent/", "node/", "node/0", "sha256:12"] {
+            assert!(subject(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! `holdfast device user`: lists, assigns and removes the users of a device.
+
+use holdfast_client::console::{CommandResult, Exit, Show, TextOutput, dash, time};
+use holdfast_client::views::user_text;
+use holdfast_core::domain::User;
+use holdfast_proto::v1;
+use serde::Serialize;
+
+use crate::Context;
+use crate::devices::named::{self, NamedDevice};
+
+/// Subcommands of `holdfast device user`.
+#[derive(Debug, clap::Subcommand)]
+pub enum DeviceUserCommand {
+    /// List the users of a device, and who has self-service
+    ///
+    /// Example: `holdfast device user list laptop-0042`
+    List {
+        /// Device id or host name
+        #[arg(value_parser = named::device)]
+        device: NamedDevice,
+    },
+    /// Assign a user, who then has self-service instead of the reported users
+    ///
+    /// In two-person mode, this needs a second administrator.
+    ///
+    /// Example: `holdfast device user add laptop-0042 ivan@corp.example`
+    Add(UserArgs),
+    /// Remove a user at once from a device, and from the later records of its disk or machine
+    ///
+    /// A name without a domain removes that name in every domain.
+    ///
+    /// Example: `holdfast device user remove laptop-0042 ivan@corp.example`
+    Remove(UserArgs),
+}
+
+/// A user of a device.
+#[derive(Debug, clap::Args)]
+pub struct UserArgs {
+    /// Device id or host name
+    #[arg(value_parser = named::device)]
+    device: NamedDevice,
+    /// User as name, name@domain or domain\name
+    user: User,
+}
+
+pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> CommandResult {
+    let client = context.connection.client()?;
+    let assigned = matches!(command, DeviceUserCommand::Add(_));
+    match command {
+        DeviceUserCommand::Add(args) | DeviceUserCommand::Remove(args) => {
+            let device = args.device.id_to_mark(context, &client).await?;
+            let mut replaced_changes = Vec::new();
+            let changed = match assigned {
+                true => client.assign_user(device, &args.user).await?,
+                false => {
+                    let done = client.remove_user(device, &args.user).await?;
+                    named::warn_of_earlier_records(context, &client, device).await;
+                    replaced_changes = done.replaced_changes;
+                    done.changed
+                }
+            };
+            let (device_id, user) = (device.to_string(), args.user.to_string());
+            context.printer.print(&ChangeView {
+                device_id,
+                user,
+                assigned,
+                changed,
+                replaced_changes,
+            })?;
+        }
+        DeviceUserCommand::List { device } => {
+            let device = device.id_to_read(context, &client).await?;
+            let users = client.device_users(device).await?.iter().map(UserView::from).collect();
+            context.printer.print(&UsersView { device_id: device.to_string(), users })?;
+        }
+    }
+    Ok(Exit::Ok)
+}
+
+/// Output of `holdfast device user add` and `remove`.
+#[derive(Debug, Serialize)]
+struct ChangeView {
+    device_id: String,
+    user: String,
+    assigned: bool,
+    changed: bool,
+    /// The pending assignments that a removal has replaced.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    replaced_changes: Vec<u64>,
+}
+
+impl Show for ChangeView {
+    fn text_output(&self) -> TextOutput {
+        let done = if self.assigned { "assigned to" } else { "removed from" };
+        let note = if self.changed { "" } else { " (nothing changed)" };
+        let (user, device) = (&self.user, &self.device_id);
+        TextOutput::new().line(format!("{user} is {done} device {device}{note}")).lines(
+            self.replaced_changes.iter().map(|id| format!("this replaces pending change {id}")),
+        )
+    }
+}
+
+/// Output of `holdfast device user list`.
+#[derive(Debug, Serialize)]
+struct UsersView {
+    device_id: String,
+    users: Vec<UserView>,
+}
+
+#[derive(Debug, Serialize)]
+struct UserView {
+    user: String,
+    /// Those of `assigned`, `configured`, `primary` and `removed` that apply.
+    status: Vec<&'static str>,
+    last_login: Option<String>,
+    /// The number of the last 30 days on which the user was active.
+    active_days: u32,
+    self_service: bool,
+    ambiguous: bool,
+}
+
+impl From<&v1::DeviceUser> for UserView {
+    fn from(one: &v1::DeviceUser) -> Self {
+        let status = [
+            (one.assigned, "assigned"),
+            (one.configured, "configured"),
+            (one.primary, "primary"),
+            (one.removed, "removed"),
+        ];
+        Self {
+            user: one.user.as_ref().map(user_text).unwrap_or_default(),
+            status: status.into_iter().filter(|(is, _)| *is).map(|(_, name)| name).collect(),
+            last_login: (one.last_login_ms > 0).then(|| time(one.last_login_ms)),
+            active_days: one.active_days,
+            self_service: one.self_service,
+            ambiguous: one.ambiguous,
+        }
+    }
+}
+
+impl Show for UsersView {
+    fn text_output(&self) -> TextOutput {
+        if self.users.is_empty() {
+            return TextOutput::new().line("no users");
+        }
+        let rows = self.users.iter().map(|user| {
+            [
+                user.user.clone(),
+                dash(&user.status.join(", ")),
+                dash(user.last_login.as_deref().unwrap_or_default()),
+                user.active_days.to_string(),
+                if user.self_service { "yes" } else { "no" }.to_owned(),
+            ]
+        });
+        let mut output = TextOutput::new()
+            .table(["user", "status", "last login", "active days", "self-service"], rows);
+        if self.users.iter().any(|user| user.ambiguous) {
+            output = output.line(
+                "names without a domain are ambiguous, because several domains are in use: name \
+                 their domain with `holdfast settings set user.domains`",
+            );
+        }
+        output
+    }
+}

@@ -1,0 +1,101 @@
+//! `holdfast key sync`: keeps the cluster current with Active Directory or Entra ID.
+//!
+//! The service has no files of its own. It asks the servers which of a source's key ids they lack,
+//! so restarts, a second instance and a restored cluster need no coordination.
+
+mod pass;
+mod source;
+
+use holdfast_client::console::{CliError, CommandResult, Exit};
+use holdfast_core::causes::with_causes;
+use holdfast_core::telemetry::{self, LogFormat};
+use holdfast_core::tls::Identity;
+use holdfast_import::live::graph::EntraFeed;
+use holdfast_import::live::ldap::DirectoryFeed;
+use tokio::signal::unix::{SignalKind, signal};
+
+use crate::Context;
+use crate::escrow::import::sources::SourceAccess;
+use pass::Synchroniser;
+use source::Source;
+
+/// Arguments of `holdfast key sync`.
+#[derive(Debug, clap::Args)]
+pub struct SyncArgs {
+    /// Domain controllers to follow, as ldaps://HOST, or as ldap://HOST for StartTLS
+    #[arg(value_name = "URL", required_unless_present_any = ["entra", "forget"], conflicts_with = "entra")]
+    controllers: Vec<String>,
+    #[command(flatten)]
+    access: SourceAccess,
+    /// Remove a source that is no longer followed from the cluster status and the metrics
+    ///
+    /// This needs the role administrator. Imported keys are kept.
+    #[arg(long, value_name = "SOURCE", conflicts_with_all = ["controllers", "entra"])]
+    forget: Option<String>,
+}
+
+impl SyncArgs {
+    /// Returns each source with its name in the cluster status.
+    fn sources(&self) -> Result<Vec<(String, Source)>, CliError> {
+        if self.access.password_file.is_none() {
+            return Err(CliError::usage(
+                "give --password-file: a service cannot log in interactively",
+            ));
+        }
+        if let Some(tenant) = &self.access.entra {
+            let feed = EntraFeed::new(self.access.entra(tenant)?);
+            return Ok(vec![(format!("entra:{tenant}"), Source::Entra(Box::new(feed)))]);
+        }
+        let password = self.access.password(&mut None)?;
+        if password.is_empty() {
+            return Err(CliError::usage("--password-file: the file is empty"));
+        }
+        let source = |address: &String| {
+            let feed = DirectoryFeed::new(self.access.ldap(address, password.clone())?);
+            let feed = feed.map_err(|error| CliError::usage(error.to_string()))?;
+            let host = address.split('/').nth(2).unwrap_or_default().to_lowercase();
+            Ok((host, Source::Directory(Box::new(feed))))
+        };
+        self.controllers.iter().map(source).collect()
+    }
+}
+
+/// Runs the service until it receives SIGTERM or SIGINT, or removes the status of a source.
+///
+/// # Errors
+/// Fails only on invalid arguments or unreadable files. The service reports and retries every
+/// other failure.
+pub fn run(context: &Context, args: SyncArgs) -> crate::CommandFuture<'_> {
+    Box::pin(execute(context, args))
+}
+
+async fn execute(context: &Context, args: SyncArgs) -> CommandResult {
+    let client = context.connection.client()?;
+    if let Some(source) = args.forget {
+        client.forget_sync(source.clone()).await?;
+        context.printer.progress(format!("{source} is removed from the cluster status"));
+        return Ok(Exit::Ok);
+    }
+    let (Some(cert), Some(key)) = (&context.connection.cert, &context.connection.key) else {
+        return Err(CliError::usage("give --cert and --key: a service cannot use an access token"));
+    };
+    let identity =
+        Identity::load(cert, key).map_err(|error| CliError::usage(with_causes(&error)))?;
+    let not_after = identity.leaf().not_after;
+    let sources = args.sources()?.into_iter();
+    telemetry::init(LogFormat::Text, "info", "ldap3=off")
+        .map_err(|error| CliError::failed(error.to_string()))?;
+    let listen = |kind| {
+        signal(kind).map_err(|error| CliError::failed(format!("listening for signals: {error}")))
+    };
+    let (mut terminate, mut interrupt) =
+        (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let all =
+        sources.map(|(name, source)| Synchroniser::new(&client, name, source, not_after).run());
+    tokio::select! {
+        _ = futures::future::join_all(all) => {}
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+    }
+    Ok(Exit::Ok)
+}

@@ -1,0 +1,210 @@
+//! The passes of `holdfast key sync` over one source, and their reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use holdfast_client::{Client, ImportMode, ImportOutcome};
+use holdfast_core::domain::{ProtectorId, Timestamp, limits};
+use holdfast_import::SharedKey;
+use holdfast_proto::v1;
+
+use super::source::{Failure, Source};
+use crate::escrow::import::send::{BATCH_SIZE, PendingKey, send_batch};
+
+/// The pause after a wrong password, which keeps the attempts below common lockout thresholds.
+const WRONG_PASSWORD_INTERVAL: Duration = Duration::from_secs(600);
+/// The id under which a refused key without an id is recorded. No source uses it.
+const NO_ID: ProtectorId = ProtectorId::from_bytes([0; 16]);
+
+/// Imports the new keys of one source, pass after pass.
+pub(super) struct Synchroniser<'a> {
+    client: &'a Client,
+    name: String,
+    source: Source,
+    certificate_not_after: Timestamp,
+    /// The number of keys in the last full listing.
+    keys: usize,
+    /// The keys that were found to equal a key that a device has escrowed. They are not stored a
+    /// second time, so the servers keep listing them as not imported.
+    duplicates: BTreeSet<ProtectorId>,
+    /// The keys that cannot be imported, each with its description.
+    refused: BTreeMap<ProtectorId, String>,
+    /// The refusals of the previous full comparison, which are not logged again.
+    logged: BTreeMap<ProtectorId, String>,
+}
+
+impl<'a> Synchroniser<'a> {
+    pub(super) const fn new(
+        client: &'a Client,
+        name: String,
+        source: Source,
+        certificate_not_after: Timestamp,
+    ) -> Self {
+        Self {
+            client,
+            name,
+            source,
+            certificate_not_after,
+            keys: 0,
+            duplicates: BTreeSet::new(),
+            refused: BTreeMap::new(),
+            logged: BTreeMap::new(),
+        }
+    }
+
+    /// Runs passes and reports them, until the future is dropped.
+    pub(super) async fn run(mut self) {
+        tracing::info!(source = self.name, "sync started");
+        let (mut last, mut was_reported) = (None, true);
+        loop {
+            let result = self.pass().await;
+            if last.as_ref() != Some(&result) {
+                self.log(&result);
+            }
+            match self.client.report_sync(self.report(&result)).await {
+                Ok(()) => was_reported = true,
+                Err(error) if std::mem::take(&mut was_reported) => tracing::warn!(
+                    event = "sync.report_failed",
+                    source = self.name,
+                    %error,
+                    "the pass was not reported, so the cluster status is outdated; retrying"
+                ),
+                Err(_) => {}
+            }
+            let pause = match result {
+                Err(Failure::WrongPassword(_)) => WRONG_PASSWORD_INTERVAL,
+                _ => self.source.interval(),
+            };
+            last = Some(result);
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn pass(&mut self) -> Result<(), Failure> {
+        // Do not load the source while its keys could not be stored.
+        self.client.missing_imports(&[NO_ID]).await?;
+        let listing = self.source.list().await?;
+        let mut missing = self.client.missing_imports(&listing.ids).await?;
+        missing.escrowed.retain(|id| !self.duplicates.contains(id));
+        if listing.is_full {
+            self.keys = listing.ids.len();
+            self.logged.append(&mut self.refused);
+            let wanted: BTreeSet<_> = missing.unknown.iter().chain(&missing.escrowed).collect();
+            self.logged.retain(|id, _| wanted.contains(id) || *id == NO_ID);
+        }
+        if self.source.audits_reads() {
+            self.refused.append(&mut self.logged);
+            missing.unknown.retain(|id| !self.refused.contains_key(id));
+            missing.escrowed.retain(|id| !self.refused.contains_key(id));
+        }
+        // New keys come first, because a sealed cluster can store them but cannot compare keys.
+        for ids in missing.unknown.chunks(BATCH_SIZE).chain(missing.escrowed.chunks(BATCH_SIZE)) {
+            self.import(ids).await?;
+        }
+        self.source.finish()
+    }
+
+    async fn import(&mut self, ids: &[ProtectorId]) -> Result<(), Failure> {
+        let mut read = self.source.read(ids).await?;
+        for key in read.refused.iter() {
+            let key = key?;
+            self.refuse(key.protector, &key.computer, &key.reason);
+        }
+        for shared in read.shared.iter() {
+            let SharedKey { kept, other, .. } = shared?;
+            let (kept, other) = (kept.qualified_name(), other.qualified_name());
+            read.notes
+                .push(format!("a key of {other} is also one of {kept}, and is imported there"));
+        }
+        let mut pending = Vec::new();
+        for found in read.keys.iter() {
+            let found = found?;
+            let (id, computer) = (found.protector, found.computer.name.clone());
+            read.notes
+                .extend(found.repaired.as_ref().map(|how| format!("a key of {computer}: {how}")));
+            match PendingKey::new(found, &mut read.notes) {
+                Ok(key) => pending.push(key),
+                Err(reason) => self.refuse(id, &computer, &reason),
+            }
+        }
+        let mut imported = 0_usize;
+        for sent in send_batch(self.client, pending, ImportMode::Fill).await? {
+            self.refused.remove(&sent.protector);
+            match sent.outcome {
+                ImportOutcome::Taken => imported += 1,
+                ImportOutcome::Known => drop(self.duplicates.insert(sent.protector)),
+                ImportOutcome::Different | ImportOutcome::Unspecified => {
+                    let reason = "differs from the key that was imported with this id";
+                    self.refuse(Some(sent.protector), &sent.computer, reason);
+                }
+            }
+        }
+        if imported > 0 {
+            tracing::info!(source = self.name, keys = imported, "new keys were imported");
+            for note in read.notes.iter() {
+                let note = note?;
+                tracing::info!(source = self.name, "note: {note}");
+            }
+        }
+        Ok(())
+    }
+
+    fn refuse(&mut self, id: Option<ProtectorId>, computer: &str, reason: &str) {
+        let prefix = id.map(|id| format!(" {}", id.prefix())).unwrap_or_default();
+        let (id, key) = (id.unwrap_or(NO_ID), format!("the key{prefix} of {computer} {reason}"));
+        if !self.logged.contains_key(&id) && !self.refused.contains_key(&id) {
+            tracing::warn!(
+                event = "sync.key_refused",
+                source = self.name,
+                key,
+                "a key cannot be imported, so the help desk cannot find it; correct or delete it in the source"
+            );
+        }
+        self.refused.insert(id, key);
+    }
+
+    fn log(&self, result: &Result<(), Failure>) {
+        let source = &self.name;
+        match result {
+            Ok(()) => {
+                tracing::info!(source, keys = self.keys, "the cluster is current with the source")
+            }
+            Err(Failure::Unavailable(error)) => tracing::warn!(
+                event = "sync.failed",
+                source,
+                error,
+                "a pass failed, so new keys are delayed; retrying"
+            ),
+            Err(Failure::Denied(error) | Failure::WrongPassword(error)) => tracing::error!(
+                event = "sync.denied",
+                source,
+                error,
+                "the source denies access, so keys are not imported; restore the account's access"
+            ),
+        }
+    }
+
+    fn report(&self, result: &Result<(), Failure>) -> v1::SyncReport {
+        let outcome = match result {
+            Ok(()) => v1::SyncOutcome::Succeeded,
+            Err(Failure::Unavailable(_)) => v1::SyncOutcome::Failed,
+            Err(Failure::Denied(_) | Failure::WrongPassword(_)) => v1::SyncOutcome::Denied,
+        };
+        let problem = match (result, self.refused.values().next()) {
+            (Err(failure), _) => failure.to_string(),
+            (Ok(()), Some(first)) => format!("{} refused, the first: {first}", self.refused.len()),
+            (Ok(()), None) => String::new(),
+        };
+        // The text of a source's error may be anything, and must not make the report invalid.
+        let mut problem = problem.replace(char::is_control, " ");
+        problem.truncate(problem.floor_char_boundary(limits::MAX_TEXT_BYTES));
+        v1::SyncReport {
+            source: self.name.clone(),
+            outcome: outcome.into(),
+            problem,
+            keys: u64::try_from(self.keys).unwrap_or(u64::MAX),
+            refused: u64::try_from(self.refused.len()).unwrap_or(u64::MAX),
+            certificate_not_after_ms: self.certificate_not_after.as_millis(),
+        }
+    }
+}

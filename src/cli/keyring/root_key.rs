@@ -1,0 +1,270 @@
+//! `holdfast root-key`: manages the root key and its shares, which servers need to decrypt recovery
+//! keys.
+
+mod generate;
+mod given;
+mod init;
+mod nodes;
+mod rekey;
+mod unseal;
+
+use std::path::PathBuf;
+
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{Exit, Show, TextOutput, dash, time};
+use holdfast_client::views::ChangedView;
+use holdfast_proto::v1::GetSealStatusResponse;
+use serde::Serialize;
+
+use crate::keyring::escrow_key::suite_name;
+use crate::{Context, pki};
+use nodes::MemberSealStatus;
+
+pub use given::combine_shares;
+pub use rekey::is_in_memory;
+pub(crate) use rekey::load as load_root_key;
+
+/// A server whose state is this many milliseconds old may have missed a change.
+const OUTDATED_AFTER_MS: u64 = 2000;
+
+/// Subcommands of `holdfast root-key`, except those that work on the host of a server.
+#[derive(Debug, clap::Subcommand)]
+pub enum RootKeyCommand {
+    /// Generate a root key, as a file or as key shares
+    ///
+    /// The cluster does not change until you give the file or the shares to another command, such as
+    /// `holdfast root-key rekey`. Keep them safe: without the root key, no recovery key can ever be
+    /// disclosed.
+    ///
+    /// Example: `holdfast root-key generate --key-shares 5 --key-threshold 3`
+    Generate(generate::GenerateArgs),
+    /// Decrypt the copy of the root key that `holdfast setup server` has put beside the CAs
+    ///
+    /// Write the result to a removable medium, or to memory for a command that needs the file.
+    ///
+    /// Example: `holdfast root-key decrypt pki/encrypted-root.key --out /media/safe/root.key`
+    Decrypt {
+        /// The encrypted copy
+        copy: PathBuf,
+        /// Output file (mode 0400)
+        #[arg(long)]
+        out: PathBuf,
+        #[command(flatten)]
+        passphrase: pki::PassphraseArgs,
+    },
+    /// Initialise a cluster whose root key is split into key shares
+    ///
+    /// Create the shares with `holdfast root-key generate`. Their holders then enter them here. To
+    /// have the servers read the root key from a file instead, use `holdfast cluster init`.
+    ///
+    /// Example: `holdfast root-key init --pki pki --node
+    /// 1=keys1.corp.example:7401,keys1.corp.example:7402 --admin alice`
+    Init(init::SplitInitArgs),
+    /// Show whether each server is sealed, and what it needs to be unsealed
+    ///
+    /// The exit code is 7 if a server is sealed, lacks a newer root key, or does not respond.
+    Status,
+    /// Submit one key share to each sealed server
+    ///
+    /// Example: `holdfast root-key unseal --share-file share-1-of-5.txt`
+    Unseal(unseal::UnsealArgs),
+    /// Seal all servers immediately
+    ///
+    /// Until `holdfast root-key unseal`, no server decrypts a key or loads the root key
+    /// automatically, even after a restart.
+    ///
+    /// Example: `holdfast root-key seal --reason INC-4711`
+    Seal {
+        /// Reason for sealing; shown by `root-key status` and in the audit log
+        #[arg(long)]
+        reason: String,
+    },
+    /// Replace the root key with one from `holdfast root-key generate`
+    ///
+    /// Requires the new and the current root key, each as shares or as a file. The old root key
+    /// cannot decrypt anything that is encrypted after the next `holdfast escrow-key rotate`.
+    ///
+    /// Example: `holdfast root-key rekey --key-file new.key --current-key-file root.key`
+    Rekey(rekey::RekeyArgs),
+}
+
+pub fn run(context: &Context, command: RootKeyCommand) -> crate::CommandFuture<'_> {
+    Box::pin(execute(context, command))
+}
+
+async fn execute(context: &Context, command: RootKeyCommand) -> CommandResult {
+    match command {
+        RootKeyCommand::Generate(args) => generate::run(context, args).await,
+        RootKeyCommand::Decrypt { copy, out, passphrase } => {
+            context.printer.print(&pki::decrypt_root_key(&copy, out, &passphrase)?)?;
+            Ok(Exit::Ok)
+        }
+        RootKeyCommand::Init(args) => init::run(context, args).await,
+        RootKeyCommand::Status => status(context).await,
+        RootKeyCommand::Unseal(args) => unseal::run(context, args).await,
+        RootKeyCommand::Rekey(args) => rekey::run(context, args).await,
+        RootKeyCommand::Seal { reason } => {
+            let changed = context.connection.client()?.seal_cluster(&reason).await?;
+            let what =
+                "the cluster is sealed: no key can be decrypted until `holdfast root-key unseal`";
+            context.printer.print(&ChangedView { what: what.to_owned(), changed })?;
+            Ok(Exit::Ok)
+        }
+    }
+}
+
+async fn status(context: &Context) -> CommandResult {
+    let (rows, confirmed) =
+        futures::join!(nodes::query_seal_status(context, None), nodes::confirmed(context));
+    let (mut rows, mut reported) = (rows?, Vec::new());
+    if let Ok(answer) = &confirmed {
+        reported = nodes::ask_through_peers(context, &mut rows, answer).await?;
+    }
+    if let Err(error) = &confirmed {
+        let what = format!(
+            "note: failed to read the root key's share configuration from a quorum: {error}"
+        );
+        context.printer.progress(what);
+    }
+    let mut view = SealStatusView::new(&rows, confirmed.ok());
+    for node in view.nodes.iter_mut().filter(|node| reported.contains(&node.node_id)) {
+        (node.shares_given, node.reads_key_file) = (None, None);
+        context.printer.progress(format!(
+            "note: {} is not reachable from here, so another server reports the state of node {}",
+            node.client_address, node.node_id
+        ));
+    }
+    context.printer.print(&view)?;
+    // A server that lacks a newer root key would be sealed after its next restart.
+    let is_well = |node: &SealedNodeView| node.unsealed == Some(true) && node.why.is_empty();
+    let all_well = view.confirmed && view.nodes.iter().all(is_well);
+    Ok(if all_well { Exit::Ok } else { Exit::Partial })
+}
+
+/// Output of `holdfast root-key status`: the seal status of the cluster and of each server.
+#[derive(Debug, Serialize)]
+struct SealStatusView {
+    /// Whether an operator has sealed the cluster, according to any responding server.
+    cluster_sealed: bool,
+    sealed_by: String,
+    sealed_at_ms: u64,
+    reason: String,
+    /// Whether a quorum confirmed the share set and the newest epoch. Otherwise they are the last
+    /// values known to the responding servers.
+    confirmed: bool,
+    /// Id of the current root key, as `holdfast backup list` shows it.
+    root_key_id: String,
+    /// Id of the current share set; empty if the root key is not split.
+    share_set: String,
+    shares: u32,
+    threshold: u32,
+    /// Newest epoch of the escrow key.
+    epoch: u32,
+    /// Cipher suite of the newest epoch.
+    suite: &'static str,
+    nodes: Vec<SealedNodeView>,
+}
+
+/// The seal status of one server. The optional fields are `None` if it does not respond.
+#[derive(Debug, Serialize)]
+struct SealedNodeView {
+    node_id: u64,
+    client_address: String,
+    unsealed: Option<bool>,
+    shares_given: Option<u32>,
+    reads_key_file: Option<bool>,
+    /// Why the server cannot decrypt keys, cannot decrypt those of a newer epoch, cannot reach a
+    /// quorum, or does not respond. Empty if there is no problem.
+    why: String,
+}
+
+impl SealStatusView {
+    fn new(rows: &[MemberSealStatus], confirmed: Option<GetSealStatusResponse>) -> Self {
+        // Servers may be a few log entries apart, so a seal or a newer epoch counts if any server
+        // reports it.
+        let answers = || rows.iter().filter_map(|(_, answer)| answer.as_ref().ok());
+        let sealed = answers().find(|answer| answer.cluster_sealed).cloned().unwrap_or_default();
+        let is_confirmed = confirmed.is_some();
+        let newest =
+            confirmed.or_else(|| answers().max_by_key(|known| known.applied_index).cloned());
+        let newest = newest.unwrap_or_default();
+        let set = newest.share_set.unwrap_or_default();
+        let nodes = rows.iter().map(|(member, answer)| {
+            let known = answer.as_ref().ok();
+            SealedNodeView {
+                node_id: member.id,
+                client_address: member.address.clone(),
+                unsealed: known.map(|answer| answer.unsealed),
+                shares_given: known.map(|answer| answer.shares_given),
+                reads_key_file: known.map(|answer| answer.reads_key_file),
+                why: match answer {
+                    // The server may have missed a change of the root key.
+                    Ok(GetSealStatusResponse { age_ms: OUTDATED_AFTER_MS.., .. }) => {
+                        "it is catching up or cannot reach a majority: its status may be out of date".to_owned()
+                    }
+                    // At most one of the two is set.
+                    Ok(answer) => format!("{}{}", answer.sealed_because, answer.trouble),
+                    Err(error) => error.to_string(),
+                },
+            }
+        });
+        Self {
+            cluster_sealed: sealed.cluster_sealed,
+            sealed_by: sealed.sealed_by,
+            sealed_at_ms: sealed.sealed_at_ms,
+            reason: sealed.reason,
+            confirmed: is_confirmed,
+            root_key_id: newest.root_key_id,
+            share_set: set.id,
+            shares: set.shares,
+            threshold: set.threshold,
+            epoch: newest.epoch,
+            suite: suite_name(newest.suite),
+            nodes: nodes.collect(),
+        }
+    }
+}
+
+impl Show for SealStatusView {
+    fn text_output(&self) -> TextOutput {
+        let sealed = if self.cluster_sealed {
+            format!("by {} at {}: {}", self.sealed_by, time(self.sealed_at_ms), self.reason)
+        } else {
+            "no".to_owned()
+        };
+        let split = if !self.confirmed {
+            "NOT KNOWN".to_owned()
+        } else if self.share_set.is_empty() {
+            "no: servers read it from a file or a command".to_owned()
+        } else {
+            format!("{} of {} shares open it, set {}", self.threshold, self.shares, self.share_set)
+        };
+        let at_least = if self.confirmed { "" } else { " or newer" };
+        let epoch = format!("{}{at_least}", self.epoch);
+        let rows = self.nodes.iter().map(|node| {
+            let state = match node.unsealed {
+                Some(true) => "unsealed".to_owned(),
+                Some(false) if self.threshold > 0 && node.shares_given.is_some() => {
+                    format!(
+                        "sealed, {} of {} shares",
+                        node.shares_given.unwrap_or(0),
+                        self.threshold
+                    )
+                }
+                Some(false) => "sealed".to_owned(),
+                None => "UNREACHABLE".to_owned(),
+            };
+            [node.node_id.to_string(), node.client_address.clone(), state, dash(&node.why)]
+        });
+        TextOutput::new()
+            .key_values([
+                ("sealed by an operator", sealed),
+                ("root key id", dash(&self.root_key_id)),
+                ("root key split", split),
+                ("escrow key epoch", epoch),
+                ("cipher suite", self.suite.to_owned()),
+            ])
+            .line("")
+            .table(["node", "address", "state", "why"], rows)
+    }
+}

@@ -1,0 +1,443 @@
+//! `holdfast key`: finding and disclosing recovery keys.
+
+mod controls;
+mod disclosed;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::str::FromStr as _;
+
+use holdfast_client::console::CommandResult;
+use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
+use holdfast_client::views::{
+    ChangedView, DeletedKeyView, FoundView, KeyView, MissingKeyView, key_version,
+};
+use holdfast_client::{
+    ApprovalRequest, Client, ClientError, DisclosureRequest, ErrorReason, KeyQuery,
+};
+use holdfast_core::domain::{
+    ApprovalId, KeyIdPrefix, KeyVersion, ProtectorId, Reason, SearchTerm, Text, VolumeId,
+};
+use serde::Serialize;
+
+use self::disclosed::DisclosureView;
+use crate::Context;
+use crate::devices::named::{self, NamedDevice};
+use crate::escrow::{self, EscrowArgs, import, receipt, sync};
+use crate::secret_file::SecretFile;
+use crate::values::{guid, strip_braces};
+
+/// Subcommands of `holdfast key`.
+#[derive(Debug, clap::Subcommand)]
+pub enum KeyCommand {
+    /// Find recovery keys by key id, LUKS UUID, host name or serial number
+    ///
+    /// The first 8 digits of the id that the locked device shows are enough. Former host names
+    /// match too. The search is audited.
+    ///
+    /// Example: `holdfast key find 1854c11f`
+    Find(FindArgs),
+    /// List all current and past keys of a device, without their secrets
+    ///
+    /// Example: `holdfast key history --device laptop-0042`
+    History(HistoryArgs),
+    /// Disclose a recovery key
+    ///
+    /// If the device's boot needs several volumes, their keys follow in boot order. The first line
+    /// is always the requested key. An audit record for each key is written before any is shown.
+    ///
+    /// Example: `holdfast key disclose 1854c11f-6b44-08b0-91db-121a2fbf9ac0 --reason LOST_PIN
+    /// --user alice@corp.example`
+    Disclose(DiscloseArgs),
+    /// Encrypt a recovery key and escrow it
+    ///
+    /// Run this with the device's certificate, as its agent does, or as an operator who imports the
+    /// key for the device.
+    ///
+    /// Example: `holdfast key escrow --device 4812e034-2a5d-4c1b-8f0e-63d17ab295c4 --volume
+    /// 0b9f9d8e-5d0b-4a0e-9d57-6c1f0c6f3a10 --protector 1854c11f-6b44-08b0-91db-121a2fbf9ac0
+    /// --key-file recovery-key.txt`
+    Escrow(EscrowArgs),
+    /// List the reason codes for a disclosure
+    Reasons,
+    /// Show and set disclosure quotas and dual control
+    #[command(subcommand)]
+    Controls(controls::ControlsCommand),
+    /// Lift the quotas temporarily when many devices need their keys
+    ///
+    /// In two-person mode, this needs a second administrator.
+    #[command(subcommand)]
+    MassRecovery(controls::MassRecoveryCommand),
+    /// Import recovery keys from Active Directory, MBAM, Entra ID or files
+    ///
+    /// ConfigMgr databases and the exports of other systems are also supported. Without --yes, the
+    /// command only shows what it would import.
+    ///
+    /// Example: `holdfast key import ldaps://dc1.corp.example --user importer@corp.example --yes`
+    Import(import::ImportArgs),
+    /// Record that a disclosed imported key was replaced on its device
+    ///
+    /// The key leaves the report disclosed-not-rotated. It is kept, and can still be found and
+    /// disclosed.
+    ///
+    /// Example: `holdfast key replaced 1854c11f-6b44-08b0-91db-121a2fbf9ac0`
+    Replaced {
+        /// Full key id (32 digits)
+        #[arg(value_parser = key_id)]
+        id: ProtectorId,
+    },
+    /// Import new recovery keys from Active Directory or Entra ID continuously
+    ///
+    /// Run this as a service on a host that is not a server, with a certificate that has the role
+    /// data-migration. `holdfast cluster status` shows its last success.
+    ///
+    /// Example: `holdfast key sync ldaps://dc1.corp.example --user sync@corp.example
+    /// --password-file password`
+    Sync(sync::SyncArgs),
+    /// Verify a saved escrow receipt offline
+    ///
+    /// Needs only the file from `holdfast key escrow --receipt-out` and --cacert. Receipts of any
+    /// age can be verified.
+    VerifyReceipt(receipt::VerifyArgs),
+}
+
+/// Arguments of `holdfast key find`.
+#[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("query").required(true).args(["term", "device"]))]
+pub struct FindArgs {
+    /// Key id or LUKS UUID (the first 8 digits or all 32), host name or serial number
+    term: Option<String>,
+    /// Find all keys of this device (id or host name)
+    #[arg(long, value_name = "DEVICE", value_parser = named::device)]
+    device: Option<NamedDevice>,
+    /// Find only the keys of this volume of the device
+    #[arg(long, value_name = "UUID", value_parser = guid::<VolumeId>, requires = "device")]
+    volume: Option<VolumeId>,
+}
+
+/// Arguments of `holdfast key history`.
+#[derive(Debug, clap::Args)]
+pub struct HistoryArgs {
+    /// Device id or host name
+    #[arg(long, value_name = "DEVICE", value_parser = named::device)]
+    device: NamedDevice,
+    /// List only the keys of this volume of the device
+    #[arg(long, value_name = "UUID", value_parser = guid::<VolumeId>)]
+    volume: Option<VolumeId>,
+}
+
+/// The key, user and reason of a disclosure or an approval request.
+#[derive(Debug, clap::Args)]
+pub struct KeyRequestArgs {
+    /// Full key id (32 digits), as shown by `holdfast key find`
+    #[arg(value_parser = key_id)]
+    id: ProtectorId,
+    /// Key version, or "imported" (default: the newest)
+    #[arg(long, default_value = "0", value_parser = version)]
+    key_version: KeyVersion,
+    /// Reason code, as listed by `holdfast key reasons`
+    #[arg(long, default_value = "")]
+    reason: String,
+    /// Free-text reason; required without a reason code or with OTHER
+    #[arg(long, default_value = "")]
+    reason_text: String,
+    /// User who needs the key: name, domain\name or name@domain
+    #[arg(long)]
+    user: Option<String>,
+    /// Ticket number in your ticketing system
+    #[arg(long, default_value = "")]
+    ticket: String,
+}
+
+impl KeyRequestArgs {
+    /// Validates the arguments and converts them to an approval request, whose fields a disclosure
+    /// also uses.
+    pub(crate) fn request(self) -> Result<ApprovalRequest, CliError> {
+        Ok(ApprovalRequest {
+            protector: self.id,
+            version: self.key_version,
+            reason: Reason::new(&self.reason, self.reason_text)?,
+            user: self.user.as_deref().map(str::parse).transpose()?,
+            ticket: Text::name("ticket", self.ticket)?,
+        })
+    }
+}
+
+/// Parses a key version as shown in listings: a number, or `imported`.
+fn version(text: &str) -> Result<KeyVersion, String> {
+    match text {
+        "imported" => Ok(KeyVersion::IMPORTED),
+        number => number
+            .parse()
+            .map(KeyVersion::new)
+            .map_err(|_| "it must be a number or \"imported\"".to_owned()),
+    }
+}
+
+/// Parses a full key id. If only the eight digits that a user reads out are given, the error
+/// explains how to find the rest.
+fn key_id(text: &str) -> Result<ProtectorId, String> {
+    guid::<ProtectorId>(text).map_err(|error| match KeyIdPrefix::from_str(text) {
+        Ok(prefix) => format!("{error}; `holdfast key find {prefix}` shows the rest of it"),
+        Err(_) => error.to_string(),
+    })
+}
+
+/// Arguments of `holdfast key disclose`.
+#[derive(Debug, clap::Args)]
+pub struct DiscloseArgs {
+    #[command(flatten)]
+    wanted: KeyRequestArgs,
+    /// Number of the approval to use; an approval can be used once
+    #[arg(long, value_name = "N")]
+    approval: Option<ApprovalId>,
+    /// Write the key package, if any, to this file (mode 0600; must not exist)
+    #[arg(long, value_name = "FILE")]
+    package_out: Option<PathBuf>,
+}
+
+pub fn run(context: &Context, command: KeyCommand) -> crate::CommandFuture<'_> {
+    Box::pin(execute(context, command))
+}
+
+async fn execute(context: &Context, command: KeyCommand) -> CommandResult {
+    let client = || context.connection.client();
+    match command {
+        KeyCommand::Find(args) => find(context, &client()?, &args).await,
+        KeyCommand::History(args) => history(context, &client()?, &args).await,
+        KeyCommand::Disclose(args) => disclose(context, &client()?, args).await,
+        KeyCommand::Escrow(args) => escrow::run(context, &client()?, args).await,
+        KeyCommand::Controls(command) => controls::run(context, command).await,
+        KeyCommand::MassRecovery(command) => {
+            controls::mass_recovery(context, command).await.map(|()| Exit::Ok)
+        }
+        KeyCommand::Import(args) => import::run(context, args).await,
+        KeyCommand::Replaced { id } => {
+            let changed = client()?.mark_key_replaced(id).await?;
+            let what = format!("key {id} is recorded as replaced");
+            context.printer.print(&ChangedView { what, changed })?;
+            Ok(Exit::Ok)
+        }
+        KeyCommand::Sync(args) => sync::run(context, args).await,
+        KeyCommand::VerifyReceipt(args) => receipt::run(context, &args),
+        KeyCommand::Reasons => {
+            let reasons = client()?.reasons().await?.into_iter().map(|reason| ReasonView {
+                code: reason.code,
+                title: reason.title,
+                text_required: reason.text_required,
+            });
+            context.printer.print(&ReasonsView { reasons: reasons.collect() })?;
+            Ok(Exit::Ok)
+        }
+    }
+}
+
+/// Returns the error for a search that found neither a key nor a device.
+fn nothing_found(query: &KeyQuery) -> CliError {
+    let not_found = |what: &str| CliError::new(Exit::NotFound, what);
+    let KeyQuery::Term(term) = query else { return not_found("no key of this device is escrowed") };
+    let id = strip_braces(term.as_str());
+    if term.key_id_prefix().is_some() {
+        not_found("no key or volume matches; check the digits")
+    } else if term.key_id().is_some() {
+        // A 32-digit id could also be a device id.
+        not_found("no key or volume has that id; the keys of a device are found by --device")
+    } else if id.chars().all(|c| c.is_ascii_hexdigit() || c == '-') {
+        let digits = id.chars().filter(|c| *c != '-').count();
+        CliError::usage(format!("no device matches, and a key id has 8 or 32 digits, not {digits}"))
+    } else {
+        not_found("no device that you may see has this host name, serial number or volume id")
+            .with_reason("UNKNOWN_DEVICE")
+    }
+}
+
+async fn find(context: &Context, client: &Client, args: &FindArgs) -> CommandResult {
+    let query = match (&args.term, &args.device) {
+        (Some(term), _) => KeyQuery::Term(SearchTerm::new("term", term)?),
+        (None, Some(NamedDevice::Term(term))) => KeyQuery::Term(term.clone()),
+        (None, Some(NamedDevice::Id(id))) => {
+            args.volume.map_or(KeyQuery::Device(*id), |volume| KeyQuery::Volume(*id, volume))
+        }
+        (None, None) => return Err(CliError::usage("give a search term or --device")),
+    };
+    let mut found = client.find_keys(query.clone()).await?;
+    found.keys.retain(|key| args.volume.is_none_or(|volume| key.volume_id == volume.to_string()));
+    let is_by_id = matches!(query, KeyQuery::Term(_)) && found.devices.is_empty();
+    let keys = KeyView::in_boot_order(found.keys);
+    let view = FoundView {
+        // A search by device already includes the newest keys.
+        newest: if is_by_id { newest(client, &keys).await? } else { BTreeMap::new() },
+        keys,
+        devices: found.devices.into_iter().map(Into::into).collect(),
+        truncated: found.truncated,
+        audit_sequence: found.audit.map_or(0, |audit| audit.sequence),
+        sound_alike: found.sound_alike,
+        missing: found.missing.into_iter().map(MissingKeyView::from).collect(),
+        deleted: found.deleted.into_iter().map(Into::into).collect(),
+    };
+    context.printer.print(&view)?;
+    if !view.deleted.is_empty() {
+        let deleted: Vec<_> = view.deleted.iter().map(DeletedKeyView::explanation).collect();
+        return Err(CliError::new(Exit::NotFound, deleted.join(" ")).with_reason("KEY_DELETED"));
+    }
+    if !view.missing.is_empty() {
+        let missing: Vec<_> = view.missing.iter().map(MissingKeyView::in_words).collect();
+        return Err(CliError::new(Exit::NotFound, missing.join(" ")));
+    }
+    if !view.sound_alike.is_empty() {
+        let others = view.sound_alike.join(", ");
+        let what = format!("no key matches; if the id was misheard, try {others}");
+        return Err(CliError::new(Exit::NotFound, what));
+    }
+    if view.keys.is_empty() {
+        return Err(match view.devices.is_empty() {
+            true => nothing_found(&query),
+            false => {
+                CliError::new(Exit::NotFound, "a device matches, but no key of it that you may see")
+            }
+        });
+    }
+    Ok(Exit::Ok)
+}
+
+/// Maps the id of each superseded key to the id of the newest key of its volume.
+async fn newest(
+    client: &Client,
+    keys: &[KeyView],
+) -> Result<BTreeMap<String, String>, ClientError> {
+    let mut all = BTreeMap::new();
+    for key in keys.iter().filter(|key| key.is_older()) {
+        let (Ok(device), Ok(volume)) = (key.device_id.parse(), key.volume_id.parse()) else {
+            return Err(ClientError::BadResponse("a key's device or volume has no id".to_owned()));
+        };
+        let newest = KeyView::newest(client.key_history(device, Some(volume)).await?);
+        let other = newest.filter(|newest| newest.protector_id != key.protector_id);
+        all.extend(other.map(|newest| (key.protector_id.clone(), newest.protector_id)));
+    }
+    Ok(all)
+}
+
+async fn history(context: &Context, client: &Client, args: &HistoryArgs) -> CommandResult {
+    let device = args.device.id_to_read(context, client).await?;
+    let keys = client.key_history(device, args.volume).await?;
+    let view = HistoryView { keys: KeyView::in_boot_order(keys) };
+    context.printer.print(&view)?;
+    if view.keys.is_empty() {
+        let what = "no key of this device was ever escrowed: check its id, and the volume's";
+        return Err(CliError::new(Exit::NotFound, what));
+    }
+    Ok(Exit::Ok)
+}
+
+async fn disclose(context: &Context, client: &Client, args: DiscloseArgs) -> CommandResult {
+    let ApprovalRequest { protector, version, reason, user, ticket } = args.wanted.request()?;
+    let wanted = DisclosureRequest {
+        protector,
+        version,
+        reason,
+        user,
+        ticket,
+        with_package: args.package_out.is_some(),
+        approval: args.approval,
+    };
+    // Create the file before the call, so that a file error does not waste a disclosure.
+    let file = args.package_out.as_deref().map(SecretFile::create).transpose()?;
+    let disclosure = match client.disclose(&wanted).await {
+        Ok(disclosure) => disclosure,
+        Err(error) => {
+            if let Some(left) = file.and_then(SecretFile::discard) {
+                context.printer.progress(left);
+            }
+            let mut error = CliError::from(error);
+            if error.has_reason(ErrorReason::ApprovalRequired) {
+                let find = format!("`holdfast key find {}`", wanted.protector);
+                error.add_advice(format!("{find} shows when and why, if it is marked as lost"));
+            }
+            return Err(error);
+        }
+    };
+    // Print the key even if the package cannot be written, because the disclosure has been
+    // recorded.
+    let package = match (file, &disclosure.package) {
+        (Some(file), Some(package)) => file.write(package).map(Some),
+        (Some(file), None) => {
+            Ok(file.discard().or(Some("no key package was escrowed with this key".to_owned())))
+        }
+        (None, _) => Ok(None),
+    };
+    let view = DisclosureView::from(&disclosure);
+    for warning in view.warnings() {
+        context.printer.progress(format!("warning: {warning}"));
+    }
+    context.printer.print(&view)?;
+    if let Some(message) = package? {
+        context.printer.progress(message);
+    }
+    Ok(Exit::Ok)
+}
+
+/// Output of `holdfast key history`.
+#[derive(Serialize)]
+struct HistoryView {
+    keys: Vec<KeyView>,
+}
+
+impl Show for HistoryView {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.keys.iter().map(|key| {
+            [
+                key.volume_id.clone(),
+                key_version(key.version),
+                key.protector_id.clone(),
+                key.status_in_words(),
+                time(key.escrowed_at_ms),
+                time(key.disclosed_at_ms),
+                dash(&key.mount_point),
+            ]
+        });
+        TextOutput::new().table(
+            ["volume", "version", "key id", "status", "escrowed", "disclosed", "mounted on"],
+            rows,
+        )
+    }
+}
+
+#[derive(Serialize)]
+struct ReasonsView {
+    reasons: Vec<ReasonView>,
+}
+
+#[derive(Serialize)]
+struct ReasonView {
+    code: String,
+    title: String,
+    text_required: bool,
+}
+
+impl Show for ReasonsView {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.reasons.iter().map(|reason| {
+            let needs = if reason.text_required { "with --reason-text" } else { "" };
+            [reason.code.clone(), reason.title.clone(), needs.to_owned()]
+        });
+        TextOutput::new().table(["code", "reason", ""], rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn search_without_a_match_explains_the_form_of_the_term() {
+        let failed = |text| nothing_found(&KeyQuery::Term(SearchTerm::new("term", text).unwrap()));
+        for term in ["1854C11F", "{1854C11F-6B44-08B0-91DB-121A2FBF9AC0}", "PC-123"] {
+            assert_eq!(failed(term).exit(), Exit::NotFound, "{term}");
+        }
+        for mistyped in ["1854C1", "1854C11F-6B44"] {
+            let error = failed(mistyped);
+            assert_eq!(error.exit(), Exit::Usage);
+            assert!(error.to_string().contains("8 or 32 digits"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,195 @@
+//! Grants, credentials, and the lookup of people by name.
+
+use std::time::Duration;
+
+use holdfast_core::domain::{Actor, DeviceScope, FieldError, Grantee, OperatorName, Role, TokenId};
+use holdfast_proto::v1;
+
+use crate::error::ClientError;
+use crate::pages::{self, PAGE_SIZE};
+use crate::{Client, new_request_id, wire};
+
+/// Maximum number of matches that an error message lists.
+const MAX_LISTED_MATCHES: usize = 5;
+
+/// The name of a person as an administrator types it: an identity, the name in a certificate, or
+/// the account name or full name of a login, optionally after `login/`.
+#[derive(Debug, Clone, Copy)]
+pub struct PersonName<'a>(pub &'a str);
+
+impl PersonName<'_> {
+    /// Returns whether the text has the form of a name, and not that of an identity or a
+    /// fingerprint. A mistyped identity must not be reported as an unknown person.
+    pub fn is_name(self) -> bool {
+        self.0.starts_with(Grantee::LOGIN_PREFIX) || !self.0.contains(['/', ':'])
+    }
+
+    /// Returns the request for the credentials that have the name.
+    pub fn request(self) -> v1::ListCredentialsRequest {
+        let search = self.0.to_owned();
+        v1::ListCredentialsRequest {
+            page_size: PAGE_SIZE,
+            search,
+            exact: true,
+            ..Default::default()
+        }
+    }
+
+    /// Returns the credential that the server has selected in its response to [`Self::request`].
+    ///
+    /// # Errors
+    /// Fails if the name selects nobody. The error lists the candidates.
+    pub fn selected(
+        self,
+        found: v1::ListCredentialsResponse,
+    ) -> Result<v1::Credential, FieldError> {
+        let name = self.0;
+        let what = match found.credentials.as_slice() {
+            [one] if found.selected => return Ok(one.clone()),
+            [] => format!(
+                "no login and no certificate with a role is named {name:?}. Let the person log in \
+                 to the portal once, even without a role, or write operator/NAME for a certificate"
+            ),
+            all => {
+                let describe = |one: &v1::Credential| format!("{} ({:?})", one.identity, one.name);
+                let listed: Vec<_> = all.iter().take(MAX_LISTED_MATCHES).map(describe).collect();
+                format!(
+                    "{name:?} selects nobody, because people can share or choose a name. Check whose \
+                     identity it is, and write that instead: {}",
+                    listed.join("; ")
+                )
+            }
+        };
+        Err(FieldError::new("name", what))
+    }
+}
+
+/// Describes a credential by its identity and, for a login, by its name too.
+pub fn credential_text(credential: &v1::Credential) -> String {
+    match credential.identity.parse() {
+        Ok(Actor::Operator(_)) => credential.identity.clone(),
+        _ => named_identity(&credential.name, &credential.identity),
+    }
+}
+
+/// Returns `NAME <IDENTITY>`, or only the identity if the name is empty.
+pub fn named_identity(name: &str, identity: &str) -> String {
+    if name.is_empty() { identity.to_owned() } else { format!("{name} <{identity}>") }
+}
+
+impl Client {
+    /// Grants the holder of a certificate a role for all devices. Returns whether the grant changed.
+    pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
+        Ok(self.grant_for(&operator.clone().into(), role, &DeviceScope::ALL).await?.changed)
+    }
+
+    /// Grants a role within a scope of devices, replacing the scope of any earlier grant of that
+    /// role.
+    ///
+    /// # Errors
+    /// Fails if the role cannot be limited to devices.
+    pub async fn grant_for(
+        &self,
+        grantee: &Grantee,
+        role: Role,
+        reach: &DeviceScope,
+    ) -> Result<v1::GrantRoleResponse, ClientError> {
+        let message = v1::GrantRoleRequest {
+            request_id: new_request_id(),
+            grantee: grantee.to_string(),
+            role: wire::role(role).into(),
+            groups: reach.groups().map(ToString::to_string).collect(),
+        };
+        self.call(message).await
+    }
+
+    /// Revokes a role.
+    ///
+    /// # Errors
+    /// Fails if the grant is the last administrator's.
+    pub async fn revoke(
+        &self,
+        grantee: &Grantee,
+        role: Role,
+    ) -> Result<v1::RevokeRoleResponse, ClientError> {
+        let message = v1::RevokeRoleRequest {
+            request_id: new_request_id(),
+            grantee: grantee.to_string(),
+            role: wire::role(role).into(),
+        };
+        self.call(message).await
+    }
+
+    /// Returns all role grants, following pagination.
+    pub async fn grants(&self) -> Result<Vec<v1::Grant>, ClientError> {
+        pages::all(|page_token| async move {
+            let message = v1::ListGrantsRequest { page_size: PAGE_SIZE, page_token };
+            let page = self.read(message).await?;
+            Ok((page.grants, page.next_page_token))
+        })
+        .await
+    }
+
+    /// Returns the credentials whose name contains `search` or, if it is empty, those of the people
+    /// who have a role or a link.
+    pub async fn credentials(&self, search: &str) -> Result<Vec<v1::Credential>, ClientError> {
+        pages::all(|page_token| async move {
+            let (page_size, search) = (PAGE_SIZE, search.to_owned());
+            let message =
+                v1::ListCredentialsRequest { page_size, page_token, search, ..Default::default() };
+            let page = self.read(message).await?;
+            Ok((page.credentials, page.next_page_token))
+        })
+        .await
+    }
+
+    /// Returns the credential with this name.
+    ///
+    /// # Errors
+    /// Fails as [`PersonName::selected`] does.
+    pub async fn credential(&self, name: PersonName<'_>) -> Result<v1::Credential, ClientError> {
+        Ok(name.selected(self.read(name.request()).await?)?)
+    }
+
+    /// Stores the digest of a new token for the account `service/NAME`.
+    ///
+    /// # Errors
+    /// In two-person mode, [`ClientError::is_pending`] is true.
+    pub async fn issue_service_token(
+        &self,
+        account: &str,
+        digest: &[u8; 32],
+        ttl: Duration,
+    ) -> Result<(), ClientError> {
+        let message = v1::IssueServiceTokenRequest {
+            request_id: new_request_id(),
+            account: account.to_owned(),
+            digest: digest.to_vec().into(),
+            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        };
+        self.call(message).await.map(drop)
+    }
+
+    /// Revokes a token of a service account. Returns whether that changed anything.
+    pub async fn revoke_service_token(&self, id: TokenId) -> Result<bool, ClientError> {
+        let message = v1::RevokeServiceTokenRequest {
+            request_id: new_request_id(),
+            token_id: id.to_string(),
+        };
+        Ok(self.call(message).await?.changed)
+    }
+
+    /// Returns the tokens of all service accounts.
+    pub async fn service_tokens(&self) -> Result<Vec<v1::ServiceToken>, ClientError> {
+        Ok(self.read(v1::ListServiceTokensRequest {}).await?.tokens)
+    }
+
+    /// Declares that these identities are all credentials of one person. Returns whether that is new.
+    ///
+    /// # Errors
+    /// In two-person mode, [`ClientError::is_pending`] is true.
+    pub async fn link_credentials(&self, credentials: Vec<String>) -> Result<bool, ClientError> {
+        let message = v1::LinkCredentialsRequest { request_id: new_request_id(), credentials };
+        Ok(self.call(message).await?.changed)
+    }
+}

@@ -1,0 +1,70 @@
+//! Links between devices: merges and inherited restrictions.
+
+use holdfast_core::domain::{DeviceId, VolumeId};
+use holdfast_proto::v1;
+
+use crate::error::ClientError;
+use crate::{Client, new_request_id};
+
+impl Client {
+    /// Merges the device record `old` into the record `new`.
+    ///
+    /// # Errors
+    /// Under dual control, [`ClientError::is_pending`] may be true.
+    pub async fn merge_device(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
+        self.merge(old, new, false).await
+    }
+
+    /// Merges the imported device `old` into a device that reports its name, without giving any
+    /// group access to a key.
+    ///
+    /// # Errors
+    /// Fails if either record is unknown or already merged.
+    pub async fn merge_match(&self, old: DeviceId, new: DeviceId) -> Result<(), ClientError> {
+        self.merge(old, new, true).await
+    }
+
+    async fn merge(
+        &self,
+        old: DeviceId,
+        new: DeviceId,
+        automatic: bool,
+    ) -> Result<(), ClientError> {
+        let message = v1::MergeDeviceRequest {
+            request_id: new_request_id(),
+            old_device_id: old.to_string(),
+            new_device_id: new.to_string(),
+            automatic,
+        };
+        self.call(message).await.map(drop)
+    }
+
+    /// Proposes to undo the merge of the device record `old`.
+    ///
+    /// # Errors
+    /// In two-person mode, [`ClientError::is_pending`] is true.
+    pub async fn unmerge_device(&self, old: DeviceId) -> Result<(), ClientError> {
+        let old_device_id = old.to_string();
+        let message = v1::UnmergeDeviceRequest { request_id: new_request_id(), old_device_id };
+        self.call(message).await.map(drop)
+    }
+
+    /// Proposes to end the restrictions that a device inherits through a volume. Without a device,
+    /// no device inherits through the volume any more.
+    ///
+    /// # Errors
+    /// In two-person mode, [`ClientError::is_pending`] is true.
+    pub async fn end_inheritance(
+        &self,
+        volume: VolumeId,
+        device: Option<DeviceId>,
+    ) -> Result<(), ClientError> {
+        let message = v1::EndInheritanceRequest {
+            request_id: new_request_id(),
+            volume_id: volume.to_string(),
+            device_id: device.map(|device| device.to_string()).unwrap_or_default(),
+            all_devices: device.is_none(),
+        };
+        self.call(message).await.map(drop)
+    }
+}

@@ -1,0 +1,190 @@
+//! Importing keys from another system. Keys are encrypted here and sent in batches.
+
+use std::sync::Arc;
+
+use holdfast_core::crypto::{Binding, Part, seal_imported};
+use holdfast_core::domain::{
+    DeviceId, KeyVersion, ProtectorId, RecoveryKey, Text, Timestamp, User, VolumeId, VolumeKind,
+    limits,
+};
+use holdfast_proto::v1;
+use prost::Message as _;
+use zeroize::Zeroizing;
+
+use super::{encryption_error, sealed_message};
+use crate::{Client, ClientError, EscrowKey, new_request_id, wire};
+pub use v1::ImportOutcome;
+
+/// A plaintext recovery key from another system, with its metadata, to be imported into the
+/// cluster.
+#[derive(Debug)]
+pub struct NewImport {
+    /// The device id: [`DeviceId::of_name`] if the source system has no UUID for the device.
+    pub device: DeviceId,
+    /// The device's host name, with its domain if known.
+    pub host_name: Text,
+    /// The device's serial number; empty if unknown.
+    pub serial_number: Text,
+    pub protector: ProtectorId,
+    pub volume_kind: VolumeKind,
+    pub key: RecoveryKey,
+    /// The imported key's BitLocker key package; `None` if the source has none.
+    pub package: Option<Zeroizing<Vec<u8>>>,
+    /// When the source system received the imported key; zero if unknown.
+    pub created: Timestamp,
+    /// Whether the key was disclosed in the source system and has not been replaced since.
+    pub disclosed: bool,
+    /// The volume's id in the source system; `None` if it has none.
+    pub source_volume: Option<VolumeId>,
+    /// The device's user in the source system; `None` if unknown.
+    pub user: Option<User>,
+}
+
+/// What an import may change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImportMode {
+    /// Nothing is changed.
+    DryRun,
+    /// New keys are stored, and stored keys get the values that they lack.
+    Fill,
+    /// As with `Fill`, and the import's values also replace stored ones.
+    Correct,
+}
+
+/// The ids of keys that were neither imported nor deleted.
+#[derive(Debug, Default)]
+pub struct MissingImports {
+    /// The ids under which no key is stored.
+    pub unknown: Vec<ProtectorId>,
+    /// The ids under which a device has escrowed a key, which may differ from the source's.
+    pub escrowed: Vec<ProtectorId>,
+}
+
+impl NewImport {
+    fn encrypt(&self, to: &EscrowKey) -> Result<v1::ImportedKey, ClientError> {
+        let binding = Binding {
+            cluster: to.public.cluster,
+            device: self.device,
+            volume: VolumeId::new(self.protector.uuid()),
+            protector: self.protector,
+            protector_kind: self.key.kind(),
+            version: KeyVersion::IMPORTED,
+        };
+        let seal = |part, secret: &[u8]| {
+            seal_imported(&to.public, &binding, part, secret).map_err(encryption_error)
+        };
+        let key = seal(Part::Key, self.key.expose_secret().as_bytes())?;
+        let package = self.package.as_ref().map(|package| seal(Part::Package, package));
+        Ok(v1::ImportedKey {
+            device_id: self.device.to_string(),
+            protector_id: self.protector.to_string(),
+            protector_kind: wire::protector_kind(self.key.kind()).into(),
+            volume_kind: wire::volume_kind(self.volume_kind).into(),
+            sealed_key: Some(sealed_message(&key)),
+            sealed_key_package: package.transpose()?.as_ref().map(sealed_message),
+            host_name: self.host_name.to_string(),
+            serial_number: self.serial_number.to_string(),
+            created_ms: self.created.as_millis(),
+            disclosed: self.disclosed,
+            source_volume_id: self.source_volume.map(|id| id.to_string()).unwrap_or_default(),
+            user: self.user.as_ref().map(wire::user),
+        })
+    }
+}
+
+impl Client {
+    /// Encrypts recovery keys from another system, imports them in batches, and returns the outcome
+    /// for each, with its differences from the stored key.
+    ///
+    /// # Errors
+    /// Keys stored before a failure remain, and the next attempt recognises them.
+    pub async fn import(
+        &self,
+        keys: Arc<Vec<NewImport>>,
+        mode: ImportMode,
+    ) -> Result<Vec<(ImportOutcome, Vec<v1::ImportDifference>)>, ClientError> {
+        // A sync service runs for months, and must not keep encrypting to an epoch or a cipher
+        // suite that has been replaced.
+        let to = self.refresh_escrow_key().await?;
+        let sealed = tokio::task::spawn_blocking(move || {
+            keys.iter().map(|key| key.encrypt(&to)).collect::<Result<Vec<_>, _>>()
+        });
+        let sealed =
+            sealed.await.map_err(|error| ClientError::BadResponse(error.to_string()))??;
+        let mut outcomes = Vec::with_capacity(sealed.len());
+        for keys in into_batches(sealed) {
+            let count = keys.len();
+            let (dry_run, correct) = (mode == ImportMode::DryRun, mode == ImportMode::Correct);
+            let message = v1::ImportKeysRequest { keys, dry_run, correct };
+            let answer = self.call(message).await?;
+            if answer.outcomes.len() != count {
+                return Err(ClientError::BadResponse(
+                    "the number of import outcomes differs from the number of keys".to_owned(),
+                ));
+            }
+            outcomes.extend(answer.outcomes().zip(0_u32..).map(|(outcome, index)| {
+                let own = answer.differences.iter().filter(|one| one.index == index);
+                (outcome, own.cloned().collect())
+            }));
+        }
+        Ok(outcomes)
+    }
+
+    /// Returns those of `ids` that were neither imported nor deleted.
+    pub async fn missing_imports(
+        &self,
+        ids: &[ProtectorId],
+    ) -> Result<MissingImports, ClientError> {
+        let parse = |ids: &[String]| {
+            let ids = ids.iter().map(|id| id.parse()).collect::<Result<Vec<ProtectorId>, _>>();
+            ids.map_err(|error| ClientError::BadResponse(error.to_string()))
+        };
+        let mut missing = MissingImports::default();
+        for ids in ids.chunks(limits::MAX_IMPORTED_KEYS) {
+            let protector_ids = ids.iter().map(ToString::to_string).collect();
+            let message = v1::ListMissingImportsRequest { protector_ids };
+            let answer = self.read(message).await?;
+            missing.unknown.extend(parse(&answer.unknown_ids)?);
+            missing.escrowed.extend(parse(&answer.escrowed_ids)?);
+        }
+        Ok(missing)
+    }
+
+    /// Records that a disclosed imported key was replaced. Returns false if that was known.
+    pub async fn mark_key_replaced(&self, id: ProtectorId) -> Result<bool, ClientError> {
+        let (request_id, protector_id) = (new_request_id(), id.to_string());
+        Ok(self.call(v1::MarkKeyReplacedRequest { request_id, protector_id }).await?.changed)
+    }
+
+    /// Reports the result of a pass of `holdfast key sync`.
+    pub async fn report_sync(&self, report: v1::SyncReport) -> Result<(), ClientError> {
+        let message = v1::ReportSyncRequest { request_id: new_request_id(), report: Some(report) };
+        self.call(message).await.map(drop)
+    }
+
+    /// Removes the statuses of a sync source.
+    pub async fn forget_sync(&self, source: String) -> Result<(), ClientError> {
+        let message = v1::ForgetSyncRequest { request_id: new_request_id(), source };
+        self.call(message).await.map(drop)
+    }
+}
+
+/// Splits encrypted keys into batches that each fit the count and size limits of one import
+/// request.
+fn into_batches(keys: Vec<v1::ImportedKey>) -> Vec<Vec<v1::ImportedKey>> {
+    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for key in keys {
+        // Allow for the protobuf tag and length prefix.
+        let more = key.encoded_len().saturating_add(8);
+        let is_full =
+            part.len() >= limits::MAX_IMPORTED_KEYS || bytes + more > limits::MAX_MESSAGE_BYTES;
+        if is_full {
+            parts.push(std::mem::take(&mut part));
+            bytes = 0;
+        }
+        bytes += more;
+        part.push(key);
+    }
+    parts.push(part);
+    parts
+}

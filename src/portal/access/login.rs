@@ -1,0 +1,313 @@
+//! Login and logout. During an OIDC login only the browser holds the login's state, so any server
+//! can handle the callback.
+
+pub(crate) mod command;
+pub(crate) mod link;
+pub(crate) mod password;
+mod shared;
+pub(crate) mod unfinished;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::{Query, RawQuery, State};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use holdfast_auth::fetch::FetchError;
+use holdfast_auth::oidc::{
+    Login, LoginError, LoginKind, LoginSecret, Metadata, ProviderLogin, check_access,
+};
+use holdfast_auth::{LoggedIn, SessionKey};
+use holdfast_core::domain::Actor;
+use holdfast_core::tls::PeerCertificates;
+use http::{HeaderMap, HeaderValue, StatusCode};
+use serde::Deserialize;
+
+use super::person::{Cookie, CsrfToken, PortalUser, Submitted, cookie};
+use crate::response::{Failure, HandlerResult, NextAction};
+use crate::words::words;
+use crate::{Portal, Provider};
+pub use password::PasswordLogin;
+use shared::{StepPage, landing_page, local_path, with_cookies};
+
+/// Path of the OIDC callback (the redirect URI).
+pub const CALLBACK_PATH: &str = "/login/answer";
+/// Maximum size of an ID token that the browser keeps for the logout, in bytes. Reverse proxies
+/// often limit all headers of a response to 4 KiB.
+const MAX_ID_TOKEN_COOKIE_BYTES: usize = 2000;
+
+/// The query of a login request.
+#[derive(Deserialize)]
+pub(crate) struct LoginQuery {
+    /// The path to return to.
+    #[serde(default)]
+    to: String,
+    /// Whether the person must authenticate even if their session could be renewed.
+    #[serde(default)]
+    again: bool,
+}
+
+/// A login in progress, which the browser keeps in a cookie.
+struct PendingLogin {
+    secret: LoginSecret,
+    kind: LoginKind,
+    /// The path to return to.
+    to: String,
+}
+
+impl PendingLogin {
+    fn read(headers: &HeaderMap) -> Option<Self> {
+        let kept = cookie(headers, Cookie::Login)?;
+        let mut parts = kept.split('.');
+        let secret = LoginSecret::from_text(parts.next()?);
+        let kind = match parts.next()? {
+            "silent" => LoginKind::SilentRenewal,
+            "renewal" => LoginKind::Renewal,
+            _ => LoginKind::New,
+        };
+        Some(Self { secret, kind, to: String::from_utf8(hex::decode(parts.next()?).ok()?).ok()? })
+    }
+
+    fn cookie(&self) -> HeaderValue {
+        let kind = match self.kind {
+            LoginKind::SilentRenewal => "silent",
+            LoginKind::Renewal => "renewal",
+            LoginKind::New => "new",
+        };
+        Cookie::Login.set(&format!("{}.{kind}.{}", self.secret.as_text(), hex::encode(&self.to)))
+    }
+}
+
+/// Returns the redirect that begins the login again.
+fn restart(again: bool, to: &str) -> Response {
+    let to: String = form_urlencoded::byte_serialize(to.as_bytes()).collect();
+    Redirect::to(&format!("/login?again={again}&to={to}")).into_response()
+}
+
+impl Portal {
+    /// Returns the OIDC provider and its discovery metadata.
+    async fn provider(&self, to: &str) -> Result<(&Provider, Metadata), Failure> {
+        let off = || {
+            let message = "This portal has no identity provider: create a login link with your certificate, and open it.";
+            Failure::new(StatusCode::UNAUTHORIZED, "OIDC_OFF", message)
+        };
+        let provider = self.provider.as_ref().ok_or_else(off)?;
+        let metadata = provider.tokens.provider().await.ok_or_else(|| provider_unreachable(to))?;
+        Ok((provider, metadata))
+    }
+
+    fn login<'a>(
+        &self,
+        secret: LoginSecret,
+        provider: &'a Provider,
+        metadata: &'a Metadata,
+    ) -> Login<'a> {
+        let redirect_uri = format!("{}{CALLBACK_PATH}", self.url);
+        Login {
+            rules: provider.tokens.rules(),
+            client: &provider.client,
+            metadata,
+            redirect_uri,
+            secret,
+        }
+    }
+
+    /// Returns the session `key`, if the provider can renew it. That needs a role.
+    async fn renewable(&self, key: Option<&SessionKey>) -> Result<Option<LoggedIn>, Failure> {
+        let Some(key) = key else { return Ok(None) };
+        let session = self.backend.session(key).await?;
+        Ok(session.filter(|own| own.caller.has_role() && own.caller.user_certificate().is_none()))
+    }
+
+    /// Starts or renews the session of a login. The inner error means that the person's
+    /// authentication at the provider is not proven to be recent enough for either.
+    async fn store_session(
+        &self,
+        (login, found): (&Login<'_>, &ProviderLogin),
+        known: Option<SessionKey>,
+        remote: SocketAddr,
+    ) -> Result<Result<SessionKey, LoginError>, Failure> {
+        let (now, previous) = (self.backend.now(), self.renewable(known.as_ref()).await?);
+        let mut checked = login.caller(found, now);
+        if let Ok(caller) = checked {
+            let caller = self.backend.resolve_groups(caller.with_address(remote))?;
+            if !caller.has_access() {
+                self.backend.record_login(&caller).await?;
+            }
+            checked = check_access(caller);
+        }
+        let caller = match checked {
+            Ok(caller) => self.caller_at_port(caller, remote),
+            Err(rejection) => {
+                // A person who has lost all roles must not keep them in the old session, unless
+                // their own change of the login may be the cause. That session is not renewed.
+                let actor = rejection.subject.clone().map(Actor::Oidc);
+                if let (Some(key), Some(previous)) = (&known, &previous)
+                    && actor.as_ref() == Some(previous.caller.actor())
+                    && !previous.has_changed_login
+                {
+                    self.backend.end_session(key).await?;
+                }
+                let failure = Failure::from(self.backend.reject_login(rejection, remote));
+                return Err(Failure { next: NextAction::LogIn("/".to_owned()), ..failure });
+            }
+        };
+        let Err(too_old) = login.check_age(found, LoginKind::New, now) else {
+            return Ok(Ok(self.backend.keep_session(&caller, known).await?));
+        };
+        if let Some(key) = known.filter(|_| previous.is_some())
+            && login.check_age(found, LoginKind::Renewal, now).is_ok()
+            && self.backend.renew_session(&caller, &key).await?
+        {
+            return Ok(Ok(key));
+        }
+        Ok(Err(too_old))
+    }
+}
+
+/// Returns the 503 error page for an unreachable OIDC provider.
+fn provider_unreachable(to: &str) -> Failure {
+    let message = "The identity provider can't be reached: nothing is wrong with your account. Try again in a minute. Existing sessions remain valid for an hour, and the command line still works with an operator's certificate.";
+    let failure = Failure::new(StatusCode::SERVICE_UNAVAILABLE, "OIDC_KEYS_UNAVAILABLE", message);
+    Failure { next: NextAction::LogIn(to.to_owned()), ..failure }
+}
+
+fn failed(error: &LoginError, to: &str) -> Failure {
+    let refused = matches!(error, LoginError::Refused(_) | LoginError::Foreign(_));
+    if !refused {
+        tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
+    }
+    let is_down = match error {
+        LoginError::Fetch(FetchError::Status(status)) => status.is_server_error(),
+        LoginError::Fetch(error) => !matches!(error, FetchError::Url(_) | FetchError::TooLarge(_)),
+        _ => false,
+    };
+    if is_down {
+        return provider_unreachable(to);
+    }
+    let status = if refused { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
+    let next = NextAction::LogIn(to.to_owned());
+    Failure { status, ..Failure::log_in(next, &format!("The login failed: {error}.")) }
+}
+
+/// Shows the password form, or sends the browser to the OIDC provider.
+pub(crate) async fn begin(
+    State(portal): State<Arc<Portal>>,
+    Extension(token): Extension<CsrfToken>,
+    headers: HeaderMap,
+    Query(LoginQuery { to, again }): Query<LoginQuery>,
+) -> HandlerResult {
+    let to = local_path(&to);
+    if portal.directory.is_some() {
+        return Ok(password::form(&portal, (&headers, &token), to, ("", None)));
+    }
+    let (provider, metadata) = portal.provider(to).await?;
+    let renews = !again && portal.renewable(portal.session_key(&headers).as_ref()).await?.is_some();
+    let (reauthentication, now) = (provider.client.reauthentication, portal.backend.now());
+    if !renews && let Some(page) = unfinished::advice(&headers, reauthentication, now, to) {
+        return Ok(page);
+    }
+    let login = portal.login(LoginSecret::generate(), provider, &metadata);
+    let kind = match PendingLogin::read(&headers).map(|unfinished| unfinished.kind) {
+        _ if !renews => LoginKind::New,
+        // The provider has refused the silent request, or has shown an error page for it.
+        Some(LoginKind::SilentRenewal) => LoginKind::Renewal,
+        Some(LoginKind::New | LoginKind::Renewal) | None => LoginKind::SilentRenewal,
+    };
+    let url = login.url(kind).map_err(|error| failed(&error, to))?;
+    let pending = PendingLogin { secret: login.secret, kind, to: to.to_owned() };
+    Ok(with_cookies(Redirect::to(&url), [pending.cookie(), unfinished::start(now)]))
+}
+
+/// Handles the provider's redirect at the end of a login.
+pub(crate) async fn finish(
+    State(portal): State<Arc<Portal>>,
+    Extension(peer): Extension<PeerCertificates>,
+    headers: HeaderMap,
+    RawQuery(query): RawQuery,
+) -> HandlerResult {
+    let (known, query) = (portal.session_key(&headers), query.unwrap_or_default());
+    let mut fields = form_urlencoded::parse(query.as_bytes());
+    if fields.any(|(name, value)| name == "state" && value.starts_with(LoginSecret::TEST_PREFIX)) {
+        let text = "Return to the tab or the terminal in which you have started the test. If it shows no result, paste the address of this page there. Give it to nobody else.";
+        return Ok(StepPage::new("en", "Test of the login", text).show());
+    }
+    let Some(PendingLogin { secret, kind, to }) = PendingLogin::read(&headers) else {
+        // Browsers reload or prefetch pages, in which case the first request has already completed
+        // the login.
+        if known.is_some() {
+            return Ok(Redirect::to("/").into_response());
+        }
+        let message = "This response does not belong to a login that was recently started in this browser; cookies must be allowed.";
+        return Err(Failure::log_in(NextAction::LogIn("/".to_owned()), message));
+    };
+    let to = local_path(&to);
+    let (provider, metadata) = portal.provider(to).await?;
+    let login = portal.login(secret, provider, &metadata);
+    let code = match login.code(&query) {
+        Err(LoginError::Refused(_)) if kind == LoginKind::SilentRenewal => {
+            return Ok(restart(false, to));
+        }
+        code => code.map_err(|error| failed(&error, to))?,
+    };
+    // The provider redeems a code only once, so leave it to a server that can store the session.
+    portal.backend.check_caught_up().await?;
+    let found = login.redeem(provider.tokens.fetcher(), &code, portal.backend.now()).await;
+    let found = found.map_err(|error| failed(&error, to))?;
+    let key = match portal.store_session((&login, &found), known, peer.remote()).await? {
+        Ok(key) => key,
+        // Some providers ignore `max_age`, but honour `prompt=login`.
+        Err(_) if kind != LoginKind::New => return Ok(restart(true, to)),
+        Err(too_old) => return Err(failed(&too_old, to)),
+    };
+    let to = if kind == LoginKind::New { landing_page(&portal, &key, to).await? } else { to };
+    let id_token = match found.id_token.len() <= MAX_ID_TOKEN_COOKIE_BYTES {
+        true => Cookie::IdToken.set(&found.id_token),
+        false => Cookie::IdToken.forget(),
+    };
+    let cookies = [Cookie::Session.set(&key.expose_text()), Cookie::Login.forget(), id_token];
+    Ok(with_cookies(Redirect::to(to), cookies))
+}
+
+/// Shows the end of a login that was opened in a new tab so that a form is kept.
+pub(crate) async fn done(person: PortalUser) -> Response {
+    let text = "Close this tab, and send the form in the other tab again.";
+    StepPage::new(person.language, "You are logged in", text).show()
+}
+
+/// A form with no fields except the CSRF token.
+#[derive(Deserialize)]
+pub(crate) struct EmptyForm {}
+
+/// Ends the session, and then sends the browser to the provider's logout. The age of the session's
+/// roles is ignored, so that logging out never requires a login.
+pub(crate) async fn logout(
+    State(portal): State<Arc<Portal>>,
+    headers: HeaderMap,
+    Submitted(EmptyForm {}): Submitted<EmptyForm>,
+) -> HandlerResult {
+    let (key, mut is_link_session) = (portal.session_key(&headers), false);
+    if let Some(key) = &key {
+        let person = portal.backend.end_session(key).await?;
+        is_link_session = matches!(person, Some(Actor::Operator(_)));
+    }
+    // Without the form cookie, the browser's Back button cannot send an old form again.
+    let cookies = [Cookie::Session, Cookie::IdToken, Cookie::Form].map(Cookie::forget);
+    let logged_out = |text| StepPage::new(words(&headers).0, "You are logged out", text);
+    let Some(provider) = portal.provider.as_ref().filter(|_| key.is_some() && !is_link_session)
+    else {
+        return Ok(with_cookies(logged_out("").with_link("Log in", "/login").show(), cookies));
+    };
+    let (metadata, id_token) =
+        (provider.tokens.provider().await, cookie(&headers, Cookie::IdToken));
+    let url =
+        metadata.and_then(|metadata| provider.client.logout_url(&metadata, id_token.as_deref()));
+    let page = logged_out(
+        "You may still be logged in at your identity provider. If this is not your computer, log out there too.",
+    );
+    let page = match &url {
+        Some(url) => page.with_link("Log out at your identity provider", url).forward(),
+        None => page.with_link("Log in", "/login").show(),
+    };
+    Ok(with_cookies(page, cookies))
+}

@@ -1,0 +1,80 @@
+//! The portal's side of `holdfast user login-link`.
+//!
+//! The link's secret is in the fragment of the URL, so a GET request neither reveals nor uses it.
+//! The page's script copies the secret into a form, which the person submits. The page names the
+//! user, so that nobody is logged in as another person by following that person's link.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::Extension;
+use axum::extract::{Query, State};
+use axum::response::Redirect;
+use holdfast_core::domain::{Actor, FieldError, OperatorName};
+use holdfast_core::tls::PeerCertificates;
+use http::StatusCode;
+use serde::Deserialize;
+use zeroize::Zeroizing;
+
+use super::shared::{landing_page, with_cookies};
+use crate::Portal;
+use crate::access::person::{Cookie, CsrfToken, Submitted};
+use crate::response::{Failure, HandlerResult, NextAction, page};
+
+/// The reason code of a link that cannot be used.
+const LINK_INVALID: &str = "LOGIN_LINK_INVALID";
+
+/// The query of a login link. Anybody can write it, so the form's handler verifies the user.
+#[derive(Deserialize)]
+pub(crate) struct LinkQuery {
+    user: String,
+}
+
+/// The fields of the confirmation form.
+#[derive(Deserialize)]
+pub(crate) struct LinkForm {
+    user: String,
+    /// The fragment of the link or, from a browser without scripts, the whole link.
+    link: String,
+}
+
+#[derive(Template)]
+#[template(path = "login_link.html")]
+struct LinkPage {
+    user: OperatorName,
+    token: String,
+}
+
+fn operator(user: &str) -> Result<OperatorName, FieldError> {
+    let what = "is not valid: open the whole login link";
+    user.parse().map_err(|_| FieldError::new("user", what))
+}
+
+/// Asks the person to confirm the login.
+pub(crate) async fn ask(
+    Extension(CsrfToken(token)): Extension<CsrfToken>,
+    Query(LinkQuery { user }): Query<LinkQuery>,
+) -> HandlerResult {
+    Ok(page(&LinkPage { user: operator(&user)?, token }))
+}
+
+/// Exchanges the link for a session.
+pub(crate) async fn confirm(
+    State(portal): State<Arc<Portal>>,
+    Extension(peer): Extension<PeerCertificates>,
+    Submitted(LinkForm { user, link }): Submitted<LinkForm>,
+) -> HandlerResult {
+    let (link, user) = (Zeroizing::new(link), Actor::Operator(operator(&user)?));
+    let fragment = link.rsplit('#').next().unwrap_or_default().trim();
+    let key = portal.backend.use_login_link(&user, fragment, peer.remote()).await;
+    let Some(key) = key? else {
+        let address = peer.remote().ip().to_canonical();
+        portal.backend.count_refused_login(None, address, false, LINK_INVALID);
+        let message =
+            "This link has expired, has been used or is incomplete. Create a new login link.";
+        let failure = Failure::new(StatusCode::FORBIDDEN, LINK_INVALID, message);
+        return Err(Failure { next: NextAction::LogIn("/".to_owned()), ..failure });
+    };
+    let to = landing_page(&portal, &key, "/").await?;
+    Ok(with_cookies(Redirect::to(to), [Cookie::Session.set(&key.expose_text())]))
+}

@@ -1,0 +1,142 @@
+//! The actions on people. A form takes a name, and turns it into a choice unless it selects one.
+
+use std::collections::BTreeMap;
+
+use holdfast_auth::Operation;
+use holdfast_client::views::role;
+use holdfast_core::domain::{Actor, FieldError, Grantee};
+use holdfast_proto::v1;
+
+use super::names::{Candidate, is_identity};
+use crate::layout::cell::sentence;
+use crate::layout::form::Form;
+use crate::perform::{Call, Outcome};
+use crate::response::Failure;
+
+fn is_ambiguous(found: &[Candidate]) -> bool {
+    found.len() > 1 || found.iter().any(|one| one.is_uncertain)
+}
+
+impl Call<'_> {
+    pub(crate) async fn grant_role(&self) -> Result<bool, Failure> {
+        let (grantee, role) = (self.chosen("grantee").await?.identity, self.role()?);
+        let (request_id, groups) = (self.request_id.clone(), self.form.list("groups"));
+        let request = v1::GrantRoleRequest { request_id, grantee, role, groups };
+        Ok(self.portal.call(self.person, request).await?.changed)
+    }
+
+    pub(crate) async fn revoke_role(&self) -> Result<Outcome, Failure> {
+        let (grantee, role) = (self.chosen("grantee").await?.identity, self.role()?);
+        let request = v1::RevokeRoleRequest { request_id: self.request_id.clone(), grantee, role };
+        let done = self.portal.call(self.person, request).await?;
+        if !done.changed && done.replaced_changes.is_empty() {
+            let what = "is not granted under this name; a role that comes from a group ends when \
+                        the person leaves the group or is denied";
+            return Err(FieldError::new("role", what).into());
+        }
+        Ok(if done.replaced_changes.is_empty() { true.into() } else { Outcome::Replaced })
+    }
+
+    pub(crate) async fn link_credentials(&self) -> Result<bool, Failure> {
+        let own = self.chosen("person").await?;
+        let credentials = match (self.form.get("relation"), self.form.get("other")) {
+            ("alone", "") => vec![own.identity],
+            ("alone", _) => {
+                let what = "must be empty if the holder has no other login or certificate";
+                return Err(FieldError::new("other", what).into());
+            }
+            _ => [own.person, self.chosen("other").await?.person].concat(),
+        };
+        let request =
+            v1::LinkCredentialsRequest { request_id: self.request_id.clone(), credentials };
+        Ok(self.portal.call(self.person, request).await?.changed)
+    }
+
+    pub(crate) async fn deny_certificate(&self) -> Result<bool, Failure> {
+        let (subject, reason) = (self.chosen("subject").await?.identity, self.form.text("reason"));
+        let request =
+            v1::DenyCertificateRequest { request_id: self.request_id.clone(), subject, reason };
+        Ok(self.portal.call(self.person, request).await?.changed)
+    }
+
+    pub(crate) async fn allow_certificate(&self) -> Result<bool, Failure> {
+        let subject = self.chosen("subject").await?.identity;
+        let request = v1::AllowCertificateRequest { request_id: self.request_id.clone(), subject };
+        Ok(self.portal.call(self.person, request).await?.changed)
+    }
+
+    /// Replaces each identity and each ambiguous name in the form of an action with a choice. The
+    /// labels come from the servers, so that a link cannot present one person as another.
+    pub(crate) async fn offer_people(
+        &self,
+        operation: Operation,
+        form: &mut Form,
+    ) -> Result<(), Failure> {
+        let fields: &[_] = match operation {
+            Operation::GrantRole | Operation::RevokeRole => &["grantee"],
+            Operation::DenyCertificate | Operation::AllowCertificate => &["subject"],
+            Operation::LinkCredentials => &["person", "other"],
+            _ => &[],
+        };
+        for field in fields {
+            let found = match self.matches(field).await {
+                // The field keeps its text, and the submission reports what is wrong with it.
+                Err(failure) if failure.invalid_field().is_some() => continue,
+                found => found?,
+            };
+            let mut options = Vec::new();
+            if is_ambiguous(&found) {
+                options.push((String::new(), "Choose one".to_owned()));
+            } else if !is_identity(self.form.get(field)) {
+                continue;
+            } else if let (Operation::RevokeRole, Some(only)) = (operation, found.first()) {
+                let roles = self.own_grants(only).await?.into_iter().map(|one| role(one.role));
+                let roles: BTreeMap<_, _> =
+                    roles.map(|one| (one.to_owned(), sentence(one))).collect();
+                form.restrict("role", roles.into_iter().collect());
+            }
+            options.extend(found.into_iter().map(|one| (one.identity, one.label)));
+            form.restrict(field, options);
+            form.remove("kind");
+        }
+        Ok(())
+    }
+
+    async fn matches(&self, field: &'static str) -> Result<Vec<Candidate>, Failure> {
+        let kind = self.form.get(if field == "other" { "relation" } else { "kind" });
+        let mut value = self.form.text(field);
+        // A person's certificate and login often have the same name.
+        let certificate = value.parse().map(|name| Actor::Operator(name).to_string());
+        if field == "other" && certificate.is_ok_and(|own| own == self.form.get("person")) {
+            value.insert_str(0, Grantee::LOGIN_PREFIX);
+        }
+        self.portal.candidates(self.person, (field, &value), kind).await
+    }
+
+    /// Returns the one match of a field.
+    async fn chosen(&self, field: &'static str) -> Result<Candidate, Failure> {
+        let found = self.matches(field).await?;
+        if is_ambiguous(&found) {
+            let what = "can be shared or chosen freely, so check the ID and choose one";
+            return Err(FieldError::new(field, what).into());
+        }
+        let what = match self.form.get("kind") {
+            "device" => "no device has this computer name or serial number",
+            _ => "is not known. Let the person log in once, even without a role",
+        };
+        let chosen = found.into_iter().next();
+        Ok(chosen.ok_or_else(|| FieldError::new(field, what))?)
+    }
+
+    /// Returns the grants of a group, or those that a person has apart from any group.
+    async fn own_grants(&self, chosen: &Candidate) -> Result<Vec<v1::Grant>, Failure> {
+        let own: Vec<Grantee> = chosen.person.iter().filter_map(|one| one.parse().ok()).collect();
+        let mut grants = self.portal.grants(self.person).await?;
+        grants.retain(|grant| grant.grantee.parse().is_ok_and(|grantee| own.contains(&grantee)));
+        Ok(grants)
+    }
+
+    fn role(&self) -> Result<i32, FieldError> {
+        self.form.named("role", ("ROLE", v1::Role::from_str_name))
+    }
+}

@@ -1,0 +1,167 @@
+//! The translation between the names that administrators read and type, and the API's identities.
+
+use holdfast_client::access::people::PersonName;
+use holdfast_core::domain::{Actor, DenialSubject, FieldError, Grantee, SearchTerm};
+use holdfast_proto::v1;
+use tonic::Code;
+
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::layout::cell::person_name;
+use crate::layout::frame::Frame;
+use crate::response::Failure;
+
+/// A credential, a group, a device or a certificate that a name may refer to.
+#[derive(Debug, Default)]
+pub(super) struct Candidate {
+    /// The identity for the API, which users neither read nor type.
+    pub(super) identity: String,
+    pub(super) label: String,
+    /// All identities of the same person; only `identity` for anything but a linked credential.
+    pub(super) person: Vec<String>,
+    /// Whether the name does not prove that this identity is meant, so that the user must choose.
+    pub(super) is_uncertain: bool,
+}
+
+impl Candidate {
+    fn new(identity: String, label: String) -> Self {
+        Self { person: vec![identity.clone()], identity, label, ..Self::default() }
+    }
+}
+
+impl From<v1::Credential> for Candidate {
+    fn from(one: v1::Credential) -> Self {
+        // People may be able to choose the name of their login, but not its ID. The ID comes first,
+        // so that a long name can neither hide nor imitate it.
+        let label = match (person_name(&one.identity), credential_name(&one)) {
+            (id, name) if id == name => credential_label(&one),
+            (id, name) => format!("Login with the ID {id}, named “{name}”"),
+        };
+        Self { person: one.person, ..Self::new(one.identity, label) }
+    }
+}
+
+/// Returns the name of the provider's group, or `None` if the grantee is a person.
+pub(super) fn provider_group(grantee: &str) -> Option<String> {
+    match grantee.parse() {
+        Ok(Grantee::Group(group)) => Some(group.as_str().to_owned()),
+        _ => None,
+    }
+}
+
+/// Returns the name of a credential, or the provider's ID of a login whose name is unknown.
+pub(super) fn credential_name(one: &v1::Credential) -> &str {
+    if one.name.is_empty() { person_name(&one.identity) } else { &one.name }
+}
+
+/// Returns the kind and the name of a credential.
+pub(super) fn credential_label(one: &v1::Credential) -> String {
+    match one.identity.parse() {
+        Ok(Actor::Operator(name)) => format!("Certificate {name}"),
+        Ok(Actor::Service(name)) => format!("Service account {name}"),
+        _ => format!("Login {}", credential_name(one)),
+    }
+}
+
+/// Returns whether a form's value is an identity from a link or a choice, and no typed name.
+pub(super) fn is_identity(value: &str) -> bool {
+    value.parse::<DenialSubject>().is_ok() || provider_group(value).is_some()
+}
+
+impl Portal {
+    /// Describes the subject of a denial.
+    pub(super) async fn subject_label(
+        &self,
+        person: &PortalUser,
+        frame: &Frame,
+        subject: DenialSubject,
+    ) -> Result<String, Failure> {
+        Ok(match subject {
+            DenialSubject::Identity(Actor::Operator(name)) => format!("Certificate {name}"),
+            DenialSubject::Identity(Actor::Service(name)) => format!("Service account {name}"),
+            DenialSubject::Identity(Actor::Oidc(login)) => format!("Login {}", login.subject()),
+            DenialSubject::Identity(Actor::Node(id)) => format!("Server {id}"),
+            DenialSubject::Identity(Actor::Agent(id)) if !frame.reads_devices => {
+                format!("Device {id}")
+            }
+            DenialSubject::Identity(Actor::Agent(id)) => {
+                let request = v1::GetDeviceRequest { device_id: id.to_string(), stale: true };
+                match self.call(person, request).await {
+                    Ok(found) => device_label(&found.device.unwrap_or_default()),
+                    // The device may never have reported, or be outside the user's groups.
+                    Err(status)
+                        if [Code::NotFound, Code::PermissionDenied].contains(&status.code()) =>
+                    {
+                        format!("Device {id}")
+                    }
+                    Err(status) => return Err(status.into()),
+                }
+            }
+            DenialSubject::Certificate(fingerprint) => {
+                format!("Certificate with the fingerprint {}", hex::encode(fingerprint.as_bytes()))
+            }
+            DenialSubject::AgentCa(number) => format!("All certificates of device CA {number}"),
+        })
+    }
+
+    /// Returns everything of this kind that has the name or identity `value`. Errors name `field`.
+    pub(super) async fn candidates(
+        &self,
+        person: &PortalUser,
+        (field, value): (&'static str, &str),
+        kind: &str,
+    ) -> Result<Vec<Candidate>, Failure> {
+        let invalid = |error: FieldError| FieldError::new(field, error.what);
+        let value = match kind {
+            _ if value.is_empty() => return Err(FieldError::new(field, "must not be empty").into()),
+            "group" => Grantee::Group(value.parse().map_err(invalid)?).to_string(),
+            _ if is_identity(value) => value.to_owned(),
+            "certificate" => Actor::Operator(value.parse().map_err(invalid)?).to_string(),
+            "fingerprint" => Some(format!("sha256:{}", value.replace(' ', "")))
+                .filter(|subject| is_identity(subject))
+                .ok_or_else(|| FieldError::new(field, "must be 64 hexadecimal digits"))?,
+            "device" => return self.devices_named(person, &SearchTerm::new(field, value)?).await,
+            _ => value.to_owned(),
+        };
+        if let Some(group) = provider_group(&value) {
+            return Ok(vec![Candidate::new(value, format!("Group {group}"))]);
+        }
+        let subject = value.parse::<DenialSubject>().ok();
+        let mut found = Vec::new();
+        // A login must not become a match for a fingerprint by choosing it as its name.
+        if matches!(subject, None | Some(DenialSubject::Identity(_))) {
+            let named = self.call(person, PersonName(&value).request()).await?;
+            let candidate =
+                |one| Candidate { is_uncertain: !named.selected, ..Candidate::from(one) };
+            found.extend(named.credentials.into_iter().map(candidate));
+        }
+        if let Some(subject) = subject.filter(|_| found.is_empty()) {
+            let label = self.subject_label(person, &self.frame(person)?, subject).await?;
+            found.push(Candidate::new(value, label));
+        }
+        Ok(found)
+    }
+
+    /// Returns the device that a name selects, or else the matches from which the user chooses.
+    async fn devices_named(
+        &self,
+        person: &PortalUser,
+        name: &SearchTerm,
+    ) -> Result<Vec<Candidate>, Failure> {
+        let resolved = self.resolve_device(person, name).await?;
+        let (is_uncertain, mut found) = (resolved.device_id.is_empty(), Vec::new());
+        for device in &resolved.matches {
+            if is_uncertain || device.device_id == resolved.device_id {
+                let identity = Actor::Agent(device.device_id.parse()?).to_string();
+                let candidate = Candidate::new(identity, device_label(device));
+                found.push(Candidate { is_uncertain, ..candidate });
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Describes a device. Its name is its own claim, so the start of its id is included.
+fn device_label(device: &v1::Device) -> String {
+    format!("Device {} ({})", device.host_name, device.device_id.get(..8).unwrap_or_default())
+}

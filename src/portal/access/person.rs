@@ -1,0 +1,308 @@
+//! Authentication of portal requests: cookies, sessions and CSRF protection.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use axum::body::{Body, Bytes};
+use axum::extract::{Form, FromRequest, FromRequestParts, Request};
+use holdfast_auth::{Caller, SessionKey};
+use holdfast_core::domain::limits;
+use holdfast_core::tls::PeerCertificates;
+use http::header::{AUTHORIZATION, COOKIE};
+use http::request::Parts;
+use http::{HeaderMap, HeaderValue, Method, StatusCode};
+use serde::de::DeserializeOwned;
+use subtle::ConstantTimeEq as _;
+use uuid::Uuid;
+
+use crate::Portal;
+use crate::response::{FOREIGN_FORM, Failure, NextAction};
+
+/// Maximum time since a session's roles were refreshed by a login, in milliseconds, for opening a
+/// page without a new login. It is shorter than the limit for forms, so that a freshly opened form
+/// can still be submitted.
+const MAX_ROLE_AGE_FOR_PAGE_MS: u64 = 5 * 60_000;
+/// Maximum time since a session's roles were refreshed by a login, in milliseconds, for submitting
+/// a form without a new login.
+const MAX_ROLE_AGE_FOR_FORM_MS: u64 = 15 * 60_000;
+/// The age until which the roles are not refreshed after the session's user has changed the login,
+/// in milliseconds. A refresh with wrong settings would end the session that can correct them.
+const MAX_ROLE_AGE_AFTER_CHANGE_MS: u64 = 2 * MAX_ROLE_AGE_FOR_FORM_MS;
+
+/// The portal's cookies. Each can be set only by this host, and only over TLS.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cookie {
+    Session,
+    /// The cookie that holds the secret and return path of an OIDC login in progress.
+    Login,
+    /// The cookie that holds the start time of an OIDC login until the provider returns from it.
+    LoginStart,
+    /// The cookie that holds the CSRF token, which every portal form must also carry.
+    Form,
+    /// The cookie that holds the ID token of the last login, for the logout at the provider.
+    IdToken,
+}
+
+impl Cookie {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Session => "__Host-session",
+            Self::Login => "__Host-login",
+            Self::LoginStart => "__Host-login-start",
+            Self::Form => "__Host-form",
+            Self::IdToken => "__Host-id",
+        }
+    }
+
+    /// Returns the `Set-Cookie` value that stores the cookie until the browser closes.
+    pub(crate) fn set(self, value: &str) -> HeaderValue {
+        self.header(value, "")
+    }
+
+    /// Returns the `Set-Cookie` value that deletes the cookie.
+    pub(crate) fn forget(self) -> HeaderValue {
+        self.header("", "; Max-Age=0")
+    }
+
+    fn header(self, value: &str, rest: &str) -> HeaderValue {
+        // `SameSite=Lax`, so that a user who follows a link in a ticket is still logged in.
+        let text = format!("{}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{rest}", self.name());
+        let mut header = HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static(""));
+        header.set_sensitive(true);
+        header
+    }
+}
+
+/// Returns a cookie's value, or `None` if it is missing, empty or sent more than once.
+pub(crate) fn cookie(headers: &HeaderMap, which: Cookie) -> Option<String> {
+    let all = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
+    let mut values = all.flat_map(|header| header.split(';')).filter_map(|pair| {
+        let (name, value) = pair.trim().split_once('=')?;
+        (name == which.name()).then_some(value)
+    });
+    values.next().filter(|value| !value.is_empty() && values.next().is_none()).map(str::to_owned)
+}
+
+/// Returns whether a request is for the API. Only the address decides between JSON and HTML.
+pub(crate) fn is_api(uri: &http::Uri) -> bool {
+    uri.path().starts_with("/api/")
+}
+
+/// The CSRF token for a browser's forms.
+#[derive(Debug, Clone)]
+pub(crate) struct CsrfToken(pub(crate) String);
+
+/// A user authenticated by an access token, a session or an operator's certificate.
+#[derive(Clone)]
+pub(crate) struct PortalUser {
+    pub(crate) caller: Arc<Caller>,
+    /// The CSRF token for the user's forms.
+    pub(crate) csrf_token: String,
+    /// The URL of the request, from which the layout marks the menu entry.
+    pub(crate) uri: http::Uri,
+    /// The tag of the language that the browser prefers among those of the portal.
+    pub(crate) language: &'static str,
+    /// Whether the user is authenticated by a certificate that is installed in their browser.
+    pub(crate) has_browser_certificate: bool,
+    /// The `X-Request-Id` header, which a proxy keeps unchanged when it retries the request.
+    proxy_request_id: Option<Uuid>,
+}
+
+impl PortalUser {
+    /// Returns the request id of a command: the one in the body, else the proxy's, else a new one.
+    /// A proxy that retries a program's request at another server must not cause two disclosures.
+    pub(crate) fn request_id(&self, in_body: &str) -> String {
+        if !in_body.is_empty() {
+            return in_body.to_owned();
+        }
+        self.proxy_request_id.unwrap_or_else(holdfast_core::runtime::random_uuid).to_string()
+    }
+}
+
+/// Request extension that is filled with the user once they are authenticated, so that an error
+/// page can show their menu.
+#[derive(Clone, Default)]
+pub(crate) struct AuthenticatedUserSlot(pub(crate) Arc<OnceLock<PortalUser>>);
+
+impl FromRequestParts<Arc<Portal>> for PortalUser {
+    type Rejection = Failure;
+
+    async fn from_request_parts(parts: &mut Parts, portal: &Arc<Portal>) -> Result<Self, Failure> {
+        let form = parts.extensions.get::<CsrfToken>().map(|token| token.0.clone());
+        let caller = portal.caller(parts).await?;
+        // Other proxies use this header for tracing, with values that are not UUIDs.
+        let id = parts.headers.get("x-request-id");
+        let proxy_request_id = id.and_then(|id| Uuid::try_parse_ascii(id.as_bytes()).ok());
+        let (uri, language) = (parts.uri.clone(), crate::words::words(&parts.headers).0);
+        let has_browser_certificate = portal.is_connection_certificate(parts, &caller);
+        let person = Self {
+            has_browser_certificate,
+            caller,
+            uri,
+            language,
+            csrf_token: form.unwrap_or_default(),
+            proxy_request_id,
+        };
+        if let Some(AuthenticatedUserSlot(known)) = parts.extensions.get() {
+            known.get_or_init(|| person.clone());
+        }
+        Ok(person)
+    }
+}
+
+impl Portal {
+    /// Returns the session key from the request's cookie. A session is valid only at the port at
+    /// which it began.
+    pub(crate) fn session_key(&self, headers: &HeaderMap) -> Option<SessionKey> {
+        let key: SessionKey = cookie(headers, Cookie::Session)?.parse().ok()?;
+        Some(if self.self_service_only { key.at_self_service_port() } else { key })
+    }
+
+    /// Returns a person whom the provider or the directory has described, as this port knows them.
+    pub(crate) fn caller_at_port(&self, caller: Caller, remote: SocketAddr) -> Caller {
+        let caller = caller.with_address(remote);
+        if self.self_service_only { caller.for_self_service_only() } else { caller }
+    }
+
+    async fn caller(&self, parts: &mut Parts) -> Result<Arc<Caller>, Failure> {
+        let Some(peer) = parts.extensions.get::<PeerCertificates>().cloned() else {
+            return Err(Failure::log_in(NextAction::Home, "the client could not be identified"));
+        };
+        // Only the API takes tokens, and the self-service port does not serve the API.
+        let is_api = is_api(&parts.uri);
+        if is_api
+            && let Some(shown) = self.backend.authenticate_headers(&mut parts.headers, &peer).await
+        {
+            return Ok(shown?);
+        }
+        if let Some(key) = self.session_key(&parts.headers)
+            && let Some(caller) = self.logged_in(&key, parts, &peer).await?
+        {
+            return Ok(caller);
+        }
+        // Certificates carry roles, so the self-service port accepts only its sessions.
+        if !self.self_service_only && !peer.chain().is_empty() {
+            return Ok(self.backend.identify(&peer)?);
+        }
+        // A proxy that has its own login may add a token to the requests of a browser.
+        let is_program = parts.headers.contains_key(AUTHORIZATION)
+            && !parts.headers.contains_key("sec-fetch-site");
+        if is_api || is_program && !self.self_service_only {
+            let message = "A program has to call an address under /api/v1, with its token in the header Authorization: Bearer.";
+            return Err(Failure::new(StatusCode::UNAUTHORIZED, "TOKEN_REQUIRED", message));
+        }
+        Err(Failure::log_in(back_to(parts), "You are not logged in."))
+    }
+
+    /// Returns whether `caller` is the holder of the connection's certificate, and not the user of
+    /// a session or of a token.
+    fn is_connection_certificate(&self, parts: &Parts, caller: &Caller) -> bool {
+        let peer = parts.extensions.get::<PeerCertificates>();
+        peer.filter(|peer| !peer.chain().is_empty()).is_some_and(|peer| {
+            self.backend.identify(peer).is_ok_and(|holder| {
+                holder.actor() == caller.actor() && holder.not_after() == caller.not_after()
+            })
+        })
+    }
+
+    /// Returns the user of the session with this key. If the session's roles are old, they are
+    /// read from Active Directory again, or a new login at the provider is required. While neither
+    /// is reachable, the old roles are used until the session rejects them.
+    async fn logged_in(
+        &self,
+        key: &SessionKey,
+        parts: &Parts,
+        peer: &PeerCertificates,
+    ) -> Result<Option<Arc<Caller>>, Failure> {
+        let Some(found) = self.backend.session(key).await? else {
+            return Ok(None);
+        };
+        // No provider refreshes the session of a login link. Its roles come from the grants.
+        if let Some(certificate) = found.caller.user_certificate() {
+            let caller = found.caller.with_address(peer.remote());
+            return Ok(self.authorities.trusts(&certificate).then(|| Arc::new(caller)));
+        }
+        let age =
+            self.backend.cluster_time().as_millis().saturating_sub(found.renewed_at.as_millis());
+        if found.has_changed_login && age <= MAX_ROLE_AGE_AFTER_CHANGE_MS {
+            return Ok(Some(Arc::new(found.caller.with_address(peer.remote()))));
+        }
+        if let Some(login) = &self.directory {
+            let caller = login.refresh(self, key, (found.caller, age), peer.remote()).await?;
+            return Ok(caller.map(Arc::new));
+        }
+        // A person who has returned from a login that does not complete can still open pages.
+        let is_logging_in = cookie(&parts.headers, Cookie::Login).is_some();
+        let most = if parts.method == Method::GET && !is_logging_in {
+            MAX_ROLE_AGE_FOR_PAGE_MS
+        } else {
+            MAX_ROLE_AGE_FOR_FORM_MS
+        };
+        // A session without a role is never renewed.
+        let provider = self.provider.as_ref().filter(|_| age > most && found.caller.has_role());
+        if let Some(provider) = provider
+            && provider.tokens.provider().await.is_some()
+        {
+            let message =
+                "Your login was too old: nothing was done. Log in, and send the form again.";
+            return Err(Failure::log_in(back_to(parts), message));
+        }
+        Ok(Some(Arc::new(found.caller.with_address(peer.remote()))))
+    }
+}
+
+/// Returns how to resume after a login: a GET request is repeated automatically. A submitted form
+/// is kept by [`crate::cluster::failover::offer_retry`].
+fn back_to(parts: &Parts) -> NextAction {
+    let from = parts.headers.get("sec-fetch-site").map(http::HeaderValue::as_bytes);
+    match parts.uri.path_and_query() {
+        _ if parts.method != Method::GET => NextAction::LogIn("/".to_owned()),
+        // Browsers do not follow a form's redirect to another host (`form-action`), and this may be
+        // the search form.
+        Some(path) if from == Some(b"same-origin") => NextAction::RefreshLogin(path.to_string()),
+        Some(path) => NextAction::RedirectToLogin(path.to_string()),
+        _ => NextAction::LogIn("/".to_owned()),
+    }
+}
+
+/// Extractor for a submitted form, with CSRF protection: the form must carry the portal's token.
+pub(crate) struct Submitted<T>(pub(crate) T);
+
+impl<T: DeserializeOwned> FromRequest<Arc<Portal>> for Submitted<T> {
+    type Rejection = Failure;
+
+    async fn from_request(request: Request, portal: &Arc<Portal>) -> Result<Self, Failure> {
+        refuse_cross_site(request.headers())?;
+        let unreadable =
+            |what: String| Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", what);
+        let own = request.extensions().get::<CsrfToken>().cloned();
+        let (parts, body) = request.into_parts();
+        let bytes = Bytes::from_request(Request::new(body), portal).await;
+        let bytes = bytes.map_err(|error| unreadable(error.body_text()))?;
+        let token = form_urlencoded::parse(&bytes).find(|(name, _)| name == "token");
+        let (Some((_, token)), Some(CsrfToken(own))) = (token, own) else {
+            return Err(csrf_failure());
+        };
+        if !bool::from(token.as_bytes().ct_eq(own.as_bytes())) {
+            return Err(csrf_failure());
+        }
+        let read = Form::from_request(Request::from_parts(parts, Body::from(bytes)), portal).await;
+        read.map(|Form(sent)| Self(sent)).map_err(|error| unreadable(error.body_text()))
+    }
+}
+
+/// Refuses a request that a browser reports as coming from another site (W3C Fetch Metadata).
+pub(crate) fn refuse_cross_site(headers: &HeaderMap) -> Result<(), Failure> {
+    match headers.get("sec-fetch-site") {
+        Some(site) if site != "same-origin" && site != "none" => Err(csrf_failure()),
+        _ => Ok(()),
+    }
+}
+
+fn csrf_failure() -> Failure {
+    let message =
+        "This form is not from an open page of the portal: nothing was done. Open the page again.";
+    Failure::new(StatusCode::FORBIDDEN, FOREIGN_FORM, message)
+}
+
+const _: () = assert!(MAX_ROLE_AGE_FOR_FORM_MS <= limits::MAX_ACCESS_TOKEN_AGE_S * 1000);

@@ -1,0 +1,177 @@
+//! The overview of the settings, and one form for each subject.
+
+mod feedback;
+mod page;
+mod state;
+mod subjects;
+mod values;
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse as _, Redirect};
+use holdfast_auth::Operation;
+use holdfast_client::ErrorReason;
+use holdfast_proto::v1;
+use http::header::HOST;
+use http::{HeaderMap, StatusCode};
+
+use crate::Portal;
+use crate::access::person::{PortalUser, Submitted};
+use crate::actions::{is_about_input, redirect, redirect_pending};
+use crate::layout::frame::Frame;
+use crate::params::Params;
+use crate::response::{self, Failure, HandlerResult};
+use feedback::{ACCOUNT, CALLBACK, Feedback, RECIPIENT};
+use page::SubjectPage;
+use state::SettingsState;
+use subjects::{SUBJECTS, Subject};
+use values::is_write_only;
+pub(crate) use values::{full_label, label, withhold};
+
+/// The route of the forms.
+pub(crate) const SUBJECT_PATH: &str = "/settings/{subject}";
+
+#[derive(Template)]
+#[template(path = "settings.html")]
+struct Overview<'a> {
+    frame: &'a Frame,
+    state: &'a SettingsState,
+    subjects: &'static [Subject],
+}
+
+/// Shows the state of each subject.
+pub(crate) async fn overview(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+) -> HandlerResult {
+    let state = &SettingsState::read(&portal, &person, None).await?;
+    Ok(response::page(&Overview { frame: &state.frame, state, subjects: SUBJECTS }))
+}
+
+fn named(name: &str) -> Result<&'static Subject, Failure> {
+    let unknown =
+        || Failure::new(StatusCode::NOT_FOUND, "NOT_FOUND", "There are no such settings.");
+    SUBJECTS.iter().find(|subject| subject.name == name).ok_or_else(unknown)
+}
+
+/// Shows the form of a subject. It takes no value from the URL, so that a link cannot hide a change
+/// in a folded field.
+pub(crate) async fn show(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(name): Path<String>,
+    headers: HeaderMap,
+) -> HandlerResult {
+    let subject = named(&name)?;
+    let state = &SettingsState::read(&portal, &person, Some(subject)).await?;
+    let mut form = Params::default().with("version", &state.values.0.version);
+    // A login needs the portal's address, and a mistake in it would lock every browser out.
+    if name == "login"
+        && state.values.get("portal.url").is_empty()
+        && let Some(host) = headers.get(HOST).and_then(|host| host.to_str().ok())
+    {
+        form = form.with("portal.url", format!("https://{host}"));
+    }
+    let (frame, feedback) = (&state.frame, Feedback::default());
+    Ok(response::page(&SubjectPage { frame, subject, state, form, feedback }))
+}
+
+/// Saves or tests the values of a form, or stores a backup.
+pub(crate) async fn submit(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(name): Path<String>,
+    Submitted(mut form): Submitted<Params>,
+) -> HandlerResult {
+    portal.require(&person, Operation::SetSettings)?;
+    let subject = named(&name)?;
+    let mut state = SettingsState::read(&portal, &person, Some(subject)).await?;
+    let changes = state.values.changes(subject, &form);
+    let result = match &changes {
+        Ok(changes) => perform(&portal, &person, &form, changes.clone()).await,
+        Err(error) => Err(error.clone().into()),
+    };
+    let (status, feedback) = match result {
+        Ok(Outcome::Done(_)) if form.has("from", "checklist") => {
+            return Ok(redirect("/home", "checklist"));
+        }
+        Ok(Outcome::Done(done)) => return Ok(redirect(&subject.path(), done)),
+        Ok(Outcome::BackupRunning) => return Ok(Redirect::to(&subject.path()).into_response()),
+        Ok(Outcome::Tested(test)) => (StatusCode::OK, Feedback::tested(*test)),
+        Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
+            return Ok(redirect_pending(&subject.path(), failure.replaces_change()));
+        }
+        Err(failure) if failure.has_reason(ErrorReason::SettingsChanged) => {
+            // The page shows what the form would overwrite, so a second submission is deliberate.
+            state = SettingsState::read(&portal, &person, Some(subject)).await?;
+            form = form.with("version", &state.values.0.version);
+            let changes = state.values.changes(subject, &form)?;
+            let own = changes.iter().map(|v1::SettingChange { key, value }| {
+                let is_hidden = is_write_only(key) && !value.is_empty();
+                (key.as_str(), if is_hidden { "(replaced)" } else { value })
+            });
+            (failure.status, Feedback::conflict(state.comparison("Your changes", "Your form", own)))
+        }
+        Err(failure) if is_about_input(&failure) => {
+            if form.has("backup", "now") {
+                state = SettingsState::read(&portal, &person, Some(subject)).await?;
+                form = form.with("version", &state.values.0.version);
+            }
+            (failure.status, Feedback::refused(&failure))
+        }
+        Err(failure) => return Err(failure),
+    };
+    let page = SubjectPage { frame: &state.frame, subject, state: &state, form, feedback };
+    Ok((status, response::page(&page)).into_response())
+}
+
+/// The result of a submission that the API has accepted.
+enum Outcome {
+    /// The name of the confirmation.
+    Done(&'static str),
+    BackupRunning,
+    Tested(Box<v1::TestSettingsResponse>),
+}
+
+async fn perform(
+    portal: &Portal,
+    person: &PortalUser,
+    form: &Params,
+    changes: Vec<v1::SettingChange>,
+) -> Result<Outcome, Failure> {
+    // One form is sent many times, so it has no request id. Its version makes a repetition harmless.
+    let request_id = holdfast_core::runtime::random_uuid().to_string();
+    if form.has("backup", "now") {
+        let result = portal.call(person, v1::StoreBackupRequest { request_id }).await?;
+        if !result.failure.is_empty() {
+            let message = format!("The backup failed: {}", result.failure);
+            return Err(Failure::new(StatusCode::CONFLICT, "CONFLICT", message));
+        }
+        return Ok(if result.stored { Outcome::Done("backup") } else { Outcome::BackupRunning });
+    }
+    if !form.get("test").is_empty() {
+        let request = v1::TestSettingsRequest {
+            request_id,
+            group: form.text("test"),
+            changes,
+            mail_recipient: form.text(RECIPIENT.name),
+            login_secret: form.text("login_secret"),
+            login_callback: form.text(CALLBACK.name),
+            login_account: form.text(ACCOUNT.name),
+        };
+        return Ok(Outcome::Tested(Box::new(portal.call(person, request).await?)));
+    }
+    let based_on = form.text("version");
+    let request = v1::SetSettingsRequest { request_id, changes, dry_run: false, based_on };
+    if request.changes.is_empty() {
+        return Ok(Outcome::Done("unchanged"));
+    }
+    let saved = portal.call(person, request).await?;
+    Ok(Outcome::Done(match saved.changed {
+        _ if !saved.replaced_changes.is_empty() => "replaced",
+        true => "settings",
+        false => "unchanged",
+    }))
+}

@@ -1,0 +1,118 @@
+//! What a form of settings shows after a test, a refusal or a conflict.
+
+use holdfast_proto::v1;
+
+use super::values::{label, with_labels};
+use crate::access::people::role_text;
+use crate::layout::cell::{Cell, Tone, person_name, sentence};
+use crate::layout::form::Field;
+use crate::layout::table::Table;
+use crate::response::Failure;
+
+/// The field for the address that receives a test mail.
+pub(super) const RECIPIENT: Field = Field::text("mail_recipient", "Recipient of a test mail")
+    .hint("Only for the test. Without a recipient, the test sends no mail.");
+/// The field for the person whom a test looks up in Active Directory.
+pub(super) const ACCOUNT: Field = Field::text("login_account", "Your own account")
+    .hint("Only for the test, which shows the groups and the roles of this account.");
+/// The field for the address at which a test login has ended.
+pub(super) const CALLBACK: Field = Field::text("login_callback", "Address after the login");
+
+/// The result of a submission that leaves the user on the form.
+#[derive(Default)]
+pub(super) struct Feedback {
+    pub(super) notice: Option<(Tone, String)>,
+    /// The names of the fields that the notice or the problems are about.
+    invalid: Vec<String>,
+    /// The steps of a test, each with its result.
+    pub(super) steps: Vec<(String, Cell)>,
+    pub(super) conflicts: Option<Table>,
+    /// The URL and the secret of the login for which a test waits.
+    pub(super) waiting: Option<(String, String)>,
+    /// The description of the person of a tested login.
+    pub(super) person: Vec<(&'static str, Cell)>,
+    /// The identity of that person, if they have no role.
+    pub(super) without_role: Option<String>,
+    pub(super) problems: Vec<String>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// Returns a message of the API as a sentence in the words of the forms.
+fn worded(message: &str) -> String {
+    format!("{}.", sentence(&with_labels(message.trim_end_matches('.'))))
+}
+
+impl Feedback {
+    pub(super) fn is_invalid(&self, field: &str) -> bool {
+        self.invalid.iter().any(|own| own == field)
+    }
+
+    pub(super) fn refused(failure: &Failure) -> Self {
+        let (invalid, message) = match failure.invalid_field() {
+            Some(error) => {
+                let own = [RECIPIENT, CALLBACK].into_iter().find(|own| error.field == own.name);
+                let label = label(&error.field).or(own.map(|own| own.label)).unwrap_or("The form");
+                (vec![error.field.to_string()], format!("{label}: {}", error.what))
+            }
+            None => (Vec::new(), failure.text().to_owned()),
+        };
+        Self { notice: Some((Tone::Bad, worded(&message))), invalid, ..Self::default() }
+    }
+
+    pub(super) fn conflict(conflicts: Table) -> Self {
+        let message = "These settings were changed, or a change was proposed, while you were \
+                       editing, so nothing was saved. Saving again makes all of the changes below, \
+                       and replaces a waiting change.";
+        let notice = Some((Tone::Bad, message.to_owned()));
+        Self { notice, conflicts: Some(conflicts), ..Self::default() }
+    }
+
+    pub(super) fn tested(test: v1::TestSettingsResponse) -> Self {
+        let passed = |step| (step, Cell::badge("Passed", Tone::Good));
+        let mut steps: Vec<_> = test.steps.into_iter().map(passed).collect();
+        let start = format!("The test from server {}", test.node_id);
+        let waiting = Some((test.login_url, test.login_secret)).filter(|(url, _)| !url.is_empty());
+        let notice = match steps.last_mut() {
+            Some((step, result)) if !test.problem.is_empty() => {
+                *result = Cell::badge("Failed", Tone::Bad);
+                (Tone::Bad, worded(&format!("{start} failed at “{step}”: {}", test.problem)))
+            }
+            Some((_, result)) if waiting.is_some() => {
+                *result = Cell::badge("Waiting", Tone::Warning);
+                let text = "The test is not finished. Log in at the provider, in a new tab. The \
+                            result then appears here, and your session stays as it is.";
+                (Tone::Warning, text.to_owned())
+            }
+            _ => (Tone::Good, format!("{start} succeeded. A test saves nothing.")),
+        };
+        let warnings = test.warnings.iter().map(|warning| worded(warning)).collect();
+        let login = test.login.map(Self::of_login).unwrap_or_default();
+        Self { notice: Some(notice), steps, waiting, warnings, ..login }
+    }
+
+    fn of_login(login: v1::TestedLogin) -> Self {
+        let list =
+            |all: Vec<String>| if all.is_empty() { Cell::text("None") } else { Cell::lines(all) };
+        let mut person = Vec::new();
+        if !login.identity.is_empty() {
+            let id = format!("ID {}", person_name(&login.identity));
+            person.extend([
+                ("Person", Cell::text(login.display_name).with_note(id)),
+                ("Roles", list(login.roles.iter().map(role_text).collect())),
+                ("Groups", list(login.groups)),
+                ("Self-service accounts", list(login.accounts)),
+            ]);
+        }
+        if !login.claims.is_empty() {
+            person.push(("Claims", list(login.claims)));
+        }
+        Self {
+            person,
+            without_role: Some(login.identity)
+                .filter(|id| !id.is_empty() && login.roles.is_empty()),
+            problems: login.problems.iter().map(|problem| worded(&problem.text)).collect(),
+            invalid: login.problems.into_iter().map(|problem| problem.setting).collect(),
+            ..Self::default()
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The page of one subject.
+
+use askama::Template;
+use holdfast_auth::Operation;
+use holdfast_core::domain::{SettingDefinition, SettingKind};
+use holdfast_proto::v1;
+
+use super::feedback::{ACCOUNT, Feedback, RECIPIENT};
+use super::state::SettingsState;
+use super::subjects::{Section, Subject};
+use super::values::{WITHHELD, is_file, is_write_only, kind};
+use crate::catalogue::Action;
+use crate::layout::cell::{Link, person_name};
+use crate::layout::form::{Control, Field, Input};
+use crate::layout::frame::Frame;
+use crate::params::Params;
+
+/// The control of one setting.
+#[derive(Template)]
+#[template(path = "setting.html")]
+struct SettingInput {
+    field: Field,
+    input: Input,
+    is_file: bool,
+    /// The description of the secret or the file in force; empty if there is none.
+    stored: String,
+    is_removed: bool,
+    /// Whether a secret or a file was submitted, and has to be entered again.
+    is_withheld: bool,
+}
+
+/// The state of a subject, and its form.
+#[derive(Template)]
+#[template(path = "settings_subject.html")]
+pub(super) struct SubjectPage<'a> {
+    pub(super) frame: &'a Frame,
+    pub(super) subject: &'static Subject,
+    pub(super) state: &'a SettingsState,
+    /// The values that replace those in force in the fields.
+    pub(super) form: Params,
+    pub(super) feedback: Feedback,
+}
+
+impl SubjectPage<'_> {
+    fn may_edit(&self) -> bool {
+        self.frame.may(Operation::SetSettings)
+    }
+
+    fn proposer(change: &v1::PendingChange) -> &str {
+        match change.proposer_name.as_str() {
+            "" => person_name(&change.proposed_by),
+            name => name,
+        }
+    }
+
+    fn decisions(&self, change: &v1::PendingChange) -> Vec<Link> {
+        let number = change.change_id.to_string();
+        let link = |action| self.frame.action(action, [("number", &number)]);
+        let may_approve = self.frame.decidable.changes.contains(&change.change_id);
+        let approve = link(Action::CHANGE_APPROVE).filter(|_| may_approve);
+        approve.into_iter().chain(link(Action::CHANGE_CANCEL)).collect()
+    }
+
+    fn input(&self, field: &Field) -> SettingInput {
+        let (key, values) = (field.name, &self.state.values);
+        let with = |control| Field::new(control, key, field.label).hint(field.hint);
+        let field = match kind(key) {
+            Some(SettingKind::Secret) if !is_file(key) => with(Control::Secret),
+            Some(SettingKind::File | SettingKind::Table) => with(Control::Lines),
+            Some(SettingKind::Days(..)) => with(Control::Number),
+            _ => *field,
+        };
+        let (value, stored) = match self.form.all(key).into_iter().next() {
+            _ if is_write_only(key) => (String::new(), values.text(key)),
+            Some(_) if field.names_groups() => (self.form.list(key).join(","), String::new()),
+            None if field.names_groups() => {
+                (Vec::from_iter(values.items(key)).join(","), String::new())
+            }
+            typed => (typed.unwrap_or_else(|| values.text(key)), String::new()),
+        };
+        let mut input = Input::new(field, value);
+        if field.names_groups() {
+            // A selected group is always offered, so that saving the form cannot drop it.
+            let mut names = values.items(key);
+            names.extend(self.state.groups.iter().cloned());
+            input.options = names.into_iter().map(|name| (name.clone(), name)).collect();
+        }
+        input.invalid = self.feedback.is_invalid(key);
+        let was_entered = !self.form.get(key).is_empty() || self.form.has(WITHHELD, key);
+        SettingInput {
+            field,
+            input,
+            is_file: is_file(key),
+            stored,
+            is_removed: self.form.has("remove", key),
+            is_withheld: is_write_only(key) && was_entered,
+        }
+    }
+
+    fn recipient(&self) -> Option<SettingInput> {
+        self.subject.has("mail.server").then(|| self.input(&RECIPIENT))
+    }
+
+    fn account(&self, section: &Section) -> Option<SettingInput> {
+        section.fields().any(|field| field.name == "directory.user").then(|| self.input(&ACCOUNT))
+    }
+
+    /// Returns the link that grants a role to the person of a tested login, who has none.
+    fn grant(&self) -> Option<Link> {
+        let grantee = self.feedback.without_role.as_deref()?;
+        self.frame.action(Action::GRANT, [("grantee", grantee), ("role", "administrator")])
+    }
+
+    /// Returns whether one of the fields is invalid or differs from its default.
+    fn is_used(&self, fields: &[Field]) -> bool {
+        fields.iter().filter_map(|field| SettingDefinition::of(field.name)).any(|one| {
+            let values = [self.state.values.get(one.name), self.form.get(one.name)];
+            self.feedback.is_invalid(one.name)
+                || values.iter().any(|value| !["", one.default].contains(value))
+        })
+    }
+
+    /// Returns whether a section is unfolded. Of several alternatives, only those in use are.
+    fn is_open(&self, section: &Section) -> bool {
+        let alternatives = self.subject.sections.iter().filter(|one| one.switch.is_some()).count();
+        section.switch.is_none()
+            || alternatives == 1
+            || self.is_used(section.common)
+            || self.is_used(section.rare)
+    }
+
+    /// Returns the group and the label of each test.
+    fn tests(&self) -> Vec<(&'static str, &'static str)> {
+        let test = |section: &Section| {
+            let switch = section.switch.as_ref()?;
+            Some((SettingDefinition::of(switch.key)?.group.as_str(), switch.test?))
+        };
+        let mut tests: Vec<_> = self.subject.sections.iter().filter_map(test).collect();
+        tests.dedup();
+        tests
+    }
+}

@@ -1,0 +1,210 @@
+//! The current state of the subjects: their values, faults, pending changes and backups.
+
+use holdfast_auth::Operation;
+use holdfast_core::domain::SettingDefinition;
+use holdfast_proto::v1;
+
+use super::subjects::{Subject, Switch};
+use super::values::{Values, is_write_only, label, readable, with_labels};
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::layout::cell::{Cell, Tone, grouped, sentence};
+use crate::layout::form::Field;
+use crate::layout::frame::Frame;
+use crate::layout::table::{Row, Table};
+use crate::response::Failure;
+
+/// What the API reports about the settings.
+pub(super) struct SettingsState {
+    pub(super) frame: Frame,
+    pub(super) values: Values,
+    status: v1::GetStatusResponse,
+    pending: Vec<v1::PendingChange>,
+    backups: v1::ListBackupsResponse,
+    /// The device groups; empty unless the page has a form that offers them.
+    pub(super) groups: Vec<String>,
+}
+
+impl SettingsState {
+    pub(super) async fn read(
+        portal: &Portal,
+        person: &PortalUser,
+        subject: Option<&Subject>,
+    ) -> Result<Self, Failure> {
+        let frame = portal.frame(person)?;
+        // The version is read first, so it covers no pending change that the page does not show.
+        let values = Values(portal.call(person, v1::ListSettingsRequest {}).await?);
+        let pending = portal.pending_changes(person).await?;
+        let backups = portal.call(person, v1::ListBackupsRequest {}).await?;
+        let status = portal.call(person, v1::GetStatusRequest { all_members: true }).await?;
+        let offers_groups = frame.may(Operation::SetSettings)
+            && subject.is_some_and(|own| own.fields().any(Field::names_groups));
+        let groups = if offers_groups { portal.group_names(person).await? } else { Vec::new() };
+        Ok(Self { frame, values, status, pending, backups, groups })
+    }
+
+    pub(super) fn is_on(&self, switch: &Switch) -> bool {
+        !self.values.text(switch.key).is_empty()
+    }
+
+    fn is_applied(&self) -> bool {
+        let mut reachable = self.status.members.iter().filter(|member| member.reachable);
+        reachable.all(|member| member.settings_revision >= self.values.0.revision)
+    }
+
+    /// Returns whether the state is about to change without an action of the user.
+    pub(super) fn is_changing(&self) -> bool {
+        !self.is_applied() || self.backups.running
+    }
+
+    /// Describes the settings that a server cannot apply, whatever their subject.
+    pub(super) fn unapplied(&self) -> Vec<String> {
+        let failing = self.status.members.iter().filter(|one| !one.settings_error.is_empty());
+        let line = |one: &v1::MemberStatus| {
+            format!("Server {} cannot apply {}.", node_id(one), with_labels(&one.settings_error))
+        };
+        failing.map(line).collect()
+    }
+
+    fn faults(&self, switch: &Switch) -> Vec<(String, Cell)> {
+        let mut faults = Vec::new();
+        for member in &self.status.members {
+            for fault in &member.faults {
+                if switch.faults.iter().any(|own| own.as_str() == fault.kind) {
+                    let what = Cell::prose(sentence(&with_labels(&fault.detail)));
+                    faults.push((format!("Fault on server {}", node_id(member)), what));
+                }
+            }
+        }
+        faults
+    }
+
+    /// Returns the status of the backups if an attempt has failed since the newest backup.
+    fn failed_backup(&self) -> Option<&v1::BackupStatus> {
+        self.status.backups.as_ref().filter(|status| status.failure_ms > status.newest_ms)
+    }
+
+    /// Returns the state of a section. Only a stored backup is evidence for a green one.
+    fn badge(&self, switch: &Switch) -> Cell {
+        let is_backup = switch.key == "backup.to";
+        let is_overdue = self.status.backups.as_ref().is_some_and(|status| status.overdue);
+        let (text, tone) = match () {
+            () if !self.is_on(switch) && is_backup => ("Off", Tone::Warning),
+            () if !self.is_on(switch) => return Cell::text("Off"),
+            () if !self.faults(switch).is_empty() => ("Failing", Tone::Bad),
+            () if !self.is_applied() => ("Being applied", Tone::Neutral),
+            () if !is_backup => ("On", Tone::Neutral),
+            () if is_overdue => ("Overdue", Tone::Bad),
+            () if self.backups.running => ("Writing a backup", Tone::Neutral),
+            () if self.failed_backup().is_some() => ("Failing", Tone::Bad),
+            () if self.backups.backups.is_empty() => ("No backup yet", Tone::Warning),
+            () => ("Up to date", Tone::Good),
+        };
+        Cell::badge(text, tone)
+    }
+
+    fn fact(&self, key: &str) -> (String, Cell) {
+        let text = readable(key, &self.values.text(key).replace('\n', ", "));
+        (label(key).unwrap_or_default().to_owned(), Cell::prose(text))
+    }
+
+    /// Returns the state of each section that can be on or off. For the overview, also returns the
+    /// main values.
+    pub(super) fn facts(&self, subject: &Subject, is_overview: bool) -> Vec<(String, Cell)> {
+        let mut facts = Vec::new();
+        for section in subject.sections {
+            let Some(switch) = &section.switch else { continue };
+            facts.push((section.title.to_owned(), self.badge(switch)));
+            facts.extend((is_overview && self.is_on(switch)).then(|| self.fact(switch.key)));
+            facts.extend(self.faults(switch));
+        }
+        if is_overview && facts.is_empty() {
+            let common = subject.sections.iter().flat_map(|section| section.common);
+            let texts = common.filter(|field| !is_write_only(field.name));
+            facts.extend(texts.map(|field| self.fact(field.name)));
+        }
+        if self.has_backups(subject) {
+            let newest = self.backups.backups.first().map(|one| self.frame.ago(one.taken_at_ms));
+            facts.extend(newest.map(|time| ("Last backup".to_owned(), time)));
+            if let Some(failed) = self.failed_backup() {
+                facts.push(("Last failure".to_owned(), self.frame.ago(failed.failure_ms)));
+                facts.push((
+                    "Cause".to_owned(),
+                    Cell::prose(sentence(&with_labels(&failed.failure))),
+                ));
+            }
+        }
+        facts
+    }
+
+    /// Returns all values of a subject, for a user who gets no form.
+    pub(super) fn all_values(&self, subject: &Subject) -> Vec<(String, Cell)> {
+        let sections = subject.sections.iter();
+        let on = sections.filter(|one| one.switch.as_ref().is_none_or(|own| self.is_on(own)));
+        on.flat_map(|section| section.fields()).map(|field| self.fact(field.name)).collect()
+    }
+
+    pub(super) fn pending(&self, subject: &Subject) -> Vec<&v1::PendingChange> {
+        let all = self.pending.iter();
+        all.filter(|one| proposed(one).any(|(key, _)| subject.has(key))).collect()
+    }
+
+    /// Returns the table of the values that a pending change replaces.
+    pub(super) fn proposal(&self, change: &v1::PendingChange) -> Table {
+        self.comparison(&format!("Change {}", change.change_id), "Proposed", proposed(change))
+    }
+
+    /// Returns a table that compares the values in force with others.
+    pub(super) fn comparison<'a>(
+        &self,
+        title: &str,
+        column: &str,
+        others: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Table {
+        let rows = others.map(|(key, other)| {
+            let (label, entry) = (
+                label(key).unwrap_or(key),
+                SettingDefinition::of(key).and_then(|one| one.entry(key)),
+            );
+            let name = entry.map_or_else(|| label.to_owned(), |entry| format!("{label}: {entry}"));
+            Row::new(
+                [name, readable(key, self.values.get(key)), readable(key, other)].map(Cell::prose),
+            )
+        });
+        let mut table = Table::new(title, ["Setting", "In force", column], rows);
+        table.class = "stacked";
+        table
+    }
+
+    /// Returns whether this is the subject of the backups, and they have a location.
+    pub(super) fn has_backups(&self, subject: &Subject) -> bool {
+        subject.has("backup.to") && !self.values.get("backup.to").is_empty()
+    }
+
+    pub(super) fn backup_table(&self) -> Table {
+        let rows = self.backups.backups.iter().map(|one| {
+            let size = match one.size_bytes {
+                bytes @ ..10_000_000 => format!("{}\u{a0}kB", grouped(bytes.div_ceil(1000))),
+                bytes => format!("{}\u{a0}MB", grouped(bytes / 1_000_000)),
+            };
+            Row::new([
+                Cell::at(one.taken_at_ms),
+                Cell::text(size),
+                Cell::number(one.node_id),
+                Cell::prose(&one.name),
+            ])
+        });
+        let mut table = Table::new("List of backups", ["Taken", "Size", "Server", "File"], rows);
+        table.class = "stacked backups";
+        table.or_else("No backup is stored at this location yet.")
+    }
+}
+
+fn node_id(member: &v1::MemberStatus) -> u64 {
+    member.node.as_ref().map_or(0, |node| node.node_id)
+}
+
+/// Returns each setting that a pending change replaces, with its new value.
+fn proposed(change: &v1::PendingChange) -> impl Iterator<Item = (&str, &str)> {
+    change.settings.iter().filter_map(|set| Some((set.key.as_str(), set.proposed.as_deref()?)))
+}

@@ -1,0 +1,261 @@
+//! Conversions between the values of the API and those of the forms.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use holdfast_core::domain::{FieldError, SettingDefinition, SettingEdit, SettingKind};
+use holdfast_proto::v1;
+
+use super::subjects::{SUBJECTS, Subject, field};
+use crate::layout::form::{Control, Field};
+use crate::params::Params;
+
+/// The parameter that names a secret or a file that was entered, and that the page does not repeat.
+pub(super) const WITHHELD: &str = "withheld";
+/// The value of a period that is disabled. Its field is empty.
+const OFF: &str = "off";
+
+pub(super) fn kind(key: &str) -> Option<SettingKind> {
+    SettingDefinition::of(key).map(|definition| definition.kind)
+}
+
+/// Returns whether no page may contain the value. A file may be a private key by mistake.
+pub(super) fn is_write_only(key: &str) -> bool {
+    matches!(kind(key), Some(SettingKind::Secret | SettingKind::File))
+}
+
+/// Returns whether the value comes from a file. A secret does if its field has several lines.
+pub(super) fn is_file(key: &str) -> bool {
+    kind(key) == Some(SettingKind::File)
+        || field(key).is_some_and(|own| own.control == Control::Lines)
+}
+
+/// Replaces a submitted secret or file with a marker. A form that is sent again then asks for the
+/// value, instead of keeping the stored one unnoticed.
+pub(crate) fn withhold((name, value): (String, String)) -> (String, String) {
+    if is_write_only(&name) && !value.is_empty() { (WITHHELD.into(), name) } else { (name, value) }
+}
+
+/// Returns the label of a setting or a table entry.
+pub(crate) fn label(key: &str) -> Option<&'static str> {
+    field(key).map(|field| field.label)
+}
+
+/// Returns the label of a setting or a table entry with its subject, for pages outside the forms.
+pub(crate) fn full_label(key: &str) -> Option<String> {
+    let subject = SUBJECTS.iter().rfind(|subject| subject.has(key))?;
+    let entry = SettingDefinition::of(key)?.entry(key).map(|entry| format!(" › {entry}"));
+    Some(format!("{} › {}{}", subject.title, label(key)?, entry.unwrap_or_default()))
+}
+
+/// Replaces the names of settings in a message, and of their choices, with their labels.
+pub(crate) fn with_labels(message: &str) -> String {
+    let mut message = message.to_owned();
+    for field in SUBJECTS.iter().flat_map(Subject::fields) {
+        for (value, option) in field.options {
+            let key = field.name;
+            message = message
+                .replace(&format!("set {key} = {value:?}"), &format!("set {key} to “{option}”"))
+                .replace(&format!("{key} = {value:?}"), &format!("“{option}” under {key}"));
+        }
+    }
+    let word = |word: &str| {
+        let key = word.trim_matches(|c: char| !c.is_alphanumeric());
+        label(key).map_or_else(|| word.to_owned(), |label| word.replace(key, &format!("“{label}”")))
+    };
+    message
+        .split(' ')
+        .map(word)
+        .collect::<Vec<_>>()
+        .join(" ")
+        .replace("`off`", "empty")
+        .replace('`', "")
+}
+
+/// Returns a value of the API as people read it.
+pub(super) fn readable(key: &str, value: &str) -> String {
+    let option = field(key).and_then(|field| field.options.iter().find(|(own, _)| *own == value));
+    match (kind(key), value) {
+        (Some(SettingKind::Days(..)), "" | OFF) => "Never",
+        (_, "") => "Not set",
+        _ => option.map_or(value, |(_, label)| label),
+    }
+    .to_owned()
+}
+
+/// The settings in force. Of a secret or a file, there is only a description.
+pub(super) struct Values(pub(super) v1::ListSettingsResponse);
+
+impl Values {
+    /// Returns the value of a setting or a table entry, as the API shows it.
+    pub(super) fn get(&self, key: &str) -> &str {
+        self.0.settings.iter().find(|one| one.key == key).map_or("", |one| &one.value)
+    }
+
+    /// Returns the items of a list.
+    pub(super) fn items(&self, key: &str) -> BTreeSet<String> {
+        let items = self.get(key).split(',').map(str::trim);
+        items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    }
+
+    fn table(&self, definition: &SettingDefinition) -> BTreeMap<&str, &str> {
+        let all = self.0.settings.iter();
+        all.filter_map(|one| Some((definition.entry(&one.key)?, one.value.as_str()))).collect()
+    }
+
+    /// Returns the value of a setting as its field shows it.
+    pub(super) fn text(&self, key: &str) -> String {
+        match SettingDefinition::of(key).map(|one| (one, one.kind)) {
+            Some((table, SettingKind::Table)) => {
+                let lines =
+                    self.table(table).into_iter().map(|(name, to)| format!("{name} = {to}"));
+                lines.collect::<Vec<_>>().join("\n")
+            }
+            Some((_, SettingKind::Days(..))) if self.get(key) == OFF => String::new(),
+            _ => self.get(key).to_owned(),
+        }
+    }
+
+    /// Returns the differences between a submitted form and these values. An unchanged setting is
+    /// left out, because naming it would cancel its pending change.
+    pub(super) fn changes(
+        &self,
+        subject: &Subject,
+        form: &Params,
+    ) -> Result<Vec<v1::SettingChange>, FieldError> {
+        let mut removed = form.all("remove");
+        // A user who removes the old value and enters a new one means to replace it.
+        removed.retain(|key| form.get(key).is_empty() && !form.has(WITHHELD, key));
+        for section in subject.sections {
+            if section.switch.as_ref().is_some_and(|switch| form.has("off", switch.key)) {
+                let keys =
+                    section.fields().map(|field| field.name).filter(|key| !outlasts_section(key));
+                // The claims are those of the login that ends.
+                let claims = (subject.name == "login").then_some("self_service.claims");
+                removed.extend(keys.chain(claims).map(str::to_owned));
+            }
+        }
+        let mut changes = Vec::new();
+        for definition in subject.fields().filter_map(|field| SettingDefinition::of(field.name)) {
+            if !removed.iter().any(|key| key == definition.name) {
+                changes.extend(self.changes_of(definition, form)?);
+            }
+        }
+        changes.extend(removed.iter().map(|key| change(key, "")));
+        Ok(changes)
+    }
+
+    fn changes_of(
+        &self,
+        definition: &SettingDefinition,
+        form: &Params,
+    ) -> Result<Vec<v1::SettingChange>, FieldError> {
+        let (key, text) = (definition.name, form.get(definition.name));
+        if text.is_empty() && form.has(WITHHELD, key) {
+            let what = "must be entered again, because no page repeats a secret or a file";
+            return Err(FieldError::new(key, what));
+        }
+        let Some(exact) = form.all(key).into_iter().next() else { return Ok(Vec::new()) };
+        let value = match definition.kind {
+            SettingKind::Secret | SettingKind::File if text.is_empty() => return Ok(Vec::new()),
+            SettingKind::Secret if is_file(key) => String::from_utf8(file_content(key, text)?)
+                .map_err(|_| FieldError::new(key, "must be a PEM file"))?,
+            SettingKind::Secret => exact,
+            // The API cannot name the field of a file that exceeds the size of a message.
+            SettingKind::File => SettingEdit::new(key, &STANDARD.encode(file_content(key, text)?))?
+                .value()
+                .to_owned(),
+            _ if field(key).is_some_and(Field::names_groups) => {
+                let ticked: BTreeSet<_> = form.list(key).into_iter().collect();
+                if ticked == self.items(key) {
+                    return Ok(Vec::new());
+                }
+                Vec::from_iter(ticked).join(",")
+            }
+            _ if text.replace('\r', "") == self.text(key).trim() => return Ok(Vec::new()),
+            SettingKind::Table => {
+                let (old, new) = (self.table(definition), parse_table(key, text)?);
+                let gone =
+                    old.keys().filter(|name| !new.contains_key(*name)).map(|name| (name, &""));
+                let set = new.iter().filter(|(name, value)| old.get(*name) != Some(value));
+                let all = gone.chain(set).map(|(name, to)| change(&format!("{key}.{name}"), to));
+                return Ok(all.collect());
+            }
+            SettingKind::Days(..) if text.is_empty() => OFF.to_owned(),
+            _ => text.to_owned(),
+        };
+        Ok(vec![v1::SettingChange { key: key.to_owned(), value }])
+    }
+}
+
+/// Returns pasted text, or the exact bytes of a chosen file, which the script sends as a data URL.
+fn file_content(key: &'static str, text: &str) -> Result<Vec<u8>, FieldError> {
+    let Some(url) = text.strip_prefix("data:") else {
+        return Ok((text.replace('\r', "") + "\n").into_bytes());
+    };
+    let content = url.split_once(',').and_then(|(_, content)| STANDARD.decode(content).ok());
+    let content = content.filter(|content| !content.is_empty());
+    content.ok_or(FieldError::new(key, "is an empty file: choose another"))
+}
+
+fn change(key: &str, value: &str) -> v1::SettingChange {
+    v1::SettingChange { key: key.to_owned(), value: value.to_owned() }
+}
+
+/// Returns whether a setting is a restriction that stays when its section is turned off.
+fn outlasts_section(key: &str) -> bool {
+    let section = SettingDefinition::of(key).map_or("", SettingDefinition::section);
+    SettingEdit::unset_section(section).iter().all(|edit| edit.key() != key)
+}
+
+fn parse_table<'a>(
+    key: &'static str,
+    text: &'a str,
+) -> Result<BTreeMap<&'a str, &'a str>, FieldError> {
+    let mut table = BTreeMap::new();
+    for (number, line) in (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty()) {
+        let entry = line.split_once('=').map(|(name, value)| (name.trim(), value.trim()));
+        let entry = entry.filter(|(name, value)| !name.is_empty() && !value.is_empty());
+        let invalid = |what| FieldError::new(key, format!("line {number} {what}"));
+        let (name, value) = entry.ok_or_else(|| invalid("must have the form DOMAIN = VALUE"))?;
+        if table.insert(name, value).is_some() {
+            return Err(invalid("repeats a domain: remove one of the lines"));
+        }
+    }
+    Ok(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_core::domain::SETTINGS;
+
+    use super::*;
+
+    #[test]
+    fn every_setting_and_every_choice_can_be_submitted() {
+        for one in SETTINGS {
+            let subject = SUBJECTS.iter().find(|subject| subject.has(one.name)).expect(one.name);
+            let form = Params::from([(one.name, "a = b")]);
+            let changes = Values(Default::default()).changes(subject, &form).unwrap();
+            let changed: Vec<_> =
+                changes.iter().map(|own| SettingDefinition::of(&own.key)).collect();
+            assert_eq!(changed, [Some(one)]);
+            if let SettingKind::Choice(words) = one.kind {
+                assert!(field(one.name).unwrap().options.iter().map(|(word, _)| word).eq(words));
+            }
+        }
+        assert!(SUBJECTS.iter().flat_map(Subject::fields).all(|one| kind(one.name).is_some()));
+    }
+
+    #[test]
+    fn table_with_an_incomplete_or_repeated_line_is_rejected() {
+        assert_eq!(
+            parse_table("t", "A=b=c\r\n\r\n B = d").unwrap(),
+            [("A", "b=c"), ("B", "d")].into()
+        );
+        for text in ["A=b\nB", "A=b\nB=", "A=b\n=c", "A=b\nA=c"] {
+            assert!(parse_table("t", text).unwrap_err().what.starts_with("line 2 "));
+        }
+    }
+}

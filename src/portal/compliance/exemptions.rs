@@ -1,0 +1,255 @@
+//! The list of exemptions, and what an administrator sees when deciding one.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use holdfast_client::views::user_text;
+use holdfast_client::wire;
+use holdfast_core::domain::{Actor, User};
+use holdfast_core::named_enum;
+use holdfast_core::report::Report;
+use holdfast_proto::v1;
+
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::api::LISTING_PAGE_SIZE;
+use crate::catalogue::Action;
+use crate::layout::Page;
+use crate::layout::cell::{Cell, Link, Status, Tone};
+use crate::layout::form::{Field, Input};
+use crate::layout::frame::Frame;
+use crate::layout::table::{PAGE_ROWS, Row, Table};
+use crate::params::Params;
+use crate::response::{Failure, HandlerResult};
+
+named_enum! {
+    /// The status of an exemption, or of the request for one.
+    enum ExemptionStatus {
+        Waiting = "Waiting",
+        Approved = "Approved",
+        Expired = "Expired",
+        Denied = "Denied",
+    }
+}
+
+impl Status for ExemptionStatus {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Waiting => Tone::Warning,
+            Self::Approved => Tone::Good,
+            Self::Expired | Self::Denied => Tone::Neutral,
+        }
+    }
+}
+
+fn status(exemption: &v1::Exemption, frame: &Frame) -> ExemptionStatus {
+    match exemption.state() {
+        v1::ExemptionState::Refused => ExemptionStatus::Denied,
+        _ if exemption.until_ms <= frame.now_ms => ExemptionStatus::Expired,
+        v1::ExemptionState::Approved => ExemptionStatus::Approved,
+        _ => ExemptionStatus::Waiting,
+    }
+}
+
+fn is_decided(exemption: &v1::Exemption) -> bool {
+    exemption.state() != v1::ExemptionState::Requested
+}
+
+fn drive(mount_point: &str, volume_id: &str) -> String {
+    if mount_point.is_empty() { format!("{volume_id:.8}") } else { mount_point.to_owned() }
+}
+
+/// Returns the user, the drive or the device that is exempted.
+pub(crate) fn subject(exemption: &v1::Exemption) -> Cell {
+    let device = Cell::device(&exemption.host_name, &exemption.device_id);
+    let mut cell = if exemption.device_only { device } else { Cell::text("all devices") };
+    if let Some(user) = &exemption.user {
+        cell.text = format!("{} on {}", user_text(user), cell.text);
+    } else if !exemption.volume_id.is_empty() {
+        cell.text = format!(
+            "Drive {} of {}",
+            drive(&exemption.mount_point, &exemption.volume_id),
+            cell.text
+        );
+    }
+    cell
+}
+
+/// Returns the requester and the requester's reason, which are empty if there was no request.
+pub(crate) fn request(exemption: &v1::Exemption, frame: &Frame) -> [Cell; 2] {
+    let Some(request) = &exemption.request else { return Default::default() };
+    let who = match request.by.parse() {
+        Ok(Actor::Agent(_)) => Cell::text(frame.t("The device itself")),
+        _ => Cell::person(&frame.name(&request.by), &request.by),
+    };
+    [who, Cell::prose(&request.reason)]
+}
+
+/// Returns the links to the forms that decide an exemption and then return to `back`.
+pub(crate) fn decisions(exemption: &v1::Exemption, frame: &Frame, back: &str) -> Vec<Link> {
+    let user = exemption.user.as_ref().map(user_text).unwrap_or_default();
+    // The decision about a user applies on all devices.
+    let device = if user.is_empty() { exemption.device_id.as_str() } else { "" };
+    let values = [
+        ("user", user.as_str()),
+        ("device_id", device),
+        ("volume_id", &exemption.volume_id),
+        ("back", back),
+    ];
+    let labels: &[&str] = match status(exemption, frame) {
+        ExemptionStatus::Waiting => &["Approve", "Deny"],
+        ExemptionStatus::Approved => &["Renew", "End"],
+        ExemptionStatus::Expired | ExemptionStatus::Denied => &["Exempt"],
+    };
+    let actions = labels.iter().zip([Action::EXEMPTION_APPROVE, Action::EXEMPTION_DENY]);
+    actions
+        .filter_map(|(label, action)| Some(Link::new(*label, frame.action(action, values)?.href)))
+        .collect()
+}
+
+fn row(exemption: &v1::Exemption, frame: &Frame) -> Row {
+    let (status, [requester, reason]) = (status(exemption, frame), request(exemption, frame));
+    let [decider, decision] = match is_decided(exemption) {
+        true => [Cell::text(frame.name(&exemption.by)), Cell::prose(&exemption.reason)],
+        false => Default::default(),
+    };
+    let ends = frame.ago(if status == ExemptionStatus::Denied { 0 } else { exemption.until_ms });
+    let cells =
+        [subject(exemption), Cell::status(status), ends, requester, reason, decider, decision];
+    Row { actions: decisions(exemption, frame, ""), ..Row::new(cells) }
+}
+
+fn show_facts(page: &mut Page, exemption: &v1::Exemption) {
+    let frame = &page.frame;
+    let mut facts = vec![
+        ("Exemption of", subject(exemption)),
+        ("Status", Cell::status(status(exemption, frame))),
+    ];
+    if let Some(mark) = &exemption.request {
+        facts.extend(
+            ["Requested by", "Reason for the request"].into_iter().zip(request(exemption, frame)),
+        );
+        facts.push(("Requested", frame.ago(mark.at_ms)));
+    }
+    if is_decided(exemption) {
+        facts.extend([
+            ("Decided by", Cell::person(&frame.name(&exemption.by), &exemption.by)),
+            ("Reason for the decision", Cell::prose(&exemption.reason)),
+            ("Decided", frame.ago(exemption.at_ms)),
+        ]);
+        page.notice(Tone::Warning, "This form replaces the decision below.");
+    }
+    page.facts(facts);
+}
+
+impl Portal {
+    /// Returns a function that tells whether an exemption is for a lost device.
+    pub(crate) async fn lost_exemption_test(
+        &self,
+        person: &PortalUser,
+    ) -> Result<impl Fn(&v1::Exemption) -> bool + use<>, Failure> {
+        let request = v1::RunReportRequest {
+            report: Report::Devices.name().to_owned(),
+            state: v1::DeviceState::Lost.into(),
+            ..Default::default()
+        };
+        let lost = self.device_ids(person, request).await?;
+        Ok(move |one: &v1::Exemption| {
+            one.device_only && one.device_id.parse().is_ok_and(|id| lost.binary_search(&id).is_ok())
+        })
+    }
+
+    /// Returns a page of exemptions, and looks up the people whom they name.
+    pub(crate) async fn exemptions(
+        &self,
+        person: &PortalUser,
+        frame: &mut Frame,
+        request: v1::ListExemptionsRequest,
+    ) -> Result<v1::ListExemptionsResponse, Failure> {
+        let found = self.call(person, request).await?;
+        let requests = found.exemptions.iter().filter_map(|one| one.request.as_ref());
+        self.add_names(frame, requests.map(|one| (&one.by, one.at_ms)))?;
+        self.add_names(frame, found.exemptions.iter().map(|one| (&one.by, one.at_ms)))?;
+        Ok(found)
+    }
+
+    /// Adds the requests and the decision that a form would replace. Returns the field with which
+    /// the servers refuse the form after a later decision. It is renewed only once the user has
+    /// been told of such a conflict.
+    pub(crate) async fn describe_exemption(
+        &self,
+        person: &PortalUser,
+        page: &mut Page,
+        values: &Params,
+        is_conflict: bool,
+    ) -> Result<Input, Failure> {
+        let (user, volume_id) = (values.get("user").parse::<User>().ok(), values.get("volume_id"));
+        let device_id = match values.all("device").as_slice() {
+            [only] => only.clone(),
+            _ => values.text("device_id"),
+        };
+        if let Some(user) = &user {
+            page.text(format!("The decision applies to {user} on all devices."));
+        } else if !volume_id.is_empty() {
+            let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: true };
+            let volumes = self.call(person, request).await?.device.unwrap_or_default().volumes;
+            let volume = volumes
+                .into_iter()
+                .filter_map(|one| one.compliance)
+                .find(|one| one.volume_id == volume_id);
+            let name = drive(&volume.unwrap_or_default().mount_point, volume_id);
+            page.text(format!("The decision applies only to the drive {name}."));
+        }
+        if values.all("device").len() > 1 || values.get("all") == "yes" {
+            page.text("A device whose exemption has been granted or denied is left unchanged. To replace such a decision, use the device's page.");
+            // The form shows no decision, so it counts as older than all of them.
+            return Ok(Input::new(Field::hidden("seen"), "1"));
+        }
+        let has_subject = user.is_some() || !device_id.is_empty();
+        let request = v1::ListExemptionsRequest {
+            page_size: if has_subject { 2 * PAGE_ROWS } else { 1 },
+            user: user.as_ref().map(wire::user),
+            device_id,
+            ..Default::default()
+        };
+        let found = self.exemptions(person, &mut page.frame, request).await?;
+        for one in found.exemptions.iter().filter(|one| has_subject && one.volume_id == volume_id) {
+            show_facts(page, one);
+        }
+        let earlier = Some(values.number::<u64>("seen")?).filter(|seen| *seen != 0 && !is_conflict);
+        let seen = earlier.map_or(found.sequence, |seen| seen.min(found.sequence));
+        Ok(Input::new(Field::hidden("seen"), seen.to_string()))
+    }
+}
+
+/// Shows the exemptions, starting with those that wait for a decision.
+pub(crate) async fn list(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let intro = "Devices, drives and users that do not have to meet the policy. A request applies while it waits.";
+    let mut page = Page::new(portal.frame(&person)?, "Exemptions", intro);
+    let mut request =
+        v1::ListExemptionsRequest { page_size: LISTING_PAGE_SIZE, ..Default::default() };
+    let mut all = Vec::new();
+    loop {
+        let found = portal.exemptions(&person, &mut page.frame, request.clone()).await?;
+        all.extend(found.exemptions);
+        if found.next_page_token.is_empty() {
+            break;
+        }
+        request.page_token = found.next_page_token;
+    }
+    page.buttons(page.frame.action(Action::EXEMPT_USER, []));
+    all.sort_by_key(|one| {
+        Reverse((status(one, &page.frame) == ExemptionStatus::Waiting, one.at_ms))
+    });
+    let columns =
+        ["Exempted", "Status", "Ends", "Requested by", "Reason", "Decided by", "Decision"];
+    let is_lost = portal.lost_exemption_test(&person).await?;
+    let rows = all.iter().map(|one| Row { is_lost: is_lost(one), ..row(one, &page.frame) });
+    let table = Table::new("List of exemptions", columns, rows);
+    page.list(table.or_else("Nothing is exempt."), &params)
+}

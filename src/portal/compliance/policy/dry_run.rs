@@ -1,0 +1,68 @@
+//! The dry run of a draft of the policy: the rules that change, and the devices that they affect.
+
+use holdfast_client::views::{Compliance, dry_run};
+use holdfast_core::domain::{CompliancePolicy, ComplianceStatus};
+
+use super::rules;
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::layout::Page;
+use crate::layout::cell::{Cell, Link, Tone, sentence};
+use crate::layout::table::{Row, Table};
+use crate::params::Params;
+use crate::response::Failure;
+
+/// The statuses that a dry run compares.
+const STATUSES: [(Compliance, ComplianceStatus); 7] = [
+    (Compliance::Compliant, ComplianceStatus::Compliant),
+    (Compliance::NonCompliant, ComplianceStatus::NonCompliant),
+    (Compliance::NoRecoveryKey, ComplianceStatus::NoRecoveryKey),
+    (Compliance::PolicyNotEnforced, ComplianceStatus::PolicyNotEnforced),
+    (Compliance::TemporarilyExempt, ComplianceStatus::TemporarilyExempt),
+    (Compliance::Exempt, ComplianceStatus::Exempt),
+    (Compliance::Unknown, ComplianceStatus::Unknown),
+];
+/// Maximum length of the link to the affected devices, which contains the draft, in bytes. Proxies
+/// commonly limit a request line to 8 KiB, and the next request repeats the link as its referrer.
+const MAX_LINK_BYTES: usize = 6000;
+
+impl Portal {
+    /// Adds the comparison of the policy file `draft` with `current`, which is in force.
+    pub(super) async fn add_dry_run(
+        &self,
+        person: &PortalUser,
+        page: &mut Page,
+        (current, draft): (&str, &str),
+    ) -> Result<(), Failure> {
+        let result = dry_run(draft.to_owned(), |request| self.counts(person, request)).await?;
+        for warning in &result.warnings {
+            page.notice(Tone::Warning, format!("{}.", sentence(warning)));
+        }
+        page.heading("Rules", None);
+        page.table(rules::differences(current, draft)?);
+        let list = Params::default().with("draft", CompliancePolicy::parse(draft)?);
+        let fits = list.url("/devices").len() <= MAX_LINK_BYTES;
+        let rows = STATUSES.into_iter().filter_map(|(status, counted)| {
+            let (now, then) = (result.now.of(counted), result.then.of(counted));
+            let change = match i128::from(then) - i128::from(now) {
+                0 => Cell::default(),
+                more @ 1.. if fits => {
+                    Cell::text(format!("{more:+}")).to(list.with("status", status).url("/devices"))
+                }
+                change => Cell::text(format!("{change:+}")),
+            };
+            let cells = [Cell::status(status), Cell::number(now), Cell::number(then), change];
+            (now > 0 || then > 0).then(|| Row::new(cells))
+        });
+        page.heading(
+            "Devices",
+            fits.then(|| Link::new("Show the affected devices", list.url("/devices"))),
+        );
+        let table = Table::new("Effect on devices", ["Status", "Before", "After", "Change"], rows);
+        page.table(table.or_else("No device has reported yet."));
+        if !fits {
+            page.text("This policy has too many rules for a link to the affected devices.");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,226 @@
+//! The editor of the policy. A draft comes from the form of one section, from a pasted file or
+//! from an earlier version, and is applied only from the page of its dry run.
+//!
+//! The dry run of a form has the form's values in its URL, so that the browser can return to it
+//! from the list of affected devices. A file is too long for that.
+
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use axum::response::{IntoResponse as _, Redirect};
+use holdfast_auth::Operation;
+use holdfast_client::ErrorReason;
+use holdfast_core::domain::{CompliancePolicy, FieldError, GroupName};
+use holdfast_proto::v1;
+use http::StatusCode;
+
+use super::rules;
+use super::versions::{newest, numbered};
+use crate::Portal;
+use crate::access::person::{PortalUser, Submitted};
+use crate::actions::{is_about_input, redirect};
+use crate::layout::Page;
+use crate::layout::cell::{Link, Tone, sentence};
+use crate::layout::form::{Control, Field, Form, Input};
+use crate::params::Params;
+use crate::response::{Failure, HandlerResult};
+
+/// The path of the policy editor.
+pub(crate) const EDITOR_PATH: &str = "/policies/edit";
+const FILE: Field = Field::new(Control::Editor, "policy", "Policy file").hint(
+    "TOML. The section [all] applies to every device, and [groups.NAME] adds rules for one group.",
+);
+const NEW_GROUP: Field = Field::select("group", "Group", &[("", "Choose a group")]).required();
+/// The version of the policy that was in force when the user last saw it.
+const REPLACES: Field = Field::hidden("replaces");
+
+/// One request to the editor.
+struct Editor<'a> {
+    portal: &'a Portal,
+    person: &'a PortalUser,
+    /// The policy in force.
+    current: v1::CompliancePolicy,
+    /// The draft: the field `policy` with a file, or else `group` and the rules of its section.
+    values: Params,
+}
+
+impl<'a> Editor<'a> {
+    async fn new(
+        portal: &'a Portal,
+        person: &'a PortalUser,
+        mut values: Params,
+    ) -> Result<Self, Failure> {
+        portal.require(person, Operation::SetCompliancePolicy)?;
+        let versions = portal.policy_versions(person).await?;
+        let current = newest(&versions);
+        if let number @ 1.. = values.number::<u64>("version")? {
+            let earlier = numbered(&versions, number)?.policy;
+            values = values.with(FILE.name, earlier).with(REPLACES.name, current.version);
+        }
+        Ok(Self { portal, person, current, values })
+    }
+
+    /// Returns the draft if it is a whole file. Browsers send the line ends of a form as CR LF.
+    fn file(&self) -> Option<String> {
+        let is_file = !self.values.all(FILE.name).is_empty();
+        is_file.then(|| format!("{}\n", self.values.get(FILE.name).replace("\r\n", "\n")))
+    }
+
+    /// Returns the group whose section is edited; `None` for the rules of all devices.
+    fn group(&self) -> Result<Option<GroupName>, FieldError> {
+        Some(self.values.get("group")).filter(|name| !name.is_empty()).map(str::parse).transpose()
+    }
+
+    /// Returns the policy file that the draft would put in force.
+    fn draft(&self) -> Result<String, FieldError> {
+        match self.file() {
+            Some(text) => Ok(text),
+            None => rules::edited(&self.current.policy, self.group()?.as_ref(), &self.values),
+        }
+    }
+
+    /// Returns a form with the draft's values. `field` converts each field, to hide it or not.
+    fn form(&self, page: &Page, button: &str, field: impl Fn(Field) -> Field) -> Form {
+        let mut form =
+            Form::post(EDITOR_PATH, &page.frame.token, button).with(&[REPLACES], &self.values);
+        match self.file() {
+            Some(text) => form.inputs.push(Input::new(field(FILE), text)),
+            None => {
+                form = form.with(&[Field::hidden("group")], &self.values);
+                form = form.with(&rules::FIELDS.map(field), &self.values);
+            }
+        }
+        form.cancel = Some(Link::new("Cancel", "/policies"));
+        form
+    }
+
+    /// Shows a new form with the values that are in force.
+    async fn start(mut self) -> HandlerResult {
+        let (policy, group) = (CompliancePolicy::parse(&self.current.policy)?, self.group()?);
+        let is_new_group = self.values.get("form") == "group";
+        let (title, values) = if self.values.get("form") == "file" {
+            ("Policy file".to_owned(), Params::default().with(FILE.name, &self.current.policy))
+        } else if is_new_group {
+            ("Add rules for a group".to_owned(), Params::default())
+        } else {
+            let values = rules::form_values(&policy.section(group.as_ref()))?;
+            let title = format!("Policy: {}", rules::section_title(group.as_ref()));
+            (title, values.with("group", self.values.get("group")))
+        };
+        self.values = values.with(REPLACES.name, self.current.version);
+        let intro = "Nothing changes until you have seen the dry run and applied it. The rules of a group can only add to those for all devices.";
+        let mut page = Page::new(self.portal.frame(self.person)?, title, intro);
+        let mut form = self.form(&page, "Show the dry run", |field| field);
+        if is_new_group {
+            let mut names = self.portal.group_names(self.person).await?;
+            names.retain(|name| policy.groups().all(|group| group.as_str() != name));
+            if names.is_empty() {
+                page.text("No group is without rules. Create a group first, under Groups.");
+                return Ok(page.into_response());
+            }
+            form.inputs.insert(0, Input::new(NEW_GROUP, ""));
+            form = form.offer(NEW_GROUP.name, names.into_iter().map(|name| (name.clone(), name)));
+        }
+        page.form(form);
+        Ok(page.into_response())
+    }
+
+    /// Adds the dry run, with the button that applies the draft. Returns the page's status.
+    async fn add_comparison(&mut self, page: &mut Page) -> Result<StatusCode, Failure> {
+        let (draft, current, mut status) = (self.draft()?, &self.current, StatusCode::OK);
+        if draft == current.policy {
+            page.notice(Tone::Neutral, "These rules are already in force.");
+            self.values = self.values.with(REPLACES.name, current.version);
+            return Ok(status);
+        }
+        if self.values.number::<u64>(REPLACES.name)? != current.version {
+            status = StatusCode::CONFLICT;
+            self.portal.add_names(&mut page.frame, [(&current.set_by, current.set_at_ms)])?;
+            let (version, by) = (current.version, page.frame.name(&current.set_by));
+            page.notice(Tone::Bad, format!("{by} set version {version} while you were editing. The dry run compares your rules with that version, so check that you undo nothing by mistake."));
+        }
+        self.portal.add_dry_run(self.person, page, (&current.policy, &draft)).await?;
+        // Only a comparison that was shown settles the conflict with another administrator.
+        self.values = self.values.with(REPLACES.name, current.version);
+        let mut apply = self.form(page, "Apply the policy", |field| Field::hidden(field.name));
+        apply.inputs.push(Input::new(Field::hidden("apply"), "yes"));
+        apply.dangerous = true;
+        page.form(apply);
+        Ok(status)
+    }
+
+    /// Shows the dry run or an error, followed by the form with the draft.
+    async fn review(mut self, error: Option<Failure>) -> HandlerResult {
+        let mut page = Page::new(self.portal.frame(self.person)?, "Dry run of the policy", "");
+        let result = match error {
+            Some(failure) => Err(failure),
+            None => self.add_comparison(&mut page).await,
+        };
+        let mut form = self.form(&page, "Show the dry run", |field| field);
+        let status = match result {
+            Ok(status) => status,
+            Err(failure) if is_about_input(&failure) => {
+                page.notice(Tone::Bad, sentence(&form.blame(&failure)));
+                failure.status
+            }
+            Err(failure) => return Err(failure),
+        };
+        let subject = match self.file() {
+            Some(_) => "Policy file".to_owned(),
+            None => rules::section_title(self.group()?.as_ref()),
+        };
+        page.heading(&format!("Edit further: {subject}"), None);
+        page.form(form);
+        Ok((status, page).into_response())
+    }
+
+    /// Puts the draft in force, unless another version was set after the dry run.
+    async fn apply(&self) -> HandlerResult {
+        let request = v1::SetCompliancePolicyRequest {
+            request_id: self.person.request_id(self.values.get("request_id")),
+            replaces: self.values.number(REPLACES.name)?,
+            policy: self.draft()?,
+        };
+        let set = self.portal.call(self.person, request).await?;
+        Ok(redirect("/policies", if set.changed { "policy" } else { "unchanged" }))
+    }
+}
+
+/// Shows a new form, or the dry run of the draft that the URL holds.
+pub(crate) async fn open(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let editor = Editor::new(&portal, &person, params).await?;
+    match editor.values.get(REPLACES.name) {
+        "" => editor.start().await,
+        _ => editor.review(None).await,
+    }
+}
+
+/// Leads to the dry run of the submitted draft, or applies the draft once the user has confirmed.
+pub(crate) async fn submit(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Submitted(form): Submitted<Params>,
+) -> HandlerResult {
+    let editor = Editor::new(&portal, &person, form).await?;
+    if editor.values.get("apply") != "yes" {
+        if editor.file().is_some() {
+            return editor.review(None).await;
+        }
+        let dry_run = editor.values.without(&["token", "request_id"]).url(EDITOR_PATH);
+        return Ok(Redirect::to(&dry_run).into_response());
+    }
+    match editor.apply().await {
+        Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
+            Ok(redirect("/inbox", "pending"))
+        }
+        Err(failure) if failure.has_reason(ErrorReason::PolicyChanged) => {
+            Editor::new(&portal, &person, editor.values).await?.review(None).await
+        }
+        Err(failure) => editor.review(Some(failure)).await,
+        done => done,
+    }
+}

@@ -1,0 +1,224 @@
+//! The policy's rules as the fields of a form, and the edits of the policy file that a form makes.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{CompliancePolicy, FieldError, GroupName, Rules};
+use toml_edit::{DocumentMut, Item, TableLike, Value};
+
+use crate::layout::cell::Cell;
+use crate::layout::form::{Control, Field};
+use crate::layout::table::{Row, Table};
+use crate::params::Params;
+
+/// The choice that leaves a rule out of a section.
+const NOT_SET: (&str, &str) = ("", "Not set");
+const REQUIREMENT: &[(&str, &str)] =
+    &[NOT_SET, ("required", "Required"), ("forbidden", "Forbidden")];
+const YES_OR_NO: &[(&str, &str)] = &[NOT_SET, ("true", "Yes"), ("false", "No")];
+const TPM: &[(&str, &str)] =
+    &[NOT_SET, ("required", "Required"), ("with-pin", "Required, with a PIN")];
+const CIPHERS: &[(&str, &str)] = &[
+    NOT_SET,
+    ("aes-128", "AES 128"),
+    ("aes-256", "AES 256"),
+    ("xts-aes-128", "XTS-AES 128"),
+    ("xts-aes-256", "XTS-AES 256"),
+];
+
+/// The key of the one rule whose value is a list.
+const ACCEPTED: &str = "accept_unexamined";
+
+/// The field of each rule. Its name is the rule's key in the policy file.
+pub(super) const FIELDS: [Field; 15] = [
+    Field::select("encrypt_operating_system", "Encrypt the system drive", REQUIREMENT),
+    Field::select("encrypt_fixed_data", "Encrypt fixed data drives", REQUIREMENT),
+    Field::select("encrypt_removable_data", "Encrypt removable drives", REQUIREMENT),
+    Field::select("cipher", "Weakest permitted cipher", CIPHERS),
+    Field::select("tpm", "TPM for the system drive", TPM),
+    Field::select("password", "Password on data drives", REQUIREMENT),
+    Field::select("auto_unlock", "Automatic unlocking of data drives", REQUIREMENT),
+    Field::new(Control::Text, ACCEPTED, "Accepted unexamined unlock methods")
+        .hint("Names from the findings of Linux devices, such as token:grub-tpm2, with spaces between them."),
+    Field::new(Control::Number, "grace_days", "Grace period in days")
+        .hint("0 to 365, counted from a device's first contact."),
+    Field::new(Control::Number, "report_minutes", "Minutes between reports").hint("5 to 1,440."),
+    Field::new(
+        Control::Number,
+        "disclosed_key_hours",
+        "Hours until a disclosed key is replaced",
+    )
+    .hint("0 to 720. The default is 72. It applies to Linux and to Windows with a PIN, and ends with a new passphrase or PIN."),
+    Field::select("enforce_on_windows", "Enforce the policy on Windows", YES_OR_NO)
+        .hint("The default is No: the agent escrows and reports, but encrypts nothing."),
+    Field::select("remove_foreign_keys", "Remove foreign recovery passwords", YES_OR_NO)
+        .hint("The default is No. With Yes, the keys in MBAM, Active Directory and Entra ID stop working."),
+    Field::select("used_space_only", "BitLocker encrypts only the used space", YES_OR_NO)
+        .hint("The default is No."),
+    Field::select("escrow_key_packages", "Escrow BitLocker key packages", YES_OR_NO)
+        .hint("The default is Yes. A damaged drive can be repaired only with its key package."),
+];
+
+fn invalid_policy(error: impl ToString) -> FieldError {
+    FieldError::new("policy", error.to_string())
+}
+
+/// Returns the sections of a policy: `None` for all devices, and then its groups.
+pub(super) fn sections(policy: &CompliancePolicy) -> impl Iterator<Item = Option<&GroupName>> {
+    std::iter::once(None).chain(policy.groups().map(Some))
+}
+
+pub(super) fn section_title(group: Option<&GroupName>) -> String {
+    group.map_or_else(|| "All devices".to_owned(), |group| format!("Group {group}"))
+}
+
+/// Returns the values of the form that shows these rules.
+pub(super) fn form_values(rules: &Rules) -> Result<Params, FieldError> {
+    let table = toml::Table::try_from(rules).map_err(invalid_policy)?;
+    Ok(table.iter().fold(Params::default(), |values, (key, value)| match value.as_str() {
+        Some(word) => values.with(key, word),
+        None if key == ACCEPTED => {
+            let names: Vec<_> = rules.accept_unexamined.iter().flatten().cloned().collect();
+            values.with(key, names.join(" "))
+        }
+        None => values.with(key, value),
+    }))
+}
+
+fn value_label(field: &Field, values: &Params) -> Cell {
+    let value = values.get(field.name);
+    let option = field.options.iter().chain([&NOT_SET]).find(|(own, _)| *own == value);
+    Cell::text(option.map_or(value, |(_, label)| label))
+}
+
+/// Returns the label and the value of each rule that is set.
+pub(super) fn describe(rules: &Rules) -> Result<Vec<(&'static str, Cell)>, FieldError> {
+    let values = form_values(rules)?;
+    let set = FIELDS.iter().filter(|field| !values.get(field.name).is_empty());
+    Ok(set.map(|field| (field.label, value_label(field, &values))).collect())
+}
+
+/// Returns the table of the rules that differ between two policy files.
+pub(super) fn differences(old: &str, new: &str) -> Result<Table, FieldError> {
+    let (old, new) = (CompliancePolicy::parse(old)?, CompliancePolicy::parse(new)?);
+    let mut rows = Vec::new();
+    for group in sections(&old).chain(sections(&new)).collect::<BTreeSet<_>>() {
+        let (old, new) = (form_values(&old.section(group))?, form_values(&new.section(group))?);
+        for field in FIELDS.iter().filter(|field| old.get(field.name) != new.get(field.name)) {
+            let [old, new] = [&old, &new].map(|values| value_label(field, values));
+            rows.push(Row::new([
+                Cell::text(section_title(group)),
+                Cell::text(field.label),
+                old,
+                new,
+            ]));
+        }
+    }
+    let table = Table::new("Changed rules", ["Applies to", "Rule", "Before", "After"], rows);
+    Ok(table.or_else("No rule changes."))
+}
+
+/// Returns the value of a rule in a submitted form; `None` if the rule is not set.
+fn submitted_value(field: &Field, form: &Params) -> Result<Option<Value>, FieldError> {
+    Ok(match form.get(field.name) {
+        "" => None,
+        names if field.name == ACCEPTED => {
+            Some(names.replace(',', " ").split_whitespace().collect())
+        }
+        _ if field.options.is_empty() => {
+            // Every rule's range ends below the type's maximum, so the range is what gets reported.
+            let number = u16::try_from(form.number::<u64>(field.name)?).unwrap_or(u16::MAX);
+            Some(i64::from(number).into())
+        }
+        word if field.options.iter().all(|(own, _)| *own != word) => {
+            return Err(FieldError::new(field.name, "must be one of the listed values"));
+        }
+        word => Some(word.parse::<bool>().map_or_else(|_| word.into(), Value::from)),
+    })
+}
+
+/// Returns the table under `key`, and creates it if it is missing.
+fn table_in<'a>(
+    parent: &'a mut dyn TableLike,
+    key: &str,
+) -> Result<&'a mut dyn TableLike, FieldError> {
+    if !parent.contains_key(key) {
+        let mut table = toml_edit::Table::new();
+        table.set_implicit(true);
+        parent.insert(key, Item::Table(table));
+    }
+    let table = parent.get_mut(key).and_then(Item::as_table_like_mut);
+    table.ok_or_else(|| invalid_policy(format!("{key} is not a table, so paste a corrected file")))
+}
+
+/// Returns the policy file `text` with the rules of one section replaced by those of a form. A
+/// group without rules loses its section. Comments and order stay, because the file may be under
+/// version control.
+pub(super) fn edited(
+    text: &str,
+    group: Option<&GroupName>,
+    form: &Params,
+) -> Result<String, FieldError> {
+    let mut file: DocumentMut = text.parse().map_err(invalid_policy)?;
+    let (parent, key): (&mut dyn TableLike, _) = match group {
+        Some(group) => (table_in(file.as_table_mut(), "groups")?, group.to_string()),
+        None => (file.as_table_mut(), "all".to_owned()),
+    };
+    let section = table_in(parent, &key)?;
+    for field in &FIELDS {
+        let old = section.get_mut(field.name).and_then(Item::as_value_mut);
+        match (old, submitted_value(field, form)?) {
+            (Some(old), Some(mut new)) => {
+                new.decor_mut().clone_from(old.decor());
+                *old = new;
+            }
+            (None, Some(new)) => drop(section.insert(field.name, Item::Value(new))),
+            (_, None) => drop(section.remove(field.name)),
+        }
+    }
+    if section.is_empty() && group.is_some() {
+        parent.remove(&key);
+    }
+    let text = file.to_string();
+    toml::from_str::<CompliancePolicy>(&text).map_err(invalid_policy)?.section(group).check()?;
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn form_has_every_rule_and_each_of_its_choices_is_valid() {
+        let all = serde_json::to_value(Rules::default()).unwrap();
+        let keys: BTreeSet<_> = all.as_object().unwrap().keys().map(String::as_str).collect();
+        assert_eq!(keys, FIELDS.map(|field| field.name).into());
+        for field in FIELDS {
+            let choices = field.options.iter().map(|(value, _)| *value);
+            let typed = if field.name == ACCEPTED { "keyscript:/a token:b" } else { "7" };
+            for value in choices.chain(field.options.is_empty().then_some(typed)) {
+                let text = edited("", None, &[(field.name, value)].into()).unwrap();
+                let rules = CompliancePolicy::parse(&text).unwrap().section(None);
+                assert_eq!(form_values(&rules).unwrap().get(field.name), value);
+            }
+        }
+    }
+
+    #[test]
+    fn edit_keeps_comments_and_other_sections_in_every_notation() {
+        let text =
+            "# Ours.\n[all]\n# Why.\ngrace_days = 3 # CHG-7\n\n[groups.lab]\ntpm = 'required'\n";
+        let form = [("grace_days", "9")].into();
+        assert_eq!(edited(text, None, &form).unwrap(), text.replace('3', "9"));
+        let [lab, dotted] = ["lab", "de.berlin"].map(|name| name.parse::<GroupName>().unwrap());
+        for text in [text, "groups = { lab = { tpm = 'required' } }", "groups.lab.tpm = 'required'"]
+        {
+            let added = edited(text, Some(&dotted), &form).unwrap();
+            assert_eq!(differences(text, &added).unwrap().rows.len(), 1, "{added}");
+            let removed = edited(&added, Some(&lab), &Params::default()).unwrap();
+            assert!(CompliancePolicy::parse(&removed).unwrap().groups().eq([&dotted]));
+        }
+        for (field, value) in [("grace_days", "366"), ("grace_days", "70000"), ("tpm", "true")] {
+            assert_eq!(edited(text, None, &[(field, value)].into()).unwrap_err().field, field);
+        }
+    }
+}

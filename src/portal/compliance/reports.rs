@@ -1,0 +1,368 @@
+//! The list of devices and the reports. Every filter is part of the URL, so that a link can be
+//! shared.
+
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use axum::response::{IntoResponse as _, Redirect};
+use futures::TryStreamExt as _;
+use holdfast_auth::Operation;
+use holdfast_client::views::{Compliance, KeyStatus, cell_text, describe_freshness};
+use holdfast_core::domain::FieldError;
+use holdfast_core::report::{Column, Report};
+use holdfast_proto::v1;
+use holdfast_proto::v1::report_cell::{Status as CellStatus, Value};
+
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::catalogue::{Action, DEVICES};
+use crate::devices::bulk::BULK_ACTIONS;
+use crate::devices::filter::{self, request};
+use crate::layout::cell::{Cell, Link, Status as _, Tone, date, sentence};
+use crate::layout::table::{PAGE_ROWS, Row, Table, counted};
+use crate::layout::{Page, csv_download};
+use crate::params::Params;
+use crate::response::{Failure, HandlerResult};
+
+/// The title of each report, and the question that it answers.
+const TITLES: [(Report, &str, &str); 10] = [
+    (
+        Report::NoKeyHere,
+        "Encrypted without a key",
+        "Encrypted drives whose recovery key has not been escrowed.",
+    ),
+    (
+        Report::NotRotated,
+        "Disclosed, not yet rotated",
+        "Keys that someone has seen and that may still unlock their drives.",
+    ),
+    (
+        Report::KeyHealth,
+        "Key health",
+        "Keys that are no longer on their drives, cannot be decrypted or have not been verified.",
+    ),
+    (
+        Report::ReplacedDevices,
+        "Probably replaced devices",
+        "Devices that have been silent since the same machine enrolled again, as after a reinstallation. The match rests on what the devices report, so check the list.",
+    ),
+    (Report::SilentDevices, "Silent devices", "How long each device has not reported."),
+    (
+        Report::ExpiredCertificates,
+        "Expired device certificates",
+        "Devices that were away for so long that they have to enrol again.",
+    ),
+    (
+        Report::UnknownCertificates,
+        "Unknown device certificates",
+        "Devices that enrolled or renewed after the restored backup, and must be placed.",
+    ),
+    (
+        Report::IdConflicts,
+        "Shared device IDs",
+        "Machines that act as one device, such as clones of an image.",
+    ),
+    (Report::ComputerDrives, "Drives", "The encryption and protectors of each drive."),
+    (
+        Report::OverTime,
+        "Compliance over time",
+        "The number of devices with each status on each day.",
+    ),
+];
+/// MBAM's tables, which are only downloaded, because Home and the list of devices show their data.
+const DOWNLOADS: [(Report, &str); 3] = [
+    (Report::EnterpriseCompliance, "Enterprise Compliance"),
+    (Report::EnterpriseComplianceDetails, "Enterprise Compliance Details"),
+    (Report::ComputerCompliance, "Computer Compliance"),
+];
+/// The columns that only programs need. The CSV file and the JSON have them.
+const HIDDEN_COLUMNS: [Column; 4] =
+    [Column::DeviceId, Column::ReplacedById, Column::LogIndex, Column::Epoch];
+/// The columns that the list of devices shows, with their labels.
+const DEVICE_COLUMNS: [(Column, &str); 6] = [
+    (Column::ComputerName, "Computer"),
+    (Column::ComplianceStatus, "Status"),
+    (Column::ComplianceStatusDetails, "Reason"),
+    (Column::DeviceUsers, "Users"),
+    (Column::OperatingSystem, "System"),
+    (Column::LastContact, "Last contact"),
+];
+/// The columns by which the API sorts, with their values of the parameter `sort`.
+const ORDERS: [(Column, &str); 3] = [
+    (Column::ComputerName, ""),
+    (Column::ComplianceStatus, "status"),
+    (Column::LastContact, "last-contact"),
+];
+/// Returns the cell of a column in a line of a report.
+pub(crate) fn cell_in(
+    report: Report,
+    line: &v1::ReportLine,
+    column: Column,
+) -> Result<&v1::ReportCell, Failure> {
+    let index = report.columns().iter().position(|own| *own == column);
+    let cell = index.and_then(|index| line.cells.get(index)).filter(|cell| cell.value.is_some());
+    cell.ok_or_else(|| Failure::incomplete(column))
+}
+
+/// Returns true if a line of a report is about a device that is marked as lost.
+pub(crate) fn is_lost(line: &v1::ReportLine) -> bool {
+    line.cells.iter().any(|cell| cell.status == Some(CellStatus::Lost(true)))
+}
+
+/// Returns the colour of the status in a cell of a report.
+fn tone(cell: &v1::ReportCell) -> Tone {
+    match cell.status {
+        Some(CellStatus::ComplianceStatus(status)) => {
+            Compliance::from(v1::ComplianceStatus::try_from(status).unwrap_or_default()).tone()
+        }
+        Some(CellStatus::KeyStatus(status)) => {
+            KeyStatus::from(v1::KeyStatus::try_from(status).unwrap_or_default()).tone()
+        }
+        Some(CellStatus::Lost(_)) | None => Tone::Neutral,
+    }
+}
+
+/// Converts a cell of a report for display.
+fn cell(column: Column, cell: &v1::ReportCell, now_ms: u64) -> Cell {
+    match (column, &cell.value) {
+        (Column::Day, Some(Value::TimeMs(ms))) => Cell::text(date(*ms)),
+        (_, Some(Value::TimeMs(ms))) => Cell::ago(*ms, now_ms),
+        (_, Some(Value::Number(number))) => Cell::number(*number),
+        (Column::ComplianceStatus | Column::KeyStatus, Some(Value::Text(text))) => {
+            Cell::badge(sentence(text), tone(cell))
+        }
+        // Eight digits identify a key in a search. The CSV file has the whole ids.
+        (Column::RecoveryKeyId | Column::RecoveryKeyIds, Some(Value::Text(ids))) => {
+            let prefixes: Vec<_> = ids.split(' ').filter_map(|id| id.get(..8)).collect();
+            Cell::code(prefixes.join(" ").to_uppercase())
+        }
+        (
+            Column::ComplianceStatusDetails | Column::Problem | Column::Replacement,
+            Some(Value::Text(text)),
+        ) => Cell::prose(sentence(text)),
+        _ => Cell::text(cell_text(cell)),
+    }
+}
+
+/// Builds the table of a report's lines from these columns, each with its label.
+fn table(
+    report: Report,
+    lines: &[v1::ReportLine],
+    columns: &[(Column, &str)],
+    now_ms: u64,
+) -> Result<Table, Failure> {
+    let row = |line: &v1::ReportLine| {
+        let device = match report.is_per_device() {
+            true => cell_text(cell_in(report, line, Column::DeviceId)?),
+            false => String::new(),
+        };
+        let cells = columns.iter().map(|(column, _)| {
+            let found = cell_in(report, line, *column)?;
+            Ok(match column {
+                Column::ReplacedBy => {
+                    let id = cell_text(cell_in(report, line, Column::ReplacedById)?);
+                    Cell::device(&cell_text(found), &id)
+                }
+                Column::ComputerName => Cell::device(&cell_text(found), &device),
+                _ => cell(*column, found, now_ms),
+            })
+        });
+        Ok(Row {
+            cells: cells.collect::<Result<_, Failure>>()?,
+            actions: Vec::new(),
+            device,
+            is_lost: is_lost(line),
+        })
+    };
+    let rows = lines.iter().map(row).collect::<Result<Vec<_>, Failure>>()?;
+    Ok(Table::new("Report", columns.iter().map(|(_, label)| *label), rows))
+}
+
+impl Portal {
+    /// Ends `page` with a report, or returns the report as CSV. `columns` selects some of
+    /// its columns.
+    async fn report_page(
+        &self,
+        (person, mut page): (&PortalUser, Page),
+        (name, columns): (&str, Option<&[(Column, &str)]>),
+        params: &Params,
+    ) -> HandlerResult {
+        let path = page.frame.path.clone();
+        let found = match request(name, params) {
+            Ok(request) if request.csv => {
+                let parts = self.open_stream(person, request).await?;
+                let lines = parts.map_ok(|part| part.csv).map_err(std::io::Error::other);
+                return Ok(csv_download(name, Body::from_stream(lines)));
+            }
+            Ok(request) => {
+                self.report(person, v1::RunReportRequest { with_filter_values: true, ..request })
+                    .await
+            }
+            Err(error) => Err(error.into()),
+        };
+        let mut report = match found {
+            Ok(report) => report,
+            Err(failure) if failure.status == http::StatusCode::BAD_REQUEST => {
+                let mut filter = filter::form(&path, params, v1::FilterValues::default());
+                page.notice(Tone::Bad, filter.blame(&failure));
+                page.form(filter);
+                return Ok((failure.status, page).into_response());
+            }
+            Err(failure) => return Err(failure.or_stale(params.with("stale", "yes").url(&path))),
+        };
+        if !report.linearizable {
+            page.notice(
+                Tone::Warning,
+                format!("This is what one server has ({}).", describe_freshness(&report)),
+            );
+        }
+        // The API has rejected any other name.
+        let kind = Report::named(name).ok_or_else(|| Failure::incomplete("a known name"))?;
+        if kind == Report::OverTime {
+            report.lines.reverse();
+        } else {
+            page.form(filter::form(&path, params, report.filter_values.take().unwrap_or_default()));
+        }
+        let all = kind.columns().iter().filter(|column| !HIDDEN_COLUMNS.contains(column));
+        let all: Vec<_> = all.map(|column| (*column, column.as_str())).collect();
+        let mut table = table(kind, &report.lines, columns.unwrap_or(&all), page.frame.now_ms)?;
+        table.class = if columns.is_some() { "devices" } else { "wide" };
+        if kind == Report::OverTime {
+            table.cut(&path, params)?;
+            page.table(table);
+        } else {
+            for (column, label) in columns.unwrap_or(&all) {
+                let order = ORDERS.iter().find(|(sorted, _)| sorted == column);
+                // The API has no order for the statuses under a draft.
+                let order = order.filter(|_| {
+                    *column != Column::ComplianceStatus || params.get("draft").is_empty()
+                });
+                order.into_iter().for_each(|(_, key)| table.sortable(label, key, &path, params));
+            }
+            add_devices(&mut page, table, &report, params)?;
+        }
+        Ok(page.into_response())
+    }
+}
+
+/// Adds a page of a report about devices, with its total and its bulk actions.
+fn add_devices(
+    page: &mut Page,
+    mut table: Table,
+    report: &v1::RunReportResponse,
+    params: &Params,
+) -> Result<(), FieldError> {
+    let (total, skip) = (report.total_devices, params.number("skip")?);
+    table.paged(total, skip, &page.frame.path, params);
+    let (rows, devices) =
+        (table.rows.len() as u64, total.saturating_sub(skip).min(PAGE_ROWS.into()));
+    if report.total_is_upper_bound {
+        page.text("There are too many devices to count the findings. Each page examines some of the devices, and the CSV file has all findings.");
+        table.position = format!("Examined devices {}", table.position);
+    } else if rows != devices {
+        // A device has one row for each of its drives or keys.
+        let range = if devices == total {
+            counted(total, "device")
+        } else {
+            format!("devices {}", table.position)
+        };
+        table.position = format!("{} for {range}", counted(rows, "row"));
+    } else if !table.position.is_empty() {
+        table.position = format!("Devices {}", table.position);
+    }
+    table.bulk = BULK_ACTIONS.iter().filter_map(|action| page.frame.action(action, [])).collect();
+    if devices < total {
+        table.select_all = match report.total_is_upper_bound {
+            true => "Select all matching devices".to_owned(),
+            false => format!("Select all {}", counted(total, "device")),
+        };
+    }
+    table.back = params.url(&page.frame.path);
+    page.table(table);
+    Ok(())
+}
+
+/// Shows the list of devices.
+pub(crate) async fn devices(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let mut page = Page::new(portal.frame(&person)?, "Devices", "");
+    page.buttons(
+        page.frame.action(Action::TOKEN, []).map(|link| Link::new("Add devices", link.href)),
+    );
+    if !params.get("draft").is_empty() {
+        page.notice(Tone::Warning, "This list shows only the devices that the policy draft affects, with the status and the reasons that they would have. The draft is not in force.");
+    }
+    let report = (Report::Devices.name(), Some(DEVICE_COLUMNS.as_slice()));
+    portal.report_page((&person, page), report, &params).await
+}
+
+/// Shows one report with all its columns.
+pub(crate) async fn one(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(name): Path<String>,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let known = TITLES.iter().find(|(report, ..)| report.name() == name);
+    let is_page = params.get("format") != "csv";
+    if is_page && known.is_none() && Report::named(&name).is_some() {
+        return Ok(Redirect::to(&params.url(DEVICES)).into_response());
+    }
+    let (title, about) = known.map_or(("Report", ""), |(_, title, about)| (*title, *about));
+    let mut page = Page::new(portal.frame(&person)?, title, about);
+    if name == Report::ReplacedDevices.name() {
+        let list = params.url(&page.frame.path);
+        let retire = page.frame.action(Action::RETIRE, [("all", "yes"), ("back", &list)]);
+        page.buttons(retire.map(|link| Link::new("Retire all", link.href)));
+    }
+    portal.report_page((&person, page), (&name, None), &params).await
+}
+
+/// Lists the reports.
+pub(crate) async fn overview(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+) -> HandlerResult {
+    portal.require(&person, Operation::RunReport)?;
+    let mut page =
+        Page::new(portal.frame(&person)?, "Reports", "Every report can be downloaded as CSV.");
+    let row = |(report, title, about): (Report, &str, &str)| {
+        let filter = if report == Report::SilentDevices { "?silent=30" } else { "" };
+        Row::new([
+            Cell::text(title).to(format!("/reports/{}{filter}", report.name())),
+            Cell::text(about),
+        ])
+    };
+    page.table(Table::new("List of reports", ["Report", "Contents"], TITLES.map(row)));
+    let download = |(report, title): (Report, &str)| {
+        Link::new(title, format!("/reports/{}?format=csv", report.name()))
+    };
+    page.heading("CSV files with MBAM's columns", DOWNLOADS.map(download));
+    Ok(page.into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn missing_figure_is_an_error_and_not_a_zero() {
+        let figure = v1::ReportCell { value: Some(Value::Number(7)), status: None };
+        let lines = [v1::ReportLine { cells: vec![figure] }];
+        let shown = |column| table(Report::EnterpriseCompliance, &lines, &[(column, "")], 0);
+        assert_eq!(shown(Column::ManagedComputers).unwrap().rows[0].cells[0].text, "7");
+        assert!(shown(Column::Compliant).unwrap_err().status.is_server_error());
+    }
+
+    #[test]
+    fn every_report_has_a_title() {
+        let titled =
+            [&TITLES.map(|one| one.0)[..], &DOWNLOADS.map(|one| one.0), &[Report::Devices]]
+                .concat();
+        assert!(Report::ALL.iter().all(|report| titled.contains(report)));
+    }
+}

@@ -1,0 +1,135 @@
+//! Dual control pages: requesting an approval, waiting for it, and deciding on it.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, State};
+use axum::response::{IntoResponse as _, Redirect};
+use holdfast_auth::Operation;
+use holdfast_client::views::{ApprovalState, ApprovalView, key_of_path};
+use holdfast_core::domain::ApprovalId;
+use holdfast_proto::v1;
+use http::StatusCode;
+use serde::Deserialize;
+
+use crate::Portal;
+use crate::access::person::{PortalUser, Submitted};
+use crate::layout::frame::Frame;
+use crate::recovery::disclose::DiscloseForm;
+use crate::response::{self, Failure, HandlerResult};
+
+#[derive(Template)]
+#[template(path = "approval.html")]
+struct ApprovalPage {
+    frame: Frame,
+    approval: ApprovalView,
+    /// Whether the user who views the page is the one who requested the approval.
+    own: bool,
+    /// The form with which the key is disclosed once the request is approved.
+    asked: DiscloseForm,
+}
+
+impl ApprovalPage {
+    fn is_decidable(&self) -> bool {
+        self.frame.decidable.keys.contains(&self.approval.approval_id)
+    }
+}
+
+pub(crate) async fn request(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(id): Path<String>,
+    Submitted(asked): Submitted<DiscloseForm>,
+) -> HandlerResult {
+    let (id, version) = key_of_path(&id);
+    let request = v1::RequestApprovalRequest {
+        request_id: person.request_id(&asked.request_id),
+        protector_id: id.to_owned(),
+        version,
+        reason: Some(asked.reason()),
+        user: asked.user()?,
+        ticket: asked.ticket,
+    };
+    let number = portal.call(&person, request).await?.approval_id;
+    Ok(Redirect::to(&format!("/approvals/{number}")).into_response())
+}
+
+/// Leads to the inbox, which lists the open requests.
+pub(crate) async fn list(State(portal): State<Arc<Portal>>, person: PortalUser) -> HandlerResult {
+    portal.require(&person, Operation::ListApprovals)?;
+    Ok(Redirect::to("/inbox").into_response())
+}
+
+pub(crate) async fn one(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(number): Path<String>,
+) -> HandlerResult {
+    let approval_id: ApprovalId = number.parse()?;
+    let request = v1::ListApprovalsRequest {
+        page_size: 1,
+        page_token: portal.backend.approvals_from(approval_id),
+    };
+    let found = portal.call(&person, request).await?;
+    let found = found.approvals.into_iter().find(|found| found.approval_id == approval_id.get());
+    let unknown = || {
+        let message =
+            format!("There is no request for approval {approval_id}, or none that you may see.");
+        Failure::new(StatusCode::NOT_FOUND, "UNKNOWN_APPROVAL", message)
+    };
+    let found = found.ok_or_else(unknown)?;
+    let own = found.requester == person.caller.actor().to_string();
+    let mut frame = portal.frame(&person)?;
+    "/inbox".clone_into(&mut frame.path);
+    portal.add_names(&mut frame, [(&found.decided_by, found.decided_at_ms)])?;
+    let approval = ApprovalView::new(found, frame.now_ms);
+    portal.add_names(&mut frame, approval.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
+    let asked = DiscloseForm::from_approval(&approval);
+    Ok(response::page(&ApprovalPage { frame, approval, own, asked }))
+}
+
+/// The form with which a second user approves or denies a request to disclose a key.
+#[derive(Deserialize)]
+pub(crate) struct DecisionForm {
+    /// Request id of the decision, which makes resubmitting the form idempotent.
+    #[serde(default)]
+    request_id: String,
+    /// The decision on the approval request: `grant` or `deny`.
+    decision: String,
+    #[serde(default)]
+    reason: String,
+    /// Whether the user has made the request, and so continues to its key.
+    #[serde(default)]
+    own: bool,
+}
+
+pub(crate) async fn decide(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(number): Path<String>,
+    Submitted(decision): Submitted<DecisionForm>,
+) -> HandlerResult {
+    let approve = match decision.decision.as_str() {
+        "grant" => true,
+        "deny" => false,
+        _ => {
+            let message = "decision: must be grant or deny";
+            return Err(Failure::new(StatusCode::BAD_REQUEST, "INVALID_FIELD", message));
+        }
+    };
+    let number: ApprovalId = number.parse()?;
+    let request = v1::DecideApprovalRequest {
+        request_id: person.request_id(&decision.request_id),
+        approval_id: number.get(),
+        approve,
+        // The page offers its buttons only while the request waits.
+        only_if_waiting: true,
+        reason: decision.reason,
+    };
+    portal.call(&person, request).await?;
+    Ok(if decision.own {
+        Redirect::to(&format!("/approvals/{number}")).into_response()
+    } else {
+        Redirect::to("/inbox?done=decided").into_response()
+    })
+}

@@ -1,0 +1,57 @@
+//! The wording of changes, for their approvers and for auditors.
+
+use holdfast_proto::v1;
+
+use crate::layout::Page;
+use crate::layout::cell::{Cell, Link, sentence};
+use crate::layout::table::{Row, Table};
+
+/// Returns the name of a setting in words.
+pub(crate) fn setting_label(key: &str) -> String {
+    crate::cluster::settings::full_label(key).unwrap_or_else(|| key.to_owned())
+}
+
+/// Describes a setting that changes from `old` to `new`, or that keeps `old` if `new` is `None`.
+pub(crate) fn setting_line(key: &str, old: &str, new: Option<&str>) -> String {
+    let shown = |value: &str| {
+        if value.is_empty() { "not set".to_owned() } else { format!("“{value}”") }
+    };
+    match new {
+        Some(new) => format!("{}: from {} to {}", setting_label(key), shown(old), shown(new)),
+        None => format!("{}: stays {}", setting_label(key), shown(old)),
+    }
+}
+
+/// Returns everything that the approver has to read besides the title.
+pub(crate) fn lines(change: &v1::PendingChange) -> Vec<String> {
+    let settings = change
+        .settings
+        .iter()
+        .map(|one| setting_line(&one.key, &one.value, one.proposed.as_deref()));
+    change.notes.iter().cloned().chain(settings).collect()
+}
+
+/// Returns the label of the time at which a change ends without a decision.
+pub(crate) const fn deadline_label(change: &v1::PendingChange) -> &'static str {
+    if change.needs_approval { "Expires" } else { "Takes effect unless discarded" }
+}
+
+/// Adds a pending change to the page on which it is approved or discarded.
+pub(crate) fn describe(page: &mut Page, change: &v1::PendingChange) {
+    // A device chooses its name, so the approver can open the record that is meant.
+    let devices = ["Show the device", "Show the other device"].into_iter().zip(&change.device_ids);
+    page.heading(
+        &sentence(&change.title),
+        devices.map(|(label, id)| Link::new(label, format!("/devices/{id}"))),
+    );
+    page.facts([
+        ("Proposed by", Cell::person(&change.proposer_name, &change.proposed_by)),
+        ("Proposed", page.frame.ago(change.proposed_at_ms)),
+        (deadline_label(change), page.frame.ago(change.effective_at_ms)),
+    ]);
+    let rows: Vec<_> =
+        lines(change).into_iter().map(|line| Row::new([Cell::prose(line)])).collect();
+    if !rows.is_empty() {
+        page.table(Table::new("Details", ["Details"], rows));
+    }
+}

@@ -1,0 +1,178 @@
+//! The inbox: everything that waits for a decision, with the most urgent kinds first.
+
+pub(crate) mod recipients;
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Query, State};
+use holdfast_auth::Operation;
+use holdfast_client::views::{ApprovalState, ApprovalView};
+use holdfast_proto::v1;
+
+use super::changes;
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::catalogue::Action;
+use crate::compliance::exemptions;
+use crate::layout::cell::{Cell, Link, Tone, reason_title, sentence};
+use crate::layout::frame::Frame;
+use crate::layout::table::PAGE_ROWS;
+use crate::params::Params;
+use crate::response::{HandlerResult, page};
+
+const PATH: &str = "/inbox";
+/// Maximum number of details of a change that an administrator reads in the inbox itself.
+const MAX_ITEM_LINES: usize = 12;
+
+/// A request on the page.
+#[derive(Default)]
+struct Item {
+    /// The English name of the kind of request.
+    kind: &'static str,
+    title: Cell,
+    badges: Vec<Cell>,
+    lines: Vec<String>,
+    /// Values with their English labels.
+    facts: Vec<(&'static str, Cell)>,
+    actions: Vec<Link>,
+    /// Whether the user can decide the request.
+    is_decidable: bool,
+    /// Whether the user has proposed the change.
+    is_own: bool,
+}
+
+#[derive(Template)]
+#[template(path = "inbox.html")]
+struct InboxPage {
+    frame: Frame,
+    /// The English headings of the sections, each with its requests.
+    sections: [(&'static str, Vec<Item>); 3],
+    /// The links to the requests that do not fit on the page.
+    more: Vec<Link>,
+    /// The warning about people who decide requests and get no mail.
+    mail_notice: Option<String>,
+}
+
+fn key_item(one: &ApprovalView, frame: &Frame) -> Item {
+    let (number, path) = (one.approval_id, format!("/approvals/{}", one.approval_id));
+    let is_decidable = frame.decidable.keys.contains(&number);
+    let lost = one.device_lost.as_ref().map(|_| Cell::badge(frame.t("Marked as lost"), Tone::Bad));
+    let approved = (one.state == ApprovalState::Approved).then(|| frame.status(one.state));
+    let reason = format!("{} {}", frame.t(reason_title(&one.reason)), one.reason_text);
+    Item {
+        kind: "Recovery key",
+        title: Cell::text(format!("{} #{number}", one.host_name)).to(&path),
+        badges: lost.into_iter().chain(approved).collect(),
+        facts: vec![
+            ("Requested by", Cell::person(&one.requester_name, &one.requester)),
+            ("End user", Cell::text(&one.user)),
+            ("Reason", Cell::text(reason)),
+            ("Expires", frame.ago(one.expires_at_ms)),
+        ],
+        actions: Vec::from_iter(is_decidable.then(|| Link::new("Decide", path))),
+        is_decidable,
+        ..Item::default()
+    }
+}
+
+fn change_item(one: &v1::PendingChange, frame: &Frame) -> Item {
+    let number = one.change_id.to_string();
+    let values = [("number", number.as_str())];
+    let is_decidable = frame.decidable.changes.contains(&one.change_id);
+    let mut lines = changes::lines(one);
+    if lines.len() > MAX_ITEM_LINES && frame.may(Operation::ApproveChange) {
+        // A part of a change must not be mistaken for all of it.
+        lines = vec![format!("The next page lists all {} details before you decide.", lines.len())];
+    }
+    let approve = frame.action(Action::CHANGE_APPROVE, values).filter(|_| is_decidable);
+    Item {
+        kind: if one.needs_approval { "Proposal" } else { "Waiting destruction" },
+        is_own: one.own,
+        title: Cell::text(sentence(&one.title)),
+        lines,
+        facts: vec![
+            ("Proposed by", Cell::person(&one.proposer_name, &one.proposed_by)),
+            (changes::deadline_label(one), frame.ago(one.effective_at_ms)),
+        ],
+        actions: approve.into_iter().chain(frame.action(Action::CHANGE_CANCEL, values)).collect(),
+        is_decidable,
+        ..Item::default()
+    }
+}
+
+fn exemption_item(one: &v1::Exemption, is_lost: bool, frame: &Frame) -> Item {
+    let [requester, reason] = exemptions::request(one, frame);
+    Item {
+        kind: "Exemption",
+        title: exemptions::subject(one),
+        badges: is_lost.then(|| Cell::badge(frame.t("Lost"), Tone::Bad)).into_iter().collect(),
+        facts: vec![
+            ("Requested by", requester),
+            ("Reason", reason),
+            ("Expires", frame.ago(one.until_ms)),
+        ],
+        actions: exemptions::decisions(one, frame, PATH),
+        is_decidable: frame.may(Operation::DecideExemption),
+        ..Item::default()
+    }
+}
+
+/// Shows the requests that the user can decide, and then the others that the user may see.
+pub(crate) async fn show(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    // This read is linearizable, so the frame's count is current too.
+    let approvals = portal.open_approvals(&person).await?;
+    let (mut frame, mut more) = (portal.frame(&person)?, Vec::new());
+    let mut items: Vec<_> = approvals.iter().map(|one| key_item(one, &frame)).collect();
+    if frame.may(Operation::ListChanges) {
+        items.extend(
+            portal.pending_changes(&person).await?.iter().map(|one| change_item(one, &frame)),
+        );
+    }
+    if frame.may(Operation::ListExemptions) {
+        // Half a page, so that the requests of devices cannot displace all others.
+        let request = v1::ListExemptionsRequest {
+            waiting: true,
+            page_size: PAGE_ROWS / 2,
+            ..Default::default()
+        };
+        let found = portal.exemptions(&person, &mut frame, request).await?;
+        if !found.exemptions.is_empty() {
+            let is_lost = portal.lost_exemption_test(&person).await?;
+            items.extend(
+                found.exemptions.iter().map(|one| exemption_item(one, is_lost(one), &frame)),
+            );
+        }
+        if !found.next_page_token.is_empty() {
+            more.push(Link::new(frame.t("All requests for exemptions"), "/exemptions?q=waiting"));
+        }
+    }
+    items.sort_by_key(|item| (!item.is_decidable, !item.is_own));
+    let skip =
+        Some(params.number::<usize>("skip")?).filter(|skip| *skip < items.len()).unwrap_or(0);
+    let end = skip + PAGE_ROWS as usize;
+    more.extend(
+        (end < items.len()).then(|| Link::new(frame.t("Next"), format!("{PATH}?skip={end}"))),
+    );
+    let (decidable, rest): (_, Vec<_>) =
+        items.into_iter().take(end).skip(skip).partition(|item| item.is_decidable);
+    let (own, others) = rest.into_iter().partition(|item| item.is_own);
+    let sections =
+        [("For you to decide", decidable), ("Your changes", own), ("Other open requests", others)];
+    let mail_notice = portal.mail_notice(&person, &frame).await?;
+    Ok(page(&InboxPage { frame, sections, more, mail_notice }))
+}
+
+impl InboxPage {
+    fn is_empty(&self) -> bool {
+        self.sections.iter().all(|(_, items)| items.is_empty())
+    }
+
+    fn lists_recipients(&self) -> bool {
+        self.frame.may(Operation::ListCredentials)
+    }
+}

@@ -1,0 +1,93 @@
+//! Who gets mail about requests, and who does not.
+
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use holdfast_auth::Operation;
+use holdfast_core::domain::Actor;
+
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::layout::Page;
+use crate::layout::cell::{Cell, Tone};
+use crate::layout::frame::Frame;
+use crate::layout::table::{Row, Table};
+use crate::params::Params;
+use crate::response::{Failure, HandlerResult};
+
+const NO_MAIL: &str = "Mail is not set up, so nobody is told about new requests.";
+
+impl Portal {
+    /// Returns a warning if the user, or a colleague whom they may list, decides requests and gets
+    /// no mail about them.
+    pub(super) async fn mail_notice(
+        &self,
+        person: &PortalUser,
+        frame: &Frame,
+    ) -> Result<Option<String>, Failure> {
+        if !frame.approves {
+            return Ok(None);
+        }
+        if !self.backend.sends_mail()? {
+            return Ok(Some(frame.t(NO_MAIL)));
+        }
+        let address = self.backend.mail_address(person.caller.actor())?;
+        if address.is_none() {
+            let notice =
+                frame.t("You get no mail about new requests, because your address is not known.");
+            return Ok(Some(notice));
+        }
+        let mut unknown = 0_usize;
+        if frame.may(Operation::ListCredentials) {
+            for actor in self.backend.deciders().await? {
+                unknown += usize::from(self.backend.mail_address(&actor)?.is_none());
+            }
+        }
+        let people = if unknown == 1 { "person" } else { "people" };
+        Ok((unknown > 0).then(|| {
+            format!("No mail address is known for {unknown} {people} who can decide requests.")
+        }))
+    }
+
+    /// Returns a row for each person who decides requests, those without an address first.
+    async fn recipient_rows(&self) -> Result<Vec<Row>, Failure> {
+        let mut rows = Vec::new();
+        for actor in self.backend.deciders().await? {
+            let name = Cell::person(&self.backend.login_name(&actor)?, &actor.to_string());
+            if let Some(address) = self.backend.mail_address(&actor)? {
+                rows.push(Row::new([name, Cell::text(address), Cell::default()]));
+                continue;
+            }
+            let remedy = match actor {
+                Actor::Operator(_) => "Link the certificate to the person's login under People.",
+                _ => {
+                    "The person has to log in once, and the mail settings need an address template for their domain."
+                }
+            };
+            rows.insert(
+                0,
+                Row::new([name, Cell::badge("No address", Tone::Warning), Cell::prose(remedy)]),
+            );
+        }
+        Ok(rows)
+    }
+}
+
+/// Shows the people who decide requests, with their addresses.
+pub(crate) async fn show(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    portal.require(&person, Operation::ListCredentials)?;
+    // The call makes the local reads below linearizable.
+    portal.disclosure_status(&person).await?;
+    let intro = "Each person is told about the requests that they can decide. A person who has a role through a group is known only after their first login.";
+    let page = Page::new(portal.frame(&person)?, "Who gets mail", intro);
+    let rows =
+        if portal.backend.sends_mail()? { portal.recipient_rows().await? } else { Vec::new() };
+    let mut table =
+        Table::new("Recipients", ["Person", "Address", "What to do"], rows).or_else(NO_MAIL);
+    table.class = "stacked";
+    page.list(table, &params)
+}

@@ -1,0 +1,254 @@
+//! The page of a device: its status, keys, drives, users and timeline, and the actions on it.
+
+pub(crate) mod bulk;
+pub(crate) mod filter;
+pub(crate) mod groups;
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, State};
+use holdfast_auth::Operation;
+use holdfast_client::views::{
+    DeletionView, DeviceState, DeviceView, KeyView, LinksView, PrimaryUserChangeView, user_text,
+};
+use holdfast_proto::v1;
+
+use super::Portal;
+use super::access::person::PortalUser;
+use super::catalogue::Action;
+use super::compliance::policy::EffectivePolicy;
+use super::layout::cell::{Cell, Link, Tone};
+use super::layout::frame::Frame;
+use super::response::{self, Failure, HandlerResult};
+
+/// Maximum number of keys, and of events of the timeline, on a device's page.
+const MAX_LISTED: usize = 30;
+
+/// An entry of a device's timeline.
+struct Event {
+    at_ms: u64,
+    tone: Tone,
+    text: String,
+    /// Who caused the event and why; may be empty.
+    detail: String,
+}
+
+#[derive(Template)]
+#[template(path = "device.html")]
+struct DevicePage {
+    frame: Frame,
+    device: DeviceView,
+    /// How the device is linked to other devices.
+    links: LinksView,
+    deletion: Option<DeletionView>,
+    /// All keys that the device has ever had, by volume in boot order, newest first.
+    keys: Vec<KeyView>,
+    primary_user_change: Option<PrimaryUserChangeView>,
+    /// The users, without the removed ones.
+    users: Vec<v1::DeviceUser>,
+    /// The audit records of the latest disclosures; empty unless the user may read the audit log.
+    disclosed: Vec<v1::AuditRecord>,
+    policy: EffectivePolicy,
+}
+
+impl DevicePage {
+    /// Returns whether the computer has a key whose boot prompt shows the key ID.
+    fn shows_key_id(&self) -> bool {
+        self.keys.iter().any(KeyView::prompt_shows_id)
+    }
+
+    /// Returns the link to an action on this device, with one more value filled in.
+    fn action(&self, action: &Action, field: &str, value: impl AsRef<str>) -> Option<Link> {
+        self.frame.action(action, [("device", &self.device.device_id), (field, value.as_ref())])
+    }
+
+    /// Returns the frequent actions that the user may take and that fit the device's state.
+    fn actions(&self) -> Vec<Link> {
+        let DeviceView { state, lost, .. } = &self.device;
+        // The servers refuse the agent of a lost device, so no order would reach it.
+        let reports = *state == DeviceState::Active && lost.is_none();
+        let has_key = self.device.volumes.iter().any(|volume| !volume.protector_id.is_empty());
+        let may_exempt = self.action(Action::EXEMPT, "", "").is_some();
+        let fitting = [
+            (Action::ROTATE, reports && has_key),
+            (Action::ENROL_TPM, reports && self.device.has_stale_tpm()),
+            (Action::DISMISS_FINDINGS, self.device.has_dismissible_finding()),
+            (if may_exempt { Action::EXEMPT } else { Action::EXEMPTION_REQUEST }, reports),
+            (if lost.is_some() { Action::FOUND } else { Action::LOST }, true),
+            (Action::RETIRE, matches!(state, DeviceState::Active | DeviceState::Unmanaged)),
+        ];
+        let links = fitting.into_iter().filter(|(_, fits)| *fits);
+        let links = links.filter_map(|(action, _)| self.action(action, "", ""));
+        self.evidence().into_iter().chain(links).collect()
+    }
+
+    /// Returns the actions under "More".
+    fn rare_actions(&self) -> Vec<Link> {
+        let DeviceView { state, hold, .. } = &self.device;
+        let merge = if *state == DeviceState::Merged { Action::UNMERGE } else { Action::MERGE };
+        let hold = if hold.is_some() { Action::LIFT_HOLD } else { Action::HOLD };
+        [merge, hold].into_iter().filter_map(|action| self.action(action, "", "")).collect()
+    }
+
+    /// Returns the link to the signed evidence, if the user may obtain it for this device.
+    fn evidence(&self) -> Option<Link> {
+        let Self { frame, device, .. } = self;
+        let is_permitted =
+            frame.may(Operation::GetDeviceEvidence) && (device.lost.is_some() || frame.reads_audit);
+        is_permitted.then(|| {
+            Link::new("Signed evidence", super::compliance::evidence::path(&device.device_id))
+        })
+    }
+
+    /// Returns a key that is denied, or that has inherited the lost mark of another device.
+    fn suspect_key(&self) -> Option<&KeyView> {
+        let lost = self.keys.iter().find(|key| key.device_lost.is_some());
+        lost.or_else(|| self.keys.iter().find(|key| key.device_denied))
+    }
+
+    /// Describes the TPM, as the device has last reported it.
+    fn tpm(&self) -> Cell {
+        let frame = &self.frame;
+        match self.device.has_tpm {
+            _ if self.device.has_stale_tpm() => {
+                Cell::badge(frame.t("No longer unlocks"), Tone::Bad)
+            }
+            Some(true) => Cell::text(frame.t("Present")),
+            Some(false) => Cell::text(frame.t("Not present")),
+            None => Cell::text(frame.t("Not known")),
+        }
+    }
+
+    /// Returns the keys to list, with the replaced ones last.
+    fn listed_keys(&self) -> Vec<KeyView> {
+        let mut keys = self.keys.clone();
+        keys.sort_by_key(KeyView::is_superseded);
+        keys.truncate(MAX_LISTED);
+        keys
+    }
+
+    /// Returns a user's name, and how the user came to be linked to the device.
+    fn describe(&self, user: &v1::DeviceUser) -> (String, String) {
+        let frame = &self.frame;
+        let kinds = [
+            user.primary.then(|| frame.t("primary user")),
+            user.assigned.then(|| frame.t("assigned")),
+            user.self_service.then(|| frame.t("self-service")),
+        ];
+        let kinds: Vec<_> = kinds.into_iter().flatten().collect();
+        (user.user.as_ref().map(user_text).unwrap_or_default(), kinds.join(", "))
+    }
+
+    /// Returns who received a key at this time, for whom, and the ticket.
+    fn disclosure_detail(&self, key: &KeyView) -> String {
+        let is_it = |record: &&v1::AuditRecord| {
+            record.time_ms == key.disclosed_at_ms && record.protector_id == key.protector_id
+        };
+        let Some(record) = self.disclosed.iter().find(is_it) else { return String::new() };
+        let user = record.user.as_ref().map(user_text).unwrap_or_default();
+        let requester = Cell::person(&record.actor_name, &record.actor).exact();
+        let parts = [requester, user, record.ticket.clone()];
+        parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" · ")
+    }
+
+    /// Returns the device's history, newest first, as far as its record and its keys show it.
+    fn timeline(&self) -> Vec<Event> {
+        let Self { frame, device, .. } = self;
+        let event = |at_ms, tone, text| Event { at_ms, tone, text, detail: String::new() };
+        let mut events = vec![
+            event(device.last_contact_ms, Tone::Neutral, frame.t("Last contact")),
+            event(
+                device.id_conflict_at_ms,
+                Tone::Warning,
+                frame.t("Several machines used this device ID"),
+            ),
+        ];
+        let marks = [
+            (&device.lost, Tone::Bad, frame.t("Marked as lost")),
+            (&device.hold, Tone::Warning, frame.t("Placed under a legal hold")),
+            (&device.retired, Tone::Neutral, frame.t("Retired")),
+        ];
+        for (mark, tone, text) in marks {
+            let Some(mark) = mark else { continue };
+            let detail = format!("{} · {}", frame.name(&mark.by), mark.reason);
+            events.push(Event { detail, ..event(mark.at_ms, tone, text) });
+        }
+        for key in &self.keys {
+            let id = key.protector_id.get(..8).unwrap_or_default().to_uppercase();
+            let disclosed =
+                event(key.disclosed_at_ms, Tone::Warning, frame.fill("Key {} disclosed", &id));
+            let stored = if key.imported_by.is_empty() {
+                frame.fill("Key {} escrowed", &id)
+            } else {
+                frame.fill("Key {} imported", &id)
+            };
+            events.extend([
+                Event { detail: self.disclosure_detail(key), ..disclosed },
+                event(key.verified_at_ms, Tone::Good, frame.fill("Key {} verified", &id)),
+                event(key.escrowed_at_ms, Tone::Good, stored),
+            ]);
+        }
+        events.push(event(device.first_seen_ms, Tone::Neutral, frame.t("First seen")));
+        events.retain(|event| event.at_ms != 0);
+        events.sort_by_key(|event| Reverse(event.at_ms));
+        events.truncate(MAX_LISTED);
+        events
+    }
+}
+
+impl Portal {
+    async fn all_keys(
+        &self,
+        person: &PortalUser,
+        device_id: &str,
+    ) -> Result<Vec<KeyView>, Failure> {
+        let (mut keys, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request = v1::ListKeysRequest {
+                device_id: device_id.to_owned(),
+                page_token,
+                ..Default::default()
+            };
+            let page = self.call(person, request).await?;
+            keys.extend(page.keys);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(KeyView::in_boot_order(keys));
+            }
+        }
+    }
+}
+
+pub(super) async fn page(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(device_id): Path<String>,
+) -> HandlerResult {
+    let request = v1::GetDeviceRequest { device_id: device_id.clone(), stale: false };
+    let found = portal.call(&person, request).await?;
+    let mut page = DevicePage {
+        frame: portal.frame(&person)?,
+        device: found.device.unwrap_or_default().into(),
+        links: found.links.unwrap_or_default().into(),
+        deletion: found.deletion.map(Into::into),
+        keys: portal.all_keys(&person, &device_id).await?,
+        primary_user_change: found.primary_user_change.map(Into::into),
+        users: Vec::new(),
+        disclosed: Vec::new(),
+        policy: EffectivePolicy::default(),
+    };
+    let marks = [&page.device.lost, &page.device.hold, &page.device.retired];
+    let people = marks.into_iter().flatten().map(|mark| (&mark.by, mark.at_ms));
+    portal.add_names(&mut page.frame, people)?;
+    page.policy = portal.effective_policy(&person, &page.device.groups).await?;
+    let request = v1::ListDeviceUsersRequest { device_id: device_id.clone() };
+    page.users = portal.call(&person, request).await?.users;
+    page.users.retain(|user| !user.removed);
+    if page.frame.reads_audit {
+        let times = page.keys.iter().map(|key| key.disclosed_at_ms).filter(|ms| *ms != 0).collect();
+        page.disclosed = portal.disclosed(&person, &device_id, times).await?;
+    }
+    Ok(response::page(&page))
+}

@@ -1,0 +1,119 @@
+//! The filter of a list of devices: its form, and the report request that its URL stands for.
+
+use holdfast_core::domain::{FieldError, ReasonCodes};
+use holdfast_core::report::Report;
+use holdfast_proto::v1;
+
+use crate::layout::cell::sentence;
+use crate::layout::form::{Control, Field, Form};
+use crate::layout::table::PAGE_ROWS;
+use crate::params::Params;
+
+const ANY: &[(&str, &str)] = &[("", "Any")];
+const FILTERS: [Field; 11] = [
+    Field::text("search", "Name, user or serial"),
+    // These two are shown only if a link has set them.
+    Field::new(Control::Fixed, "computer", "Name contains"),
+    Field::new(Control::Fixed, "user", "User"),
+    Field::select("group", "Group", ANY),
+    Field::select(
+        "status",
+        "Status",
+        &[
+            ("", "Any"),
+            ("compliant", "Compliant"),
+            ("non-compliant", "Non-compliant"),
+            ("no-recovery-key", "No recovery key"),
+            ("exempt", "Exempt"),
+            ("temporarily-exempt", "Temporarily exempt"),
+            ("policy-not-enforced", "Policy not enforced"),
+            ("unknown", "Unknown"),
+            ("active", "All in use"),
+            ("lost", "Lost"),
+            ("retired", "Retired"),
+            ("unmanaged", "Unmanaged"),
+        ],
+    ),
+    Field::select("error", "Reason", ANY),
+    Field::select("os", "Operating system", ANY),
+    Field::select("agent", "Agent version", ANY),
+    Field::new(Control::Number, "silent", "Days silent"),
+    Field::hidden("stale"),
+    Field::hidden("draft"),
+];
+
+/// Builds the API's request from the parameters of a report's URL.
+pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequest, FieldError> {
+    let csv = params.get("format") == "csv";
+    let is_summary = Report::named(report).is_some_and(|report| !report.is_per_device());
+    // One parameter selects a status or a state, because only active devices have a status.
+    let state = params.named("status", ("DEVICE_STATE", v1::DeviceState::from_str_name));
+    // A browser sends the line ends of a form as CR LF.
+    let policy = Some(params.get("draft").replace("\r\n", "\n")).filter(|text| !text.is_empty());
+    let compliance_status = match state {
+        Ok(_) => 0,
+        Err(_) => {
+            params.named("status", ("COMPLIANCE_STATUS", v1::ComplianceStatus::from_str_name))?
+        }
+    };
+    Ok(v1::RunReportRequest {
+        report: report.to_owned(),
+        compliance_status,
+        state: state.unwrap_or_default(),
+        reason: (!params.get("error").is_empty()).then(|| params.number("error")).transpose()?,
+        computer: params.text("computer"),
+        user: params.text("user"),
+        group: params.text("group"),
+        search: params.text("search"),
+        operating_system: params.text("os"),
+        agent_version: params.text("agent"),
+        affected_only: policy.is_some(),
+        policy,
+        silent_days: params.number("silent")?,
+        order: params.named("sort", ("REPORT_ORDER", v1::ReportOrder::from_str_name))?,
+        descending: params.get("reverse") == "yes",
+        skip: params.number("skip")?,
+        page_size: if csv || is_summary { 0 } else { PAGE_ROWS },
+        stale: params.get("stale") == "yes",
+        csv,
+        ..Default::default()
+    })
+}
+
+/// Creates the form of the filter, which offers the values that the devices have.
+pub(crate) fn form(path: &str, params: &Params, values: v1::FilterValues) -> Form {
+    let reasons = (0..ReasonCodes::COUNT)
+        .map(|code| (code.to_string(), sentence(&ReasonCodes::from_iter([code]).to_string())));
+    let mut form = Form::filter(path, &FILTERS, params).offer("error", reasons);
+    // The first word of a name, such as Windows, selects all its editions.
+    let families = values.operating_systems.iter().filter_map(|name| name.split(' ').next());
+    let systems = families.map(str::to_owned).chain(values.operating_systems.clone()).collect();
+    for (name, mut options) in
+        [("group", values.groups), ("os", systems), ("agent", values.agent_versions)]
+    {
+        // A link can name a value that no device has, which must not be shown as "Any".
+        options.extend(Some(params.text(name)).filter(|chosen| !chosen.is_empty()));
+        options.sort_unstable();
+        options.dedup();
+        form = form.offer(name, options.into_iter().map(|value| (value.clone(), value)));
+    }
+    form
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filters_are_taken_from_the_url_and_an_invalid_one_is_named() {
+        let params = [("status", "non-compliant"), ("silent", "30"), ("skip", "50")].into();
+        let asked = request("silent-devices", &params).unwrap();
+        assert_eq!(asked.compliance_status(), v1::ComplianceStatus::NonCompliant);
+        assert_eq!((asked.silent_days, asked.skip, asked.page_size), (30, 50, PAGE_ROWS));
+        let asked = request("computer-compliance", &[("status", "retired")].into()).unwrap();
+        assert_eq!((asked.state(), asked.compliance_status), (v1::DeviceState::Retired, 0));
+        for field in ["sort", "status", "error", "skip"] {
+            assert_eq!(request("silent-devices", &[(field, "x")].into()).unwrap_err().field, field);
+        }
+    }
+}

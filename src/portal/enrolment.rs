@@ -1,0 +1,104 @@
+//! The list of enrolment tokens.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use holdfast_core::named_enum;
+use holdfast_proto::v1;
+
+use super::Portal;
+use super::access::person::PortalUser;
+use super::catalogue::Action;
+use super::layout::Page;
+use super::layout::cell::{Cell, Status, Tone, grouped};
+use super::layout::frame::Frame;
+use super::layout::table::{Row, Table};
+use super::params::Params;
+use super::response::{Failure, HandlerResult};
+
+const TOKEN_COLUMNS: [&str; 7] =
+    ["Enrols", "Status", "Used", "Expires", "Created by", "Created", "Token"];
+
+named_enum! {
+    /// Whether devices can still enrol with a token.
+    enum TokenStatus {
+        Active = "Active",
+        Revoked = "Revoked",
+        Expired = "Expired",
+        UsedUp = "Used up",
+    }
+}
+
+impl Status for TokenStatus {
+    fn tone(&self) -> Tone {
+        match self {
+            Self::Active => Tone::Good,
+            Self::Revoked | Self::Expired | Self::UsedUp => Tone::Neutral,
+        }
+    }
+}
+
+fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
+    let status = match token {
+        v1::EnrolmentToken { revoked: true, .. } => TokenStatus::Revoked,
+        _ if token.expires_at_ms <= frame.now_ms => TokenStatus::Expired,
+        _ if token.used >= token.count => TokenStatus::UsedUp,
+        _ => TokenStatus::Active,
+    };
+    let admits = format!("Group {}", token.group);
+    let link = Params::from([("group", token.group.as_str())]).url("/devices");
+    let mut used = Cell::number(token.used.into());
+    used.text = format!("{} of {}", used.text, grouped(token.count.into()));
+    let revoke = frame.action(Action::TOKEN_REVOKE, [("token_id", &token.token_id)]);
+    Row::new([
+        Cell::text(admits).to(if frame.reads_devices { link } else { String::new() }),
+        Cell::status(status),
+        used,
+        frame.ago(token.expires_at_ms),
+        Cell::text(frame.name(&token.issued_by)),
+        frame.ago(token.issued_at_ms),
+        Cell::code(token.token_id.get(..8).unwrap_or_default()),
+    ])
+    .action(revoke.filter(|_| status == TokenStatus::Active))
+}
+
+impl Portal {
+    /// Adds the token with this id to a page, as the servers know it.
+    pub(super) async fn describe_token(
+        &self,
+        person: &PortalUser,
+        page: &mut Page,
+        id: &str,
+    ) -> Result<(), Failure> {
+        match self.enrolment_tokens(person).await?.iter().find(|token| token.token_id == id) {
+            Some(token) => {
+                self.add_names(&mut page.frame, [(&token.issued_by, token.issued_at_ms)])?;
+                page.facts(TOKEN_COLUMNS.into_iter().zip(token_row(token, &page.frame).cells));
+            }
+            None => page.notice(Tone::Warning, "This token does not exist."),
+        }
+        Ok(())
+    }
+}
+
+/// Shows the enrolment tokens, newest first.
+pub(super) async fn enrolment(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let mut tokens = portal.enrolment_tokens(&person).await?;
+    tokens.sort_by_key(|token| Reverse(token.issued_at_ms));
+    let intro = "A device enrols with a set-up file, which holds one of these tokens.";
+    let mut page = Page::new(portal.frame(&person)?, "Enrolment", intro);
+    page.buttons(page.frame.action(Action::TOKEN, []));
+    let people = tokens.iter().map(|one| (&one.issued_by, one.issued_at_ms));
+    portal.add_names(&mut page.frame, people)?;
+    let table = Table::new(
+        "Tokens",
+        TOKEN_COLUMNS,
+        tokens.iter().map(|token| token_row(token, &page.frame)),
+    );
+    page.list(table.or_else("No set-up file has been created yet."), &params)
+}

@@ -1,0 +1,288 @@
+//! The form of the console. It is filled from the request's parameters, so that a form that is
+//! shown again keeps what was typed.
+
+use askama::Template;
+
+use super::cell::Link;
+use crate::params::Params;
+use crate::response::Failure;
+
+/// The API's names of fields that the forms ask for under another name or in another unit.
+const API_FIELD_NAMES: [(&str, &str); 9] = [
+    ("ttl_ms", "days"),
+    ("duration_ms", "hours"),
+    ("approval_ms", "approval_minutes"),
+    ("since_ms", "since"),
+    ("until_ms", "until"),
+    ("name", "group"),
+    ("name", "user"),
+    ("domain", "user"),
+    ("new_device_id", "into"),
+];
+
+/// The kind of control of a field.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Control {
+    Text,
+    Number,
+    Date,
+    /// A text of many lines.
+    Editor,
+    /// A text of a few lines.
+    Lines,
+    /// A text that is masked while it is typed.
+    Secret,
+    /// A choice among the field's options.
+    Select,
+    /// A choice of one existing group. [`Form::offer_groups`] adds the options.
+    Group,
+    /// A choice of any number of existing groups.
+    Groups,
+    /// A value that the user sees and cannot change.
+    Fixed,
+    Hidden,
+}
+
+/// The definition of a field.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Field {
+    pub(crate) name: &'static str,
+    pub(crate) label: &'static str,
+    pub(crate) control: Control,
+    pub(crate) hint: &'static str,
+    required: bool,
+    /// The value of a new form.
+    pub(crate) initial: &'static str,
+    /// The values and labels of a choice.
+    pub(crate) options: &'static [(&'static str, &'static str)],
+}
+
+impl Field {
+    pub(crate) const fn new(control: Control, name: &'static str, label: &'static str) -> Self {
+        Self { name, label, control, hint: "", required: false, initial: "", options: &[] }
+    }
+
+    pub(crate) const fn text(name: &'static str, label: &'static str) -> Self {
+        Self::new(Control::Text, name, label)
+    }
+
+    pub(crate) const fn hidden(name: &'static str) -> Self {
+        Self::new(Control::Hidden, name, "")
+    }
+
+    pub(crate) const fn select(
+        name: &'static str,
+        label: &'static str,
+        options: &'static [(&'static str, &'static str)],
+    ) -> Self {
+        Self { options, ..Self::new(Control::Select, name, label) }
+    }
+
+    /// Returns true if the value is chosen among the existing groups.
+    pub(crate) const fn names_groups(&self) -> bool {
+        matches!(self.control, Control::Group | Control::Groups)
+    }
+
+    pub(crate) const fn hint(self, hint: &'static str) -> Self {
+        Self { hint, ..self }
+    }
+
+    pub(crate) const fn required(self) -> Self {
+        Self { required: true, ..self }
+    }
+
+    pub(crate) const fn initially(self, initial: &'static str) -> Self {
+        Self { initial, ..self }
+    }
+}
+
+/// A field with its value.
+#[derive(Debug, Clone, Template)]
+#[template(path = "input.html")]
+pub(crate) struct Input {
+    field: Field,
+    value: String,
+    /// The values and labels of a choice.
+    pub(crate) options: Vec<(String, String)>,
+    /// Whether the error above the form is about this field.
+    pub(crate) invalid: bool,
+}
+
+impl Input {
+    pub(crate) fn new(field: Field, value: impl Into<String>) -> Self {
+        let owned = |(value, label): &(&str, &str)| ((*value).to_owned(), (*label).to_owned());
+        let options = field.options.iter().map(owned).collect();
+        Self { field, value: value.into(), options, invalid: false }
+    }
+
+    /// Returns the `type` attribute of a single-line control.
+    const fn kind(&self) -> &'static str {
+        match self.field.control {
+            Control::Number => "number",
+            Control::Date => "date",
+            Control::Secret => "password",
+            _ => "text",
+        }
+    }
+
+    fn is(&self, control: Control) -> bool {
+        self.field.control == control
+    }
+
+    fn has_value(&self, value: &str) -> bool {
+        if self.is(Control::Groups) {
+            return self.value.split(',').any(|chosen| chosen == value);
+        }
+        self.value == value
+    }
+}
+
+/// A form that changes something, or that filters a list.
+#[derive(Debug, Clone, Template)]
+#[template(path = "form.html")]
+pub(crate) struct Form {
+    action: String,
+    /// The CSRF token; `None` for a filter, which is sent with GET.
+    token: Option<String>,
+    pub(crate) inputs: Vec<Input>,
+    submit: String,
+    /// Whether the button is red, because the action is hard to undo.
+    pub(crate) dangerous: bool,
+    /// Whether the script submits the form as soon as the page has loaded.
+    pub(crate) automatic: bool,
+    /// The link that leaves the form or clears the filter.
+    pub(crate) cancel: Option<Link>,
+}
+
+impl Form {
+    /// Creates a form with a new request id, which makes a double click one request.
+    pub(crate) fn post(action: &str, token: &str, submit: &str) -> Self {
+        let id = holdfast_core::runtime::random_uuid().to_string();
+        Self {
+            action: action.to_owned(),
+            token: Some(token.to_owned()),
+            inputs: vec![Input::new(Field::hidden("request_id"), id)],
+            submit: submit.to_owned(),
+            dangerous: false,
+            automatic: false,
+            cancel: None,
+        }
+    }
+
+    /// Creates the filter of the list at `path`. It keeps the list's sort order.
+    pub(crate) fn filter(path: &str, fields: &[Field], params: &Params) -> Self {
+        let is_set = fields.iter().any(|field| !params.get(field.name).is_empty());
+        let cancel = is_set.then(|| Link::new("Clear", path));
+        let form =
+            Self { token: None, inputs: Vec::new(), cancel, ..Self::post(path, "", "Filter") };
+        form.with(fields, params).with(&["sort", "reverse"].map(Field::hidden), params)
+    }
+
+    /// Adds fields with their values from `params`.
+    pub(crate) fn with(mut self, fields: &[Field], params: &Params) -> Self {
+        let value = |field: &Field| {
+            if field.control == Control::Groups {
+                params.list(field.name).join(",")
+            } else {
+                params.text(field.name)
+            }
+        };
+        self.inputs.extend(fields.iter().map(|field| Input::new(*field, value(field))));
+        self
+    }
+
+    /// Gives the form the request id of an earlier submission, if `params` has one.
+    pub(crate) fn keep_request_id(&mut self, params: &Params) {
+        let input = self.inputs.iter_mut().find(|input| input.field.name == "request_id");
+        if let Some(input) = input.filter(|_| !params.get("request_id").is_empty()) {
+            input.value = params.text("request_id");
+        }
+    }
+
+    /// Sets the options of every choice of groups.
+    pub(crate) fn offer_groups(mut self, names: &[String]) -> Self {
+        for input in self.inputs.iter_mut().filter(|input| input.field.names_groups()) {
+            if input.is(Control::Group) {
+                let prompt =
+                    if names.is_empty() { "Create a group first" } else { "Choose a group" };
+                input.field.control = Control::Select;
+                input.options.push((String::new(), prompt.to_owned()));
+            }
+            input.options.extend(names.iter().map(|name| (name.clone(), name.clone())));
+        }
+        self
+    }
+
+    /// Returns the label and the displayed value of each visible field that has a value.
+    pub(crate) fn entered(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let set =
+            self.inputs.iter().filter(|one| !one.value.is_empty() && !one.is(Control::Hidden));
+        set.map(|input| {
+            let option = input.options.iter().find(|(value, _)| *value == input.value);
+            (input.field.label, option.map_or(&input.value, |(_, label)| label).as_str())
+        })
+    }
+
+    /// Sets the options of a choice that are not known in advance.
+    pub(crate) fn offer(
+        mut self,
+        name: &str,
+        options: impl Iterator<Item = (String, String)>,
+    ) -> Self {
+        if let Some(input) = self.inputs.iter_mut().find(|input| input.field.name == name) {
+            input.options.extend(options);
+        }
+        self
+    }
+
+    /// Turns a field into a choice among only these options.
+    pub(crate) fn restrict(&mut self, name: &str, options: Vec<(String, String)>) {
+        if let Some(input) = self.inputs.iter_mut().find(|input| input.field.name == name) {
+            input.field = Field::select(input.field.name, input.field.label, &[]).required();
+            input.options = options;
+        }
+    }
+
+    /// Removes a field that does not apply.
+    pub(crate) fn remove(&mut self, name: &str) {
+        self.inputs.retain(|input| input.field.name != name);
+    }
+
+    /// Marks the field that a failure is about, if any, and returns the failure's message with the
+    /// field's label in place of its name.
+    pub(crate) fn blame(&mut self, failure: &Failure) -> String {
+        let Some(error) = failure.invalid_field() else { return failure.text().to_owned() };
+        // The API names a nested field by its path.
+        let name = error.field.rsplit('.').next().unwrap_or(&error.field);
+        let is_it = |input: &&mut Input| {
+            let own = input.field.name;
+            (own == name || API_FIELD_NAMES.contains(&(name, own))) && !input.is(Control::Hidden)
+        };
+        let Some(input) = self.inputs.iter_mut().find(is_it) else {
+            return format!("{name}: {}", error.what);
+        };
+        input.invalid = true;
+        format!("{}: {}", input.field.label, error.what)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_core::domain::FieldError;
+    use http::StatusCode;
+
+    use super::*;
+
+    #[test]
+    fn field_is_marked_by_the_details_of_an_error_and_not_by_its_wording() {
+        let blame = |failure: Failure| {
+            let mut form = Form::filter("/", &[Field::text("days", "Days")], &Params::default());
+            (form.blame(&failure), form.inputs.iter().any(|input| input.invalid))
+        };
+        let mut reworded = Failure::from(FieldError::new("token.ttl_ms", "is too long"));
+        reworded.message = "Any other wording".to_owned();
+        assert_eq!(blame(reworded), ("Days: is too long".to_owned(), true));
+        let similar = Failure::new(StatusCode::CONFLICT, "OTHER", "days: not about the field");
+        assert_eq!(blame(similar), ("days: not about the field".to_owned(), false));
+    }
+}

@@ -1,0 +1,231 @@
+//! The page layout for the logged-in user.
+
+use std::borrow::Borrow;
+use std::collections::BTreeMap;
+
+use holdfast_auth::{Decidable, Operation};
+use holdfast_core::domain::{Actor, Right, Role, Timestamp};
+
+use super::cell::{Cell, Link, Status, person_name};
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::phrases::translate;
+use crate::response::Failure;
+
+/// A section of the menu: its heading, and entries with a label, a path and the permission that the
+/// page needs.
+type MenuSection = (&'static str, &'static [(&'static str, &'static str, Right)]);
+
+const MENU: [MenuSection; 5] = [
+    (
+        "",
+        &[
+            ("Home", "/home", Right::ReadStatus),
+            ("Find a key", "/", Right::FindKeys),
+            ("Inbox", "/inbox", Right::ReadApprovals),
+        ],
+    ),
+    (
+        "Fleet",
+        &[
+            ("Devices", "/devices", Right::ReadDevices),
+            ("Groups", "/groups", Right::ReadDevices),
+            ("Reports", "/reports", Right::ReadDevices),
+            ("Enrolment", "/enrolment", Right::ReadEnrolment),
+            ("Policy", "/policies", Right::ReadPolicy),
+            ("Exemptions", "/exemptions", Right::ReadDevices),
+        ],
+    ),
+    (
+        "Security",
+        &[
+            ("People", "/people", Right::ReadGrants),
+            ("Disclosure limits", "/limits", Right::ReadConfiguration),
+        ],
+    ),
+    (
+        "Audit",
+        &[
+            ("Key requests", "/audit", Right::ReadAudit),
+            ("Audit log", "/audit/log", Right::ReadAudit),
+        ],
+    ),
+    (
+        "Cluster",
+        &[
+            ("Servers", "/cluster", Right::ReadConfiguration),
+            ("Settings", "/settings", Right::ReadConfiguration),
+        ],
+    ),
+];
+
+/// The data for a page's layout: the user, their permissions, and notices.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Frame {
+    /// The name of the logged-in user.
+    pub(crate) who: String,
+    /// The CSRF token for the user's forms.
+    pub(crate) token: String,
+    pub(crate) finds_keys: bool,
+    pub(crate) approves: bool,
+    /// The requests that the user can decide, according to this server's local state.
+    pub(crate) decidable: Decidable,
+    pub(crate) reads_devices: bool,
+    pub(crate) reads_audit: bool,
+    /// Whether the user must name the end user for a disclosure.
+    pub(crate) names_user: bool,
+    /// The time until which mass recovery lifts the disclosure quotas, in milliseconds; 0 if it is
+    /// not active, or if the user has no role.
+    pub(crate) mass_recovery_until_ms: u64,
+    /// The expiry of the certificate in the user's browser, in milliseconds since the Unix epoch;
+    /// 0 unless the user has to replace it.
+    pub(crate) certificate_due_ms: u64,
+    /// The user's permissions. They decide only what a page offers; the API enforces them.
+    rights: Vec<Right>,
+    /// The path of the page.
+    pub(crate) path: String,
+    /// The tag of the user's language; `None` if the user is unknown.
+    language: Option<&'static str>,
+    /// The time at which the page is rendered, in milliseconds since the Unix epoch.
+    pub(crate) now_ms: u64,
+    /// The confirmation of the action that led to this page; empty if there was none.
+    pub(crate) done: &'static str,
+    /// The display names of the people whom the page mentions, by their recorded identity.
+    names: BTreeMap<String, String>,
+}
+
+impl Frame {
+    /// Returns the start page for a user who cannot search for keys.
+    pub(crate) fn home(&self) -> &'static str {
+        if self.rights.contains(&Right::ReadStatus) { "/home" } else { "/me" }
+    }
+
+    /// Returns whether one of the user's roles permits the operation.
+    pub(crate) fn may(&self, operation: Operation) -> bool {
+        operation.right().is_some_and(|right| self.rights.contains(&right))
+    }
+
+    /// Returns the sections of the menu that have an entry for the user, in their language.
+    pub(crate) fn menu(&self) -> Vec<(String, Vec<Link>)> {
+        let section = |(heading, entries): MenuSection| {
+            let permitted = entries.iter().filter(|(.., right)| self.rights.contains(right));
+            let links: Vec<_> =
+                permitted.map(|(label, path, _)| Link::new(self.t(label), *path)).collect();
+            (!links.is_empty()).then(|| (self.t(heading), links))
+        };
+        MENU.into_iter().filter_map(section).collect()
+    }
+
+    /// Returns whether the page belongs to this entry of the menu.
+    pub(crate) fn is_at(&self, entry: &Link) -> bool {
+        let paths = MENU.iter().flat_map(|(_, entries)| entries.iter()).map(|(_, path, _)| *path);
+        let own = if self.path.starts_with("/keys/") { "/" } else { self.path.as_str() };
+        let is_above = |path: &&str| own == *path || own.starts_with(&format!("{path}/"));
+        paths.filter(is_above).max_by_key(|path| path.len()) == Some(entry.href.as_str())
+    }
+
+    /// Returns the tag of the user's language.
+    pub(crate) fn language(&self) -> &'static str {
+        self.language.unwrap_or("en")
+    }
+
+    /// Translates an English text of the help desk's pages into the user's language.
+    pub(crate) fn t(&self, english: impl AsRef<str>) -> String {
+        translate(self.language(), english.as_ref()).to_owned()
+    }
+
+    /// Translates a text, and replaces its `{}` with a value.
+    pub(crate) fn fill(&self, english: &str, value: impl std::fmt::Display) -> String {
+        self.t(english).replace("{}", &value.to_string())
+    }
+
+    /// Returns the display name that [`Portal::add_names`] found for a person, or else the short
+    /// form of their identity.
+    pub(crate) fn name(&self, actor: impl AsRef<str>) -> String {
+        match self.names.get(actor.as_ref()) {
+            Some(name) if !name.is_empty() => name.clone(),
+            _ => person_name(actor.as_ref()).to_owned(),
+        }
+    }
+
+    /// Returns a time relative to the present.
+    pub(crate) fn ago(&self, ms: impl Borrow<u64>) -> Cell {
+        Cell::ago(*ms.borrow(), self.now_ms)
+    }
+
+    /// Returns a name such as `fixed-data` as translated words.
+    pub(crate) fn word(&self, name: impl AsRef<str>) -> String {
+        self.t(super::cell::sentence(name.as_ref()))
+    }
+
+    /// Returns the name of a key's drive: its drive letter or mount point or, if that is unknown,
+    /// its kind and the start of its id.
+    pub(crate) fn drive(&self, key: &holdfast_client::views::KeyView) -> String {
+        if key.mount_point.is_empty() {
+            return format!("{} {}", self.word(key.volume_kind), key.short_volume_id());
+        }
+        key.mount_point.clone()
+    }
+
+    /// Returns a status with its colour, in the user's language.
+    pub(crate) fn status(&self, status: impl Status) -> Cell {
+        Cell::badge(self.word(status.as_ref()), status.tone())
+    }
+}
+
+impl Portal {
+    pub(crate) fn frame(&self, person: &PortalUser) -> Result<Frame, Failure> {
+        let roles = self.backend.roles(&person.caller)?;
+        let may = |right: Right| right.roles().iter().any(|role| roles.contains(role));
+        let until = self.backend.mass_recovery_until()?;
+        // Lifted quotas would tell an attacker when to call the help desk.
+        let until = until.filter(|_| !roles.is_empty());
+        let certificate = (person.has_browser_certificate && !roles.is_empty())
+            .then(|| self.backend.observe_certificate(&person.caller));
+        let due = certificate.flatten().filter(|expiry| expiry.is_due(self.backend.now()));
+        Ok(Frame {
+            certificate_due_ms: due.map_or(0, |expiry| expiry.not_after.as_millis()),
+            who: match person.caller.actor() {
+                _ if !person.caller.claims().display_name.is_empty() => {
+                    person.caller.claims().display_name.to_string()
+                }
+                Actor::Oidc(person) => person.subject().to_owned(),
+                Actor::Operator(name) => name.to_string(),
+                actor => actor.to_string(),
+            },
+            token: person.csrf_token.clone(),
+            finds_keys: may(Right::FindKeys),
+            decidable: self.backend.decidable(&person.caller)?,
+            approves: may(Right::ApproveDisclosures),
+            reads_devices: may(Right::ReadDevices),
+            reads_audit: may(Right::ReadAudit),
+            names_user: !roles.contains(&Role::AdvancedHelpDesk),
+            mass_recovery_until_ms: until.map_or(0, |until| until.as_millis()),
+            rights: Right::ALL.into_iter().filter(|right| may(*right)).collect(),
+            path: person.uri.path().to_owned(),
+            language: Some(person.language),
+            now_ms: self.backend.now().as_millis(),
+            done: Frame::confirmation(person.uri.query().unwrap_or_default()),
+            names: BTreeMap::new(),
+        })
+    }
+
+    /// Looks up the display names of people, each given with a time at which they acted. Records
+    /// identify a person by a subject or a SID, which tells a reader nothing.
+    pub(crate) fn add_names<'a>(
+        &self,
+        frame: &mut Frame,
+        people: impl IntoIterator<Item = (&'a String, u64)>,
+    ) -> Result<(), Failure> {
+        for (identity, at_ms) in people {
+            // The identity is empty if nobody has acted yet.
+            if !frame.names.contains_key(identity)
+                && let Ok(actor) = identity.parse::<Actor>()
+            {
+                let name = self.backend.display_name(&actor, Timestamp::from_millis(at_ms))?;
+                frame.names.insert(identity.clone(), name);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,318 @@
+//! Key disclosure pages. A quorum commits the audit records before the keys are decrypted; this
+//! module only displays the keys.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, State};
+use axum::response::IntoResponse as _;
+use holdfast_client::ErrorReason;
+use holdfast_client::views::{ApprovalView, DisclosedKeyView, KeyView, ProtectorKind, key_of_path};
+use holdfast_client::wire;
+use holdfast_core::domain::{FieldError, User, UserDomains};
+use holdfast_proto::v1;
+use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use http::{HeaderValue, StatusCode};
+use serde::Deserialize;
+
+use crate::Portal;
+use crate::access::person::{PortalUser, Submitted};
+use crate::layout::frame::Frame;
+use crate::response::{self, Failure, HandlerResult};
+
+/// The parameters of a disclosure.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(default)]
+pub(crate) struct DiscloseForm {
+    /// Request id of the disclosure. Unique for each page load, so that a double click causes only
+    /// one disclosure.
+    #[serde(default)]
+    pub(crate) request_id: String,
+    pub(crate) reason: String,
+    pub(crate) reason_text: String,
+    pub(crate) user: String,
+    pub(crate) ticket: String,
+    /// How the help desk verified the identity of the person who asks for the key. Appended to the
+    /// audited reason.
+    pub(crate) verified: String,
+    /// The number of the approval that authorises the disclosure; 0 for none.
+    pub(crate) approval_id: u64,
+    /// The device's users as shown on the page, one per line.
+    pub(crate) known: String,
+    /// The user name for which the page has already shown the unknown-user warning.
+    pub(crate) stranger: String,
+}
+
+impl Default for DiscloseForm {
+    fn default() -> Self {
+        let (request_id, text) = (holdfast_core::runtime::random_uuid().to_string(), String::new);
+        let (reason, reason_text, user, ticket, verified) =
+            (text(), text(), text(), text(), text());
+        let (approval_id, known, stranger) = (0, text(), text());
+        Self {
+            request_id,
+            reason,
+            reason_text,
+            user,
+            ticket,
+            verified,
+            approval_id,
+            known,
+            stranger,
+        }
+    }
+}
+
+impl DiscloseForm {
+    /// Creates a disclosure form that is prefilled with the reason, user, ticket and id of an
+    /// approval request.
+    pub(crate) fn from_approval(approval: &ApprovalView) -> Self {
+        Self {
+            reason: approval.reason.clone(),
+            reason_text: approval.reason_text.clone(),
+            user: approval.user.clone(),
+            ticket: approval.ticket.clone(),
+            approval_id: approval.approval_id,
+            ..Self::default()
+        }
+    }
+
+    /// Returns a warning if the key is for someone who is not a known user of the device. People
+    /// borrow computers, so the warning is shown once and does not block the disclosure.
+    fn warning(&self, frame: &Frame, domains: &UserDomains) -> Option<String> {
+        let user = self.user.trim().parse::<User>().ok()?;
+        let known: Vec<_> = self.known.lines().collect();
+        let is_known = |line: &&str| {
+            line.parse::<User>().is_ok_and(|one| domains.may_be_same_person(&one, &user))
+        };
+        if known.is_empty() || known.iter().any(is_known) || self.stranger == self.user {
+            return None;
+        }
+        let (user, known) = (self.user.trim(), known.join(", "));
+        let unknown = frame.fill("{} is not known at this computer", user);
+        let advice = frame.fill("its users are {}. People borrow computers: if you have verified the caller, you can show the key anyway.", known);
+        Some(format!("{unknown}; {advice}"))
+    }
+
+    pub(crate) fn user(&self) -> Result<Option<v1::User>, FieldError> {
+        if self.user.trim().is_empty() {
+            return Ok(None);
+        }
+        let user: User = self.user.trim().parse()?;
+        // Callers give their name without the domain, so complete it from the device's users shown
+        // on the page.
+        let is_it = |known: &User| {
+            user.domain().is_empty() && known.name().eq_ignore_ascii_case(user.name())
+        };
+        let mut known = self.known.lines().filter_map(|line| line.parse::<User>().ok());
+        Ok(Some(wire::user(&known.find(is_it).unwrap_or(user))))
+    }
+
+    /// Returns the reason for the disclosure, with a note on how the help desk verified the caller
+    /// appended, so that the audit record includes it.
+    pub(crate) fn reason(&self) -> v1::Reason {
+        let verified = match self.verified.trim() {
+            "" => String::new(),
+            how => format!("caller verified: {how}"),
+        };
+        let parts = [self.reason_text.trim(), &verified];
+        let parts: Vec<_> = parts.into_iter().filter(|part| !part.is_empty()).collect();
+        v1::Reason { code: self.reason.clone(), text: parts.join("; ") }
+    }
+
+    fn request(&self, id: &str, with_package: bool) -> Result<v1::DiscloseKeyRequest, FieldError> {
+        let (id, version) = key_of_path(id);
+        Ok(v1::DiscloseKeyRequest {
+            request_id: self.request_id.clone(),
+            protector_id: id.to_owned(),
+            version,
+            reason: Some(self.reason()),
+            user: self.user()?,
+            ticket: self.ticket.trim().to_owned(),
+            include_key_package: with_package,
+            approval_id: self.approval_id,
+        })
+    }
+}
+
+/// The page that shows disclosed recovery keys to the help desk.
+#[derive(Template)]
+#[template(path = "disclosed.html")]
+struct DisclosedPage<'a> {
+    frame: Frame,
+    requested: DisclosedKeyView<'a>,
+    repeated: bool,
+    /// All disclosed keys in boot order, including the requested one.
+    keys: Vec<DisclosedKeyView<'a>>,
+    omitted_volumes: Vec<String>,
+    asked: DiscloseForm,
+}
+
+impl DisclosedPage<'_> {
+    /// Returns the requested key.
+    const fn key(&self) -> &KeyView {
+        &self.requested.key
+    }
+
+    /// Returns true if one of the keys is of this kind.
+    fn has(&self, kind: ProtectorKind) -> bool {
+        self.keys.iter().any(|one| one.key.protector_kind == kind)
+    }
+
+    /// Returns the sequence numbers of the audit records, separated by commas.
+    fn records(&self) -> String {
+        self.keys.iter().map(|one| one.audit_sequence.to_string()).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The page shown when a second person must approve the disclosure.
+#[derive(Template)]
+#[template(path = "second.html")]
+struct ApprovalRequiredPage<'a> {
+    frame: Frame,
+    id: &'a str,
+    asked: &'a DiscloseForm,
+    why: &'a str,
+}
+
+pub(crate) async fn key(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(id): Path<String>,
+    Submitted(asked): Submitted<DiscloseForm>,
+) -> HandlerResult {
+    let domains = portal.backend.user_domains()?;
+    if let Some(warning) = asked.warning(&portal.frame(&person)?, &domains) {
+        let key = portal.find_key(&person, &id).await?;
+        let stranger = asked.user.clone();
+        return portal.key_page(&person, key, (DiscloseForm { stranger, ..asked }, warning)).await;
+    }
+    let disclosed = match disclose(&portal, &person, (&id, &asked), false).await {
+        Ok(disclosed) => disclosed,
+        Err(failure)
+            if failure.has_reason(ErrorReason::ApprovalRequired)
+                || failure.has_reason(ErrorReason::QuotaExceeded) =>
+        {
+            let frame = portal.frame(&person)?;
+            let why = if failure.has_reason(ErrorReason::ApprovalRequired) {
+                "This computer is specially protected, or is marked as lost"
+            } else {
+                "The quota of disclosures is used up"
+            };
+            // The approval request needs its own request id.
+            let asked = DiscloseForm { request_id: DiscloseForm::default().request_id, ..asked };
+            let page = ApprovalRequiredPage { frame, id: &id, asked: &asked, why };
+            return Ok(response::page(&page));
+        }
+        // Keep the user's input, so that only the invalid field has to be corrected.
+        Err(failure) if failure.status == StatusCode::BAD_REQUEST => {
+            let key = portal.find_key(&person, &id).await?;
+            return portal.key_page(&person, key, (asked, failure.text().to_owned())).await;
+        }
+        Err(failure) => return Err(failure),
+    };
+    let v1::DiscloseKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
+    let requested = v1::DisclosedKey { recovery_key, key, audit, malformed };
+    let requested = DisclosedKeyView::from(&requested);
+    Ok(response::page(&DisclosedPage {
+        frame: portal.frame(&person)?,
+        keys: requested.with_others(disclosed.other_keys.iter().map(Into::into)),
+        requested,
+        repeated: disclosed.repeated,
+        omitted_volumes: disclosed.omitted_volumes,
+        asked,
+    }))
+}
+
+/// Returns the key package as a download. With the request id of the page that showed the key, it
+/// counts as the same disclosure.
+pub(crate) async fn package(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(id): Path<String>,
+    Submitted(asked): Submitted<DiscloseForm>,
+) -> HandlerResult {
+    let disclosed = disclose(&portal, &person, (&id, &asked), true).await?;
+    if disclosed.key_package.is_empty() {
+        let message = "No key package was escrowed with this key.";
+        return Err(Failure::new(StatusCode::NOT_FOUND, "NO_KEY_PACKAGE", message));
+    }
+    let id = disclosed.key.unwrap_or_default().protector_id;
+    let name = format!("attachment; filename=\"{id}.kpg\"");
+    let headers = [
+        (CONTENT_TYPE, HeaderValue::from_static("application/octet-stream")),
+        (
+            CONTENT_DISPOSITION,
+            HeaderValue::from_str(&name).unwrap_or(HeaderValue::from_static("attachment")),
+        ),
+    ];
+    Ok((headers, disclosed.key_package).into_response())
+}
+
+async fn disclose(
+    portal: &Portal,
+    person: &PortalUser,
+    (id, asked): (&str, &DiscloseForm),
+    with_package: bool,
+) -> Result<v1::DiscloseKeyResponse, Failure> {
+    let request_id = person.request_id(&asked.request_id);
+    let request = v1::DiscloseKeyRequest { request_id, ..asked.request(id, with_package)? };
+    Ok(portal.call(person, request).await?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn how_the_caller_was_verified_is_part_of_the_reason() {
+        let asked = |reason_text: &str, verified: &str| DiscloseForm {
+            reason_text: reason_text.to_owned(),
+            verified: verified.to_owned(),
+            ..DiscloseForm::default()
+        };
+        for (text, verified, expected) in [
+            ("", "", ""),
+            ("new mainboard", " ", "new mainboard"),
+            ("", "called back", "caller verified: called back"),
+            ("new mainboard", "called back", "new mainboard; caller verified: called back"),
+        ] {
+            assert_eq!(asked(text, verified).reason().text, expected);
+        }
+        assert_ne!(asked("", "").request_id, asked("", "").request_id);
+    }
+
+    #[test]
+    fn unknown_user_of_the_device_is_warned_about_once() {
+        let asked = |user: &str, known: &str, stranger: &str| DiscloseForm {
+            user: user.to_owned(),
+            known: known.to_owned(),
+            stranger: stranger.to_owned(),
+            ..DiscloseForm::default()
+        };
+        let known = "CORP\\alice\r\nCORP\\bob";
+        for user in ["CORP\\Bob", "bob@corp", "bob@corp.example.org", " bob "] {
+            assert_eq!(
+                asked(user, known, "").warning(&Frame::default(), &UserDomains::default()),
+                None,
+                "{user}"
+            );
+        }
+        for user in ["CORP\\eve", "OTHER\\bob", "eve"] {
+            let warning = asked(user, known, "CORP\\mallory")
+                .warning(&Frame::default(), &UserDomains::default())
+                .unwrap();
+            assert!(warning.contains(user) && warning.contains("CORP\\alice, CORP\\bob"));
+            assert_eq!(
+                asked(user, known, user).warning(&Frame::default(), &UserDomains::default()),
+                None,
+                "{user}"
+            );
+            assert_eq!(
+                asked(user, "", "").warning(&Frame::default(), &UserDomains::default()),
+                None,
+                "nobody is known there"
+            );
+        }
+    }
+}

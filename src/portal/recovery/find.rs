@@ -1,0 +1,351 @@
+//! The search page: one field that accepts the key id or LUKS UUID shown by a locked machine, a host
+//! name, a serial number or a user.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, Query, State};
+use axum::response::{IntoResponse as _, Redirect};
+use holdfast_client::views::{
+    DeletedKeyView, DeviceView, KeyView, MissingKeyView, cell_text, key_of_path,
+};
+use holdfast_core::domain::{REASONS, ReasonCode, SearchTerm, limits};
+use holdfast_core::report::SearchWords;
+use holdfast_core::report::{Column, Report};
+use holdfast_proto::v1;
+use holdfast_proto::v1::find_keys_request::Query as KeyQuery;
+use holdfast_proto::v1::report_cell::Value;
+use serde::Deserialize;
+
+use super::disclose::DiscloseForm;
+use crate::Portal;
+use crate::access::person::PortalUser;
+use crate::compliance::reports::{cell_in, is_lost};
+use crate::layout::frame::Frame;
+use crate::params::Params;
+use crate::response::{self, Failure, HandlerResult};
+
+/// The report in which the portal searches for devices by parts of names, or by user.
+const REPORT: Report = Report::Devices;
+/// Maximum number of devices that one such search returns.
+const MAX_DEVICES: u32 = 20;
+
+#[derive(Deserialize)]
+pub(crate) struct Search {
+    #[serde(default)]
+    q: String,
+}
+
+/// A device in the results of a portal search.
+#[derive(Debug)]
+struct FoundDevice {
+    device_id: String,
+    host_name: String,
+    users: String,
+    serial_number: String,
+    /// Whether the device is marked as lost.
+    lost: bool,
+    /// Whether the whole search term is one of the device's own names or ids.
+    is_exact: bool,
+    /// Whether an exact match is retired.
+    is_retired: bool,
+    /// When an exact match was first seen, in milliseconds since the Unix epoch.
+    first_seen_ms: u64,
+    /// The time of the last contact in milliseconds since the Unix epoch; 0 for never.
+    last_contact_ms: u64,
+    /// The attribute that matched, such as `serial-number`.
+    matched_by: &'static str,
+}
+
+impl FoundDevice {
+    /// Creates a device from its line of [`REPORT`].
+    fn from_line(line: &v1::ReportLine, matched_by: &'static str) -> Result<Self, Failure> {
+        let text = |column| cell_in(REPORT, line, column).map(cell_text);
+        let Some(Value::TimeMs(last_contact_ms)) =
+            cell_in(REPORT, line, Column::LastContact)?.value
+        else {
+            return Err(Failure::incomplete(Column::LastContact));
+        };
+        Ok(Self {
+            device_id: text(Column::DeviceId)?,
+            host_name: text(Column::ComputerName)?,
+            users: text(Column::DeviceUsers)?,
+            serial_number: text(Column::SerialNumber)?,
+            lost: is_lost(line),
+            is_exact: false,
+            is_retired: false,
+            first_seen_ms: 0,
+            last_contact_ms,
+            matched_by,
+        })
+    }
+}
+
+impl From<v1::Device> for FoundDevice {
+    fn from(device: v1::Device) -> Self {
+        let device = DeviceView::from(device);
+        Self {
+            users: device.users.join(", "),
+            lost: device.lost.is_some(),
+            is_exact: true,
+            is_retired: device.retired.is_some(),
+            first_seen_ms: device.first_seen_ms,
+            serial_number: device.serial_number,
+            last_contact_ms: device.last_contact_ms,
+            matched_by: device.matched_by.unwrap_or_default(),
+            device_id: device.device_id,
+            host_name: device.host_name,
+        }
+    }
+}
+
+#[derive(Template)]
+#[template(path = "search.html")]
+struct SearchPage {
+    frame: Frame,
+    wanted: String,
+    keys: Vec<KeyView>,
+    truncated: bool,
+    /// Existing key id prefixes (eight digits) that sound like the searched one.
+    sound_alike: Vec<String>,
+    /// The matching key ids that devices have reported, if no stored key matches.
+    missing: Vec<MissingKeyView>,
+    /// Keys with the searched id that were deleted deliberately.
+    deleted: Vec<DeletedKeyView>,
+    devices: Vec<FoundDevice>,
+    /// The total and the URL of the list of all matches, if it has more than the page shows.
+    more: Option<(u64, String)>,
+    /// Whether a key's own id matches, and not only its device.
+    has_keys_by_id: bool,
+    /// The devices that match exactly, and whose keys are among `keys`.
+    exact: Vec<v1::DeviceMatch>,
+}
+
+impl SearchPage {
+    /// Returns the devices that match exactly, newest first, each with its keys.
+    fn owners(&self) -> Vec<(&FoundDevice, Vec<KeyView>)> {
+        let exact = self.devices.iter().filter(|device| self.is_owner(&device.device_id));
+        let keys_of = |device: &FoundDevice| {
+            let keys = self.keys.iter().filter(|key| self.owner_of(key) == device.device_id);
+            keys.cloned().collect()
+        };
+        exact.map(|device| (device, keys_of(device))).collect()
+    }
+
+    fn is_owner(&self, id: &str) -> bool {
+        self.exact.iter().any(|one| one.device_id == id)
+            && self.devices.iter().any(|one| one.device_id == id)
+    }
+
+    /// Returns the id of the device under which a key is shown. If only one device matches, that
+    /// includes the keys of the records that were merged with it.
+    fn owner_of<'a>(&'a self, key: &'a KeyView) -> &'a str {
+        match self.exact.as_slice() {
+            [only] if !self.has_keys_by_id => &only.device_id,
+            _ => &key.device_id,
+        }
+    }
+
+    /// Returns the keys that are not shown under a device.
+    fn listed_keys(&self) -> Vec<KeyView> {
+        self.keys.iter().filter(|key| !self.is_owner(self.owner_of(key))).cloned().collect()
+    }
+
+    /// Returns the devices that the page lists without their keys.
+    fn listed_devices(&self) -> Vec<&FoundDevice> {
+        self.devices.iter().filter(|device| !self.is_owner(&device.device_id)).collect()
+    }
+
+    fn is_too_short_for_parts(&self) -> bool {
+        SearchWords::new(&self.wanted).is_err()
+    }
+}
+
+/// The page of one key, with its disclosure form.
+#[derive(Template)]
+#[template(path = "key.html")]
+struct KeyPage {
+    frame: Frame,
+    key: KeyView,
+    /// The volume's newest key, if the page shows an older one; otherwise `None`.
+    newest: Option<KeyView>,
+    asked: DiscloseForm,
+    reasons: &'static [ReasonCode],
+    /// The error or warning to show with the disclosure form; empty if there is none.
+    fault: String,
+}
+
+impl KeyPage {
+    /// Returns the device's users, one per line.
+    fn known(&self) -> String {
+        self.key.users.join("\n")
+    }
+}
+
+impl Portal {
+    pub(crate) async fn find_keys(
+        &self,
+        person: &PortalUser,
+        query: KeyQuery,
+    ) -> Result<v1::FindKeysResponse, Failure> {
+        let request_id = holdfast_core::runtime::random_uuid().to_string();
+        let request = v1::FindKeysRequest { request_id, query: Some(query) };
+        Ok(self.call(person, request).await?)
+    }
+
+    /// Adds the first devices that have `text` as a user, and then those whose names contain its
+    /// words. Returns the total and the URL of the list of all matches, if it has more devices.
+    async fn add_similar_devices(
+        &self,
+        person: &PortalUser,
+        text: &str,
+        found: &mut Vec<FoundDevice>,
+    ) -> Result<Option<(u64, String)>, Failure> {
+        let report = || v1::RunReportRequest {
+            report: REPORT.name().to_owned(),
+            page_size: MAX_DEVICES,
+            ..Default::default()
+        };
+        let by_parts = v1::RunReportRequest { search: text.to_owned(), ..report() };
+        let by_user = v1::RunReportRequest { user: text.to_owned(), ..report() };
+        let by_parts = SearchWords::new(text).is_ok().then_some((by_parts, "search", "part"));
+        let mut more = None;
+        for (request, filter, matched_by) in [(by_user, "user", "user")].into_iter().chain(by_parts)
+        {
+            let report = self.report(person, request).await?;
+            if report.total_devices > report.lines.len() as u64 {
+                more = Some((report.total_devices, Params::from([(filter, text)]).url("/devices")));
+            }
+            for line in &report.lines {
+                let device = FoundDevice::from_line(line, matched_by)?;
+                if found.iter().all(|known| known.device_id != device.device_id) {
+                    found.push(device);
+                }
+            }
+        }
+        Ok(more)
+    }
+
+    /// Renders the page of a key, with the submitted form and its error if there is one.
+    pub(crate) async fn key_page(
+        &self,
+        person: &PortalUser,
+        key: v1::KeySummary,
+        (asked, fault): (DiscloseForm, String),
+    ) -> HandlerResult {
+        let (key, mut newest) = (KeyView::from(key), None);
+        if key.is_older() {
+            let (device_id, volume_id) = (key.device_id.clone(), key.volume_id.clone());
+            let request =
+                v1::ListKeysRequest { device_id, volume_id, page_size: 1, ..Default::default() };
+            let keys = self.call(person, request).await?.keys;
+            newest = KeyView::newest(keys);
+        }
+        let mut frame = self.frame(person)?;
+        self.add_names(&mut frame, key.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
+        Ok(response::page(&KeyPage { frame, key, newest, asked, reasons: &REASONS, fault }))
+    }
+
+    /// Finds the key that a URL path segment names.
+    pub(crate) async fn find_key(
+        &self,
+        person: &PortalUser,
+        id: &str,
+    ) -> Result<v1::KeySummary, Failure> {
+        let (id, version) = key_of_path(id);
+        let found = self.find_keys(person, KeyQuery::KeyId(id.to_owned())).await?;
+        let missing = found.missing.into_iter().next().map(MissingKeyView::from);
+        let deleted = found.deleted.into_iter().next().map(DeletedKeyView::from);
+        let unknown = || {
+            if let Some(key) = &deleted {
+                let message = format!(
+                    "The key was deleted deliberately with its retired device (audit record {}).",
+                    key.audit_sequence
+                );
+                return Failure::new(http::StatusCode::NOT_FOUND, "KEY_DELETED", message);
+            }
+            let unreported = || "No key has this id: check its digits.".to_owned();
+            let message = missing.as_ref().map_or_else(unreported, MissingKeyView::in_words);
+            Failure::new(http::StatusCode::NOT_FOUND, "UNKNOWN_KEY", message)
+        };
+        let is_it = |key: &v1::KeySummary| version == 0 || key.version == version;
+        found.keys.into_iter().find(is_it).ok_or_else(unknown)
+    }
+}
+
+pub(crate) async fn search(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(Search { q }): Query<Search>,
+) -> HandlerResult {
+    let wanted = q.trim().to_owned();
+    let frame = portal.frame(&person)?;
+    if wanted.is_empty() && !frame.finds_keys {
+        return Ok(Redirect::to(frame.home()).into_response());
+    }
+    let (mut found, mut devices) = (v1::FindKeysResponse::default(), Vec::new());
+    let (mut more, mut has_keys_by_id) = (None, false);
+    if !wanted.is_empty() {
+        let term = SearchTerm::new("q", &wanted)?;
+        // A user who may not find keys gets the API's audited refusal for a key id.
+        if frame.finds_keys || term.key_id_prefix().is_some() || term.key_id().is_some() {
+            found = portal.find_keys(&person, KeyQuery::Term(term.to_string())).await?;
+        }
+        // One id may belong to two devices: the one that escrowed the key, and one named by an
+        // import.
+        let which = |key: &v1::KeySummary| (key.protector_id.clone(), key.device_id.clone());
+        let keys: BTreeSet<_> = found.keys.iter().map(which).collect();
+        // A device can match too, because the volume of an imported key has the key's id.
+        let digits = term.key_id_prefix().map(|prefix| prefix.to_string());
+        let digits = term.key_id().map(|id| id.to_string()).or(digits);
+        let has_id = |key: &v1::KeySummary| {
+            digits.as_ref().is_some_and(|digits| key.protector_id.starts_with(digits))
+        };
+        let is_by_key_id =
+            !keys.is_empty() && (found.devices.is_empty() || found.keys.iter().all(has_id));
+        if is_by_key_id
+            && keys.len() == 1
+            && let Some(key) = found.keys.first()
+        {
+            return portal.key_page(&person, key.clone(), Default::default()).await;
+        }
+        has_keys_by_id = found.keys.iter().any(has_id);
+        // A user who may not see devices gets the API's refusal, and not an empty result.
+        if !is_by_key_id {
+            let matches = portal.resolve_device(&person, &term).await?.matches;
+            found.truncated |= matches.len() >= limits::MAX_REPLY_DEVICES;
+            devices = matches.into_iter().map(FoundDevice::from).collect();
+            more = portal.add_similar_devices(&person, &wanted, &mut devices).await?;
+        }
+    }
+    let v1::FindKeysResponse {
+        keys, truncated, sound_alike, missing, deleted, devices: exact, ..
+    } = found;
+    let truncated = truncated || more.is_some();
+    let deleted = deleted.into_iter().map(DeletedKeyView::from).collect();
+    let missing = missing.into_iter().map(MissingKeyView::from).collect();
+    let keys = KeyView::in_boot_order(keys);
+    Ok(response::page(&SearchPage {
+        frame,
+        wanted,
+        keys,
+        truncated,
+        sound_alike,
+        missing,
+        deleted,
+        devices,
+        more,
+        has_keys_by_id,
+        exact,
+    }))
+}
+
+pub(crate) async fn key(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Path(id): Path<String>,
+) -> HandlerResult {
+    let key = portal.find_key(&person, &id).await?;
+    portal.key_page(&person, key, Default::default()).await
+}

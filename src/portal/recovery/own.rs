@@ -1,0 +1,196 @@
+//! Self-service pages: users retrieve a key of their own computer, typically on a phone next to it.
+
+use std::sync::Arc;
+
+use askama::Template;
+use axum::extract::{Path, State};
+use holdfast_client::views::{DisclosedKeyView, KeyView, ProtectorKind};
+use holdfast_proto::v1;
+use http::HeaderMap;
+use serde::Deserialize;
+use tonic::Code;
+
+use crate::Portal;
+use crate::access::person::{PortalUser, Submitted};
+use crate::response::{self, Failure, HandlerResult};
+use crate::words::{Translation, words};
+
+/// One of the user's devices, with its keys.
+#[derive(Debug)]
+struct OwnDevice {
+    device_id: String,
+    host_name: String,
+    /// The device's keys, by volume in boot order, newest first.
+    keys: Vec<KeyView>,
+}
+
+impl OwnDevice {
+    /// Returns whether the computer has a key whose boot prompt shows the key ID.
+    fn shows_key_id(&self) -> bool {
+        self.keys.iter().any(KeyView::prompt_shows_id)
+    }
+
+    /// Returns the keys that the page offers. Without an ID to compare, a user cannot choose among
+    /// the keys of a volume, so its older keys are omitted if it has a current one, and one button
+    /// covers all keys that the boot needs.
+    fn offered(&self) -> impl Iterator<Item = &KeyView> {
+        self.keys.iter().filter(|key| {
+            let mut of_volume = self.keys.iter().filter(|other| other.volume_id == key.volume_id);
+            (key.prompt_shows_id() || !key.is_covered_by(&self.keys))
+                && (key.is_offered_without_id() || !of_volume.any(KeyView::is_offered_without_id))
+        })
+    }
+}
+
+/// The template data that all self-service pages share, such as the language and its texts.
+struct SelfServiceLayout<'a> {
+    language: &'a str,
+    words: &'a Translation,
+    token: &'a str,
+    notice: &'a str,
+    help_desk: &'a str,
+}
+
+#[derive(Template)]
+#[template(path = "own.html")]
+struct OwnPage<'a> {
+    about: SelfServiceLayout<'a>,
+    devices: Vec<OwnDevice>,
+    request_id: String,
+    /// The error message to show on the self-service page; empty if there is none.
+    fault: String,
+}
+
+#[derive(Template)]
+#[template(path = "typing.html")]
+struct TypingPage<'a> {
+    about: SelfServiceLayout<'a>,
+    key: KeyView,
+    /// All disclosed keys in boot order, including the requested one.
+    keys: Vec<DisclosedKeyView<'a>>,
+    omitted_volumes: Vec<String>,
+}
+
+impl TypingPage<'_> {
+    /// Returns translated instructions for typing these kinds of recovery key at the boot prompt.
+    fn instructions(&self) -> Vec<&str> {
+        let words = self.about.words;
+        let mut all = Vec::new();
+        for one in &self.keys {
+            let texts = match one.key.protector_kind {
+                ProtectorKind::BitLocker => vec![&words.typing_bitlocker],
+                ProtectorKind::Snapd | ProtectorKind::Fleet => {
+                    vec![&words.typing_snapd, &words.keyboard]
+                }
+                ProtectorKind::Luks2 | ProtectorKind::Unknown => {
+                    vec![&words.typing_luks2, &words.keyboard, &words.keyboard_luks2]
+                }
+            };
+            for text in texts {
+                if !all.contains(&text.as_str()) {
+                    all.push(text.as_str());
+                }
+            }
+        }
+        all
+    }
+}
+
+/// The self-service disclosure form.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct SelfServiceForm {
+    request_id: String,
+    reason: String,
+    reason_text: String,
+}
+
+/// Returns the message that a self-service page shows for an API error that the user can act on:
+/// invalid input or an exhausted quota. Other errors are returned as `Err`.
+fn user_message(status: tonic::Status, words: &Translation) -> Result<String, Failure> {
+    match status.code() {
+        // A user who omitted the reason is asked to choose one.
+        Code::InvalidArgument => Ok(status.message().to_owned()),
+        Code::ResourceExhausted => Ok(words.enough.clone()),
+        _ => Err(status.into()),
+    }
+}
+
+impl Portal {
+    fn about<'a>(&'a self, person: &'a PortalUser, headers: &HeaderMap) -> SelfServiceLayout<'a> {
+        let (language, words) = words(headers);
+        let (notice, help_desk) = (&self.notice, &self.help_desk);
+        SelfServiceLayout { language, words, token: &person.csrf_token, notice, help_desk }
+    }
+
+    async fn own_page(
+        &self,
+        person: &PortalUser,
+        headers: &HeaderMap,
+        mut fault: String,
+    ) -> HandlerResult {
+        let request = v1::ListOwnKeysRequest {};
+        let found = match self.call(person, request).await {
+            Ok(found) => found,
+            Err(status) => {
+                fault = user_message(status, &words(headers).1)?;
+                v1::ListOwnKeysResponse::default()
+            }
+        };
+        let mut devices: Vec<OwnDevice> = Vec::new();
+        for key in KeyView::in_boot_order(found.keys) {
+            match devices.last_mut().filter(|last| last.device_id == key.device_id) {
+                Some(last) => last.keys.push(key),
+                None => devices.push(OwnDevice {
+                    device_id: key.device_id.clone(),
+                    host_name: key.host_name.clone(),
+                    keys: vec![key],
+                }),
+            }
+        }
+        let request_id = holdfast_core::runtime::random_uuid().to_string();
+        Ok(response::page(&OwnPage {
+            about: self.about(person, headers),
+            devices,
+            request_id,
+            fault,
+        }))
+    }
+}
+
+pub(crate) async fn list(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    headers: HeaderMap,
+) -> HandlerResult {
+    portal.own_page(&person, &headers, String::new()).await
+}
+
+pub(crate) async fn disclose(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    headers: HeaderMap,
+    Path(protector_id): Path<String>,
+    Submitted(asked): Submitted<SelfServiceForm>,
+) -> HandlerResult {
+    let SelfServiceForm { request_id, reason, reason_text } = asked;
+    let request_id = person.request_id(&request_id);
+    let reason = Some(v1::Reason { code: reason, text: reason_text });
+    let request = v1::DiscloseOwnKeyRequest { request_id, protector_id, reason };
+    let disclosed = match portal.call(&person, request).await {
+        Ok(disclosed) => disclosed,
+        Err(status) => {
+            let fault = user_message(status, &words(&headers).1)?;
+            return portal.own_page(&person, &headers, fault).await;
+        }
+    };
+    let v1::DiscloseOwnKeyResponse { recovery_key, key, audit, malformed, .. } = disclosed;
+    let requested = v1::DisclosedKey { recovery_key, key, audit, malformed };
+    let requested = DisclosedKeyView::from(&requested);
+    Ok(response::page(&TypingPage {
+        about: portal.about(&person, &headers),
+        keys: requested.with_others(disclosed.other_keys.iter().map(Into::into)),
+        key: requested.key,
+        omitted_volumes: disclosed.omitted_volumes,
+    }))
+}

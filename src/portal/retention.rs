@@ -1,0 +1,91 @@
+//! The destruction that waits: deletions of devices, erasures and shorter retention. Any
+//! administrator can cancel it until it is due.
+
+use std::sync::Arc;
+
+use axum::extract::{Query, State};
+use holdfast_proto::v1;
+
+use super::Portal;
+use super::access::person::PortalUser;
+use super::api::LISTING_PAGE_SIZE;
+use super::catalogue::Action;
+use super::controls::changes;
+use super::layout::Page;
+use super::layout::cell::{Cell, Link, person_name, sentence};
+use super::layout::frame::Frame;
+use super::layout::table::{Row, Table};
+use super::params::Params;
+use super::response::{Failure, HandlerResult};
+
+/// The path of the complete list.
+pub(super) const PATH: &str = "/destruction";
+/// Maximum number of rows on Home.
+const MAX_HOME_ROWS: usize = 5;
+
+/// Lists the waiting changes first, and the deletions that the retention settings have scheduled
+/// last, so that routine deletions hide nothing that a person has ordered.
+fn table(
+    changes: &[v1::PendingChange],
+    mut deletions: Vec<v1::ScheduledDeletion>,
+    frame: &Frame,
+) -> Table {
+    let change = |one: &v1::PendingChange| {
+        let cancel = frame.action(Action::CHANGE_CANCEL, [("number", &one.change_id.to_string())]);
+        Row::new([
+            Cell::lines([sentence(&one.title)].into_iter().chain(changes::lines(one))),
+            Cell::person(&one.proposer_name, &one.proposed_by),
+            frame.ago(one.effective_at_ms),
+        ])
+        .action(cancel.map(|link| Link::new("Cancel", link.href)))
+    };
+    let deletion = |one: &v1::ScheduledDeletion| {
+        let by: Vec<_> = one.administrators.iter().map(|one| person_name(one)).collect();
+        let what = format!("Delete the device {} and its keys", one.host_name);
+        Row::new([
+            Cell::device(&what, &one.device_id),
+            Cell::text(if by.is_empty() { "Retention settings".to_owned() } else { by.join(", ") }),
+            frame.ago(one.due_at_ms),
+        ])
+        .action(frame.action(Action::DELETION_CANCEL, [("device", &one.device_id)]))
+    };
+    deletions.sort_by_key(|one| (one.administrators.is_empty(), one.due_at_ms));
+    let waiting = changes.iter().filter(|one| !one.needs_approval).map(change);
+    let rows = waiting.chain(deletions.iter().map(deletion));
+    Table::new("List of waiting destruction", ["What", "Ordered by", "Due"], rows)
+        .or_else("No deletion, erasure or shorter retention is waiting.")
+}
+
+impl Portal {
+    /// Returns the beginning of the list for Home, or `None` if nothing waits.
+    pub(super) async fn destruction_summary(
+        &self,
+        person: &PortalUser,
+        frame: &Frame,
+    ) -> Result<Option<Table>, Failure> {
+        let request =
+            v1::ListDeletionsRequest { page_size: LISTING_PAGE_SIZE, ..Default::default() };
+        let found = self.call(person, request).await?;
+        let mut table = table(&self.pending_changes(person).await?, found.deletions, frame);
+        let count = table.rows.len();
+        if count > MAX_HOME_ROWS {
+            let more = if found.next_page_token.is_empty() { "" } else { " and more" };
+            table.rows.truncate(MAX_HOME_ROWS);
+            table.links.push(Link::new(format!("Show all {count}{more}"), PATH));
+        }
+        Ok((count > 0).then_some(table))
+    }
+}
+
+/// Shows the complete list.
+pub(super) async fn show(
+    State(portal): State<Arc<Portal>>,
+    person: PortalUser,
+    Query(params): Query<Params>,
+) -> HandlerResult {
+    let (changes, frame) = (portal.pending_changes(&person).await?, portal.frame(&person)?);
+    let table = table(&changes, portal.deletions(&person).await?, &frame);
+    let intro =
+        "Any administrator can cancel these until they are due. Then they cannot be undone.";
+    Page::new(frame, "Waiting destruction", intro).list(table, &params)
+}

@@ -1,0 +1,194 @@
+//! Freezes a node, so that an external tool can copy its disk.
+//!
+//! Nothing in the data directory changes during a freeze. The node leaves a freeze marker there,
+//! which becomes part of the copy. A node that starts with the marker may lack entries that it had
+//! acknowledged, and cannot vote until it has caught up with a leader (`guard/disk_copy.rs`).
+//!
+//! A freeze never takes priority over the service: the node writes again if the others need it.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::freezer::Freeze;
+use super::survey::{Condition, Survey, log_end};
+use crate::raft::adapter::consensus::stopped;
+use crate::raft::api::RaftError;
+use crate::raft::membership::Change;
+use crate::raft::node::Node;
+
+/// Maximum duration of a freeze, regardless of the requested duration.
+pub const MAX_FREEZE_DURATION: Duration = Duration::from_secs(600);
+/// Timeout for all disk writes to stop at the start of a freeze.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which a frozen node checks that the other voters keep the cluster available.
+const SERVICE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of consecutive failed checks after which a frozen node writes again.
+const MAX_FAILED_POLLS: u32 = 2;
+
+/// Guard held by the owner of the current freeze. The freeze ends when the guard is dropped, even
+/// if the caller was cancelled.
+struct FreezeGuard {
+    node: Node,
+    _ends: watch::Sender<()>,
+}
+
+impl Drop for FreezeGuard {
+    fn drop(&mut self) {
+        *self.node.0.freezer.freeze.lock() = None;
+    }
+}
+
+impl Node {
+    /// Transfers leadership, flushes everything to disk, and freezes the node for up to `at_most`.
+    /// The other voters must be able to form a quorum without this node.
+    ///
+    /// # Errors
+    /// Fails if they cannot, or if the node is already frozen. Nothing has changed in that case.
+    pub async fn freeze(&self, at_most: Duration) -> Result<(), RaftError> {
+        self.check_running()?;
+        if self.0.link.peers.disk_copy.is_copy() {
+            // The thaw would remove the marker that this node still needs.
+            let what = "this server was started from a disk copy and has not caught up yet";
+            return Err(RaftError::Membership(what.into()));
+        }
+        let at_most = at_most.min(MAX_FREEZE_DURATION);
+        let ((thaw, thawed), (ends, over)) = (channel(), watch::channel(()));
+        {
+            let mut freeze = self.0.freezer.freeze.lock();
+            if freeze.is_some() {
+                return Err(RaftError::Membership("this server is frozen already".into()));
+            }
+            *freeze = Some(Freeze { thaw: Some(thaw), over: over.clone(), is_interrupted: false });
+        }
+        self.start_freeze(at_most, thawed, FreezeGuard { node: self.clone(), _ends: ends }).await?;
+        tokio::spawn(self.clone().interrupt_if_needed(over));
+        Ok(())
+    }
+
+    async fn start_freeze(
+        &self,
+        at_most: Duration,
+        thawed: Receiver<()>,
+        guard: FreezeGuard,
+    ) -> Result<(), RaftError> {
+        // This node already reports itself as frozen. Of two nodes that start at the same time, at
+        // least one therefore sees the other.
+        let survey = self.survey().await;
+        if !self.others_serve(&survey, |voter| !voter.frozen) {
+            let what = "the cluster would stop while this server is frozen, because another server is frozen, sealed or unavailable; see `holdfast cluster status`";
+            return Err(RaftError::Membership(what.into()));
+        }
+        if self.is_leader() && survey.voters.len() > 1 {
+            self.0.link.change_here(Change::Transfer(None)).await?;
+        }
+        let (quiesced, quiesced_rx) = tokio::sync::oneshot::channel();
+        let thread = std::thread::Builder::new().name("freeze".to_owned());
+        let holding = thread.spawn(move || guard.node.run_freeze(at_most, &thawed, quiesced));
+        holding.map_err(stopped)?;
+        match tokio::time::timeout(QUIESCE_TIMEOUT, quiesced_rx).await {
+            Ok(Ok(held)) => held,
+            Ok(Err(_)) => Err(RaftError::Membership("the freeze was interrupted".into())),
+            Err(_) => {
+                Err(RaftError::Membership("timed out waiting for disk writes to stop".into()))
+            }
+        }
+    }
+
+    /// Ends the freeze and waits until the node writes again. Returns false if the node was not
+    /// frozen, or has had to write during the freeze.
+    pub async fn thaw(&self) -> bool {
+        let (mut over, is_interrupted) = {
+            let mut freeze = self.0.freezer.freeze.lock();
+            let Some(freeze) = freeze.as_mut() else { return false };
+            freeze.thaw = None;
+            (freeze.over.clone(), freeze.is_interrupted)
+        };
+        // No value is ever sent: the wait ends when the sender is dropped.
+        drop(over.changed().await);
+        !is_interrupted
+    }
+
+    fn run_freeze(
+        &self,
+        at_most: Duration,
+        thawed: &Receiver<()>,
+        quiesced: tokio::sync::oneshot::Sender<Result<(), RaftError>>,
+    ) {
+        let (view, data_dir) = (&self.0.applied.state_store, &self.0.data_dir);
+        let last = self.0.link.wal.last().map_or(0, |last| last.index);
+        let (begun, now) = (Instant::now(), self.0.link.time.now());
+        let noted = data_dir.mark_frozen(now, last, at_most);
+        if let Err(error) = noted.map_err(stopped).and_then(|()| view.flush().map_err(stopped)) {
+            // Sending fails only if the caller has stopped waiting.
+            drop(quiesced.send(Err(error)));
+        } else {
+            let paused = (view.pause_writer(), self.0.freezer.write_barrier.close());
+            tracing::info!(at_most = at_most.as_secs(), "frozen: nothing is written to the disk");
+            // If the caller has gone away, do not wait for it to end the freeze.
+            let mut ended = quiesced.send(Ok(())).is_ok().then(|| thawed.recv_timeout(at_most));
+            drop(paused);
+            if ended == Some(Ok(())) {
+                // The marker stays, so that a snapshot which is taken now is still known as a copy.
+                ended = Some(thawed.recv_timeout(at_most.saturating_sub(begun.elapsed())));
+            }
+            if ended == Some(Err(RecvTimeoutError::Timeout)) {
+                tracing::warn!(
+                    seconds = at_most.as_secs(),
+                    event = "freeze.timed_out",
+                    "the freeze timed out; thawing automatically"
+                );
+            }
+        }
+        match data_dir.clear_frozen_marker() {
+            Ok(()) => tracing::info!(seconds = begun.elapsed().as_secs(), "thawed"),
+            Err(error) => {
+                tracing::error!(%error, event = "freeze.marker_removal_failed", "failed to remove the freeze marker; the next start will wait for a leader");
+            }
+        }
+    }
+
+    /// Returns true if the other voters that satisfy `counts` can do all that the cluster can do
+    /// with this node. The only server of a cluster may always be frozen.
+    fn others_serve(&self, survey: &Survey, counts: impl Fn(&Condition) -> bool) -> bool {
+        let own = self.0.identity.id;
+        let serves = |id, voter: &Condition| id != own && voter.serves && counts(voter);
+        let mut unsealed = survey.present().filter(|(_, voter)| voter.unsealed).peekable();
+        let discloses =
+            unsealed.peek().is_none() || unsealed.any(|(member, voter)| serves(member.id, voter));
+        survey.voters.len() <= 1 || survey.has_quorum(serves) && discloses
+    }
+
+    /// Lets the frozen node write again if the other voters stop serving. Runs until then, or until
+    /// `over` is closed.
+    async fn interrupt_if_needed(self, over: watch::Receiver<()>) {
+        let (mut failed_polls, mut before) = (0, None::<Survey>);
+        while failed_polls < MAX_FAILED_POLLS && over.has_changed().is_ok() {
+            tokio::time::sleep(SERVICE_POLL_INTERVAL).await;
+            let survey = self.survey().await;
+            // A voter whose disk hangs still responds, but applies none of its entries.
+            let is_stalled = |voter: &Condition| {
+                before.iter().flat_map(Survey::present).any(|(_, earlier)| {
+                    (&earlier.process, earlier.applied_index)
+                        == (&voter.process, voter.applied_index)
+                        && log_end(earlier).index > voter.applied_index
+                })
+            };
+            let serves = self.others_serve(&survey, |voter| !is_stalled(voter));
+            failed_polls = if serves { 0 } else { failed_polls + 1 };
+            before = Some(survey);
+        }
+        let mut freeze = self.0.freezer.freeze.lock();
+        if let Some(freeze) = freeze.as_mut().filter(|freeze| freeze.over.same_channel(&over))
+            && freeze.thaw.as_ref().is_some_and(|thaw| thaw.send(()).is_ok())
+        {
+            freeze.is_interrupted = true;
+            tracing::warn!(
+                event = "freeze.interrupted",
+                "the other servers can't keep the cluster available; this server writes again before its thaw"
+            );
+        }
+    }
+}

@@ -1,0 +1,119 @@
+//! A test that runs on demand, at most once at a time, and that callers wait for within a bound.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use holdfast_core::domain::NodeId;
+use holdfast_core::faults::{Announcements, Fault};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::raft::api::MemberReport;
+
+/// How long a success counts as evidence. This also limits the work that callers can cause.
+const REUSE_PERIOD: Duration = Duration::from_secs(2);
+/// How long a caller waits for a test that failed last time, so that a lasting fault does not slow
+/// down every status.
+const RETEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The result of a test, with a human-readable error.
+pub(in crate::raft) type Outcome = Result<(), String>;
+
+#[derive(Default)]
+struct ProbeState {
+    running_since: Option<Instant>,
+    /// The start and the result of the last test. A slow success is therefore never reused.
+    last: Option<(Instant, Outcome)>,
+}
+
+/// The state of one repeated test. Clones share it.
+#[derive(Clone, Default)]
+pub(in crate::raft) struct Probe(watch::Sender<ProbeState>);
+
+impl Probe {
+    /// Returns a recent success, or else the result of the running test or of `test`. A test that
+    /// takes longer than `timeout` counts as failed, but continues, so that a hung disk occupies
+    /// only one thread.
+    pub(super) async fn run(
+        &self,
+        timeout: Duration,
+        test: BoxFuture<'static, Outcome>,
+    ) -> Outcome {
+        let last = self.0.borrow().last.clone();
+        let (timeout, late) = match last {
+            Some((at, Ok(()))) if at.elapsed() < REUSE_PERIOD => return Ok(()),
+            Some((_, Err(error))) => (RETEST_TIMEOUT, error),
+            Some((_, Ok(()))) | None => (timeout, format!("no response within {timeout:.1?}")),
+        };
+        let mut started = Instant::now();
+        let is_new = self.0.send_if_modified(|state| {
+            let is_idle = state.running_since.is_none();
+            started = *state.running_since.get_or_insert(started);
+            is_idle
+        });
+        if is_new {
+            let state = self.0.clone();
+            tokio::spawn(async move {
+                let outcome = test.await;
+                let last = Some((started, outcome));
+                state.send_replace(ProbeState { running_since: None, last });
+            });
+        }
+        let mut state = self.0.subscribe();
+        let ended = state.wait_for(|state| state.running_since != Some(started));
+        let ended = tokio::time::timeout_at(started + timeout, ended).await;
+        ended.ok().and_then(|state| state.ok()?.last.clone()).map_or(Err(late), |(_, last)| last)
+    }
+}
+
+/// A function that returns the present faults of the layers above the node.
+pub(in crate::raft) type FaultSource = Box<dyn Fn() -> Vec<Fault> + Send + Sync>;
+
+/// The tests of one node, and their last results.
+#[derive(Default)]
+pub(crate) struct SelfCheck {
+    pub(in crate::raft) connections: Mutex<BTreeMap<NodeId, Probe>>,
+    pub(in crate::raft) disk: Probe,
+    pub(in crate::raft) read: Probe,
+    pub(in crate::raft) source: OnceLock<FaultSource>,
+    /// The faults that this node's last tests found.
+    pub(in crate::raft) found: Mutex<Vec<Fault>>,
+    /// The result of the last check of each member.
+    pub(in crate::raft) reports: Mutex<BTreeMap<NodeId, Result<MemberReport, String>>>,
+    pub(in crate::raft) announcements: Announcements,
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use futures::future::{pending, ready};
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(3);
+
+    #[tokio::test(start_paused = true)]
+    async fn a_success_is_reused_for_two_seconds_and_a_failure_never() {
+        let (probe, failure) = (Probe::default(), || Err("refused".to_owned()));
+        let run = |outcome: Outcome| probe.run(TIMEOUT, ready(outcome).boxed());
+        assert_eq!(run(failure()).await, failure());
+        assert_eq!(run(Ok(())).await, Ok(()));
+        assert_eq!(run(failure()).await, Ok(()));
+        tokio::time::advance(REUSE_PERIOD).await;
+        assert_eq!(run(failure()).await, failure());
+        let begun = Instant::now();
+        assert_eq!(probe.run(TIMEOUT, pending().boxed()).await, failure());
+        assert_eq!(begun.elapsed(), RETEST_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hung_test_is_waited_for_once_and_not_started_again() {
+        let (probe, begun) = (Probe::default(), Instant::now());
+        probe.run(TIMEOUT, pending().boxed()).await.unwrap_err();
+        probe.run(TIMEOUT, ready(Ok(())).boxed()).await.unwrap_err();
+        assert_eq!(begun.elapsed(), TIMEOUT);
+    }
+}

@@ -1,0 +1,167 @@
+//! Status reports that members exchange over the peer port.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use holdfast_core::faults::{Fault, FaultKind};
+use holdfast_proto::peer::v1 as pb;
+use holdfast_proto::v1 as api;
+use holdfast_state::{AuditPosition, StateVersion};
+use prost::Message as _;
+
+use crate::raft::api::{Member, MemberReport, MemberRole, MemberStatus, RaftError};
+use crate::raft::transport::peers::{ConnectionClass, Peers};
+
+/// Timeout for a member's status response.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Requests a member's status report. The error is human-readable.
+pub(crate) async fn query(peers: &Peers, member: &Member) -> Result<MemberReport, String> {
+    let timeout = peers.round_trips.extend(STATUS_TIMEOUT);
+    Ok(call(peers, member, pb::StatusRequest::default(), timeout).await?.0)
+}
+
+/// Sends a status request, and returns the member's report and announcements.
+pub(in crate::raft) async fn call(
+    peers: &Peers,
+    member: &Member,
+    request: pb::StatusRequest,
+    timeout: Duration,
+) -> Result<(MemberReport, Vec<pb::Announcement>), String> {
+    let mut client =
+        peers.client(member, ConnectionClass::Control).map_err(RaftError::into_reason)?;
+    let mut request = tonic::Request::new(request);
+    request.set_timeout(timeout);
+    let answer = tokio::time::timeout(timeout, client.status(request)).await;
+    let answer = answer.map_err(|_| format!("no answer within {timeout:.1?}"))?;
+    let response = answer.map_err(|status| status.message().to_owned())?;
+    let pb::StatusResponse { status, certificates, announcements } = response.into_inner();
+    let report = decode(&status).map_err(|error| error.to_string())?;
+    Ok((MemberReport { certificates, ..report }, announcements))
+}
+
+/// Serialises a report for the peer port.
+pub(crate) fn encode(report: &MemberReport) -> Bytes {
+    encode_report(report).encode_to_vec().into()
+}
+
+/// Converts a report to the API's message, without the fields of the member's configuration.
+pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
+    let role = match report.role {
+        MemberRole::Leader => api::MemberRole::Leader,
+        MemberRole::Follower => api::MemberRole::Follower,
+        MemberRole::Candidate => api::MemberRole::Candidate,
+        MemberRole::Learner => api::MemberRole::Learner,
+        MemberRole::IsolatedLeader => api::MemberRole::IsolatedLeader,
+    };
+    let fault = |fault: &Fault| api::Fault {
+        kind: fault.kind.to_string(),
+        peer_id: fault.peer.unwrap_or(0),
+        detail: fault.detail.clone(),
+        duration_ms: u64::try_from(fault.duration.as_millis()).unwrap_or(u64::MAX),
+    };
+    api::MemberStatus {
+        reachable: true,
+        faults: report.faults.iter().map(fault).collect(),
+        role: role.into(),
+        term: report.term,
+        last_log_index: report.last_log_index,
+        applied_index: report.applied_index,
+        snapshot_index: report.snapshot_index,
+        incoming_snapshot: report.incoming_snapshot,
+        building_snapshot: report.building_snapshot,
+        unsealed: report.unsealed,
+        root_key_trouble: report.root_key_trouble.clone(),
+        root_key_source: report.root_key_source.into(),
+        state_digest: Bytes::copy_from_slice(&report.state_digest),
+        record_count: report.record_count,
+        audit_head: Some(api::AuditHead {
+            sequence: report.audit.sequence,
+            hash: Bytes::copy_from_slice(&report.audit.hash),
+        }),
+        log_bytes: report.log_bytes,
+        version: report.version.clone(),
+        newest_state_version: report.supported_version.get(),
+        divergence: report.divergence.clone(),
+        settings_revision: report.settings_revision,
+        settings_error: report.settings_error.clone(),
+        disk_low: report.disk_low,
+        copied: report.from_disk_copy,
+        frozen: report.frozen,
+        lagging: report.lagging,
+        ..api::MemberStatus::default()
+    }
+}
+
+fn encode_node(member: &Member) -> api::NodeSpec {
+    api::NodeSpec {
+        node_id: member.id.get(),
+        peer_address: member.peer_address.clone(),
+        client_address: member.client_address.clone(),
+    }
+}
+
+/// Encodes a member's status for the API.
+pub fn encode_member(status: &MemberStatus) -> api::MemberStatus {
+    let reported = match &status.report {
+        Ok(report) => encode_report(report),
+        Err(why) => api::MemberStatus { error: why.clone(), ..Default::default() },
+    };
+    api::MemberStatus {
+        node: Some(encode_node(&status.member)),
+        incarnation: status.member.incarnation.to_string(),
+        voter: status.voter,
+        ..reported
+    }
+}
+
+pub(in crate::raft) fn decode(
+    bytes: &[u8],
+) -> Result<MemberReport, crate::raft::adapter::wire::WireError> {
+    use crate::raft::adapter::wire::WireError;
+    let status =
+        api::MemberStatus::decode(bytes).map_err(|_| WireError("status can't be decoded"))?;
+    let hash = |bytes: &[u8]| {
+        <[u8; 32]>::try_from(bytes).map_err(|_| WireError("a hash must have 32 bytes"))
+    };
+    let audit = status.audit_head.as_ref().ok_or(WireError("audit_head is missing"))?;
+    let fault = |fault: &api::Fault| Fault {
+        kind: FaultKind::from_name(&fault.kind),
+        peer: Some(fault.peer_id).filter(|id| *id != 0),
+        detail: fault.detail.clone(),
+        duration: Duration::from_millis(fault.duration_ms),
+    };
+    Ok(MemberReport {
+        faults: status.faults.iter().map(fault).collect(),
+        role: match status.role() {
+            api::MemberRole::Leader => MemberRole::Leader,
+            api::MemberRole::Candidate => MemberRole::Candidate,
+            api::MemberRole::Learner => MemberRole::Learner,
+            api::MemberRole::IsolatedLeader => MemberRole::IsolatedLeader,
+            api::MemberRole::Follower | api::MemberRole::Unspecified => MemberRole::Follower,
+        },
+        term: status.term,
+        last_log_index: status.last_log_index,
+        applied_index: status.applied_index,
+        snapshot_index: status.snapshot_index,
+        incoming_snapshot: status.incoming_snapshot,
+        building_snapshot: status.building_snapshot,
+        unsealed: status.unsealed,
+        root_key_source: status.root_key_source(),
+        root_key_trouble: status.root_key_trouble,
+        state_digest: hash(&status.state_digest)?,
+        record_count: status.record_count,
+        audit: AuditPosition { sequence: audit.sequence, hash: hash(&audit.hash)? },
+        log_bytes: status.log_bytes,
+        version: status.version.clone(),
+        supported_version: StateVersion::new(status.newest_state_version),
+        divergence: status.divergence,
+        settings_revision: status.settings_revision,
+        settings_error: status.settings_error,
+        disk_low: status.disk_low,
+        from_disk_copy: status.copied,
+        frozen: status.frozen,
+        lagging: status.lagging,
+        certificates: Vec::new(),
+    })
+}

@@ -1,0 +1,169 @@
+//! Records a member's address change on the leader.
+//!
+//! Openraft warns that changing a member's address can split a cluster: if both the old and the new
+//! address respond, each half has a majority. The address is therefore changed only if the member
+//! itself requests it, its old address no longer responds, and its log contains everything that it
+//! acknowledged. A copy of a data directory, or a machine that was rolled back, thus never replaces
+//! a member that is only briefly offline.
+
+use std::collections::BTreeMap;
+
+use holdfast_core::settings::is_host_and_port;
+use holdfast_state::Position;
+
+use crate::raft::adapter::consensus::{MembershipChange, stopped};
+use crate::raft::adapter::types::LogId;
+use crate::raft::api::{Member, RaftError};
+use crate::raft::transport::link::LeaderLink;
+use crate::storage::wal::{Wal, WalError};
+
+impl LeaderLink {
+    /// Records the addresses that a member has announced. Returns the log id of the membership
+    /// entry that contains them.
+    pub(in crate::raft) async fn relocate(&self, member: Member) -> Result<LogId, RaftError> {
+        let refuse = |what: String| Err(RaftError::Membership(what));
+        let (id, new) = (member.id, &member.peer_address);
+        if ![new, &member.client_address].into_iter().all(|address| is_host_and_port(address)) {
+            return refuse(format!("an address of node {id} is not host:port"));
+        }
+        let (known, at, term) = {
+            let metrics = self.raft.current_metrics();
+            let committed = &metrics.committed_membership_config;
+            // A new leader may not know yet that the entry which added the member is committed.
+            let is_added = metrics.membership_config.get_node(&id.get()).is_some();
+            if is_added && committed.get_node(&id.get()).is_none() {
+                return Err(RaftError::NoLeader);
+            }
+            (committed.get_node(&id.get()).cloned(), *committed.log_id(), metrics.current_term)
+        };
+        let known = known.filter(|known| known.incarnation == member.incarnation);
+        let (Some(known), Some(at)) = (known, at) else {
+            return refuse(format!("node {id} is not a member"));
+        };
+        let moved = known.peer_address != *new;
+        if known == member {
+            let set = self.peers.book().and_then(|book| book.address_override(id, new));
+            return match set.filter(|_| id != self.id()) {
+                Some(set) => refuse(format!(
+                    "node {id} is called at {set}, as `holdfast server set-address` said here, and not at {new}"
+                )),
+                None => Ok(at),
+            };
+        }
+        if moved {
+            self.check_moved(&known, &member, term).await?;
+        }
+        let _one_at_a_time = self.membership_lock.lock().await;
+        let same = {
+            let metrics = self.raft.current_metrics();
+            metrics.membership_config.get_node(&id.get()) == Some(&known)
+        };
+        if !same {
+            return refuse(format!("node {id} was changed meanwhile"));
+        }
+        self.check_membership_size(&member)?;
+        // The member is not contacted at any address until this change is committed, unless an
+        // administrator has set an address override.
+        let set = self.peers.book().and_then(|book| book.address_override(id, &known.peer_address));
+        let excluded = moved && id != self.id() && set.is_none();
+        self.check_majority(|_, answering| {
+            answering.retain(|answers| !excluded || *answers != id.get());
+        })
+        .await?;
+        let (from, to) = (&known.peer_address, new.clone());
+        let change = MembershipChange::SetNodes(BTreeMap::from([(id.get(), member)]));
+        let changed = self.raft.change_members(change).await?;
+        tracing::info!(node = id.get(), from, to, "the address of a member was changed");
+        Ok(changed)
+    }
+
+    /// Rejects a new address if the member does not respond there, if its log there lacks
+    /// acknowledged entries, or if a different process still responds at the old address.
+    async fn check_moved(
+        &self,
+        known: &Member,
+        member: &Member,
+        term: u64,
+    ) -> Result<(), RaftError> {
+        let (id, old, new) = (member.id, &known.peer_address, &member.peer_address);
+        let own = id == self.id();
+        let process = if own {
+            self.peers.process_id()
+        } else {
+            let hello = self.peers.handshake_at(new, member, term).await;
+            let hello = hello.map_err(|why| {
+                RaftError::Membership(format!(
+                    "it can't take the place of node {id} at {new}: {why}"
+                ))
+            })?;
+            // The handshake has just verified the entries that the member acknowledged in this
+            // term, if there are any.
+            let compared = self.peers.acknowledged(id, term).is_some();
+            let vouched = self.peers.book().and_then(|book| book.address_override(id, old));
+            let log_is_complete = compared || vouched.as_ref() == Some(new);
+            if !log_is_complete
+                && !has_earlier_terms(&self.wal, hello.last_log, term).map_err(stopped)?
+            {
+                return Err(RaftError::Membership(format!(
+                    "it is not known whether the log at {new} is the newest of node {id}: another leader was elected while it was away. If it \
+                     is no copy and no restored machine, see \"If the cluster rejects a moved server\" in the manual"
+                )));
+            }
+            hello.process_id
+        };
+        // Check both the address in the log and the override that this leader uses.
+        let set = self.peers.book().and_then(|book| book.address_override(id, old));
+        for address in [Some(old.clone()), set].into_iter().flatten() {
+            let Ok(hello) = self.peers.hello(id, &address).await else { continue };
+            // Otherwise this is an alias of the new address, or a new server with an empty data
+            // directory.
+            if hello.process_id != process && hello.incarnation == known.incarnation {
+                return Err(RaftError::Membership(format!(
+                    "node {id} answers at {address} too: two servers have one data directory"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns true if a log that ends at `last` contains every entry that this leader of `term` had
+/// when it was elected. It is unknown what a member that has been offline since before the election
+/// had acknowledged, but it cannot be more than those entries.
+fn has_earlier_terms(wal: &Wal, last: Option<Position>, term: u64) -> Result<bool, WalError> {
+    let Some(next) = last.map(|last| last.index.saturating_add(1)) else { return Ok(false) };
+    if wal.purged().is_some_and(|purged| purged.index >= next) {
+        return Ok(false);
+    }
+    let missing = wal.read(next, next.saturating_add(1), 1)?;
+    Ok(missing.first().is_none_or(|entry| entry.id.term == term))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use bytes::Bytes;
+    use holdfast_core::fs::sim::SimFs;
+
+    use super::*;
+    use crate::storage::wal::{LogEntry, Payload, WalOptions};
+
+    #[test]
+    fn i7_member_offline_since_before_the_election_needs_all_earlier_entries() {
+        let options =
+            WalOptions { inline: true, segment_bytes: 16 * 1024, ..WalOptions::default() };
+        let wal = Wal::open(SimFs::new(), Path::new("/wal"), options).unwrap();
+        let command = |(index, term)| LogEntry {
+            id: Position { term, index },
+            payload: Payload::Command(Bytes::from_static(b"command")),
+        };
+        let entries = (0..).zip([1, 2, 2, 2, 3, 3]).map(command).collect();
+        wal.append(entries, Box::new(|done| done.unwrap())).unwrap();
+        let has = |term, index| has_earlier_terms(&wal, Some(Position { term, index }), 3).unwrap();
+        assert!(!has(1, 0) && !has(2, 1) && !has(2, 2), "an older copy, perhaps");
+        assert!(has(2, 3) && has(3, 4) && has(3, 5));
+        assert!(has(2, 7), "entries that nobody else has were never committed");
+        assert!(!has_earlier_terms(&wal, None, 3).unwrap());
+    }
+}

@@ -1,0 +1,89 @@
+//! The transport between nodes: TLS over TCP, or a simulated network.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use holdfast_core::crypto::Authority;
+use holdfast_core::domain::{Actor, ClusterId, NodeId};
+use holdfast_core::net::{self, ConnectError};
+use holdfast_core::tls::{self, TlsError};
+use parking_lot::RwLock;
+use tonic::transport::{Channel, Endpoint};
+
+use crate::raft::api::{Identity, PeerTls, RaftError};
+
+/// Creates connections to other nodes. An implementation must authenticate the remote end. The
+/// remote node authenticates the caller by the connection's certificates.
+pub trait Dial: Send + Sync + 'static {
+    /// Returns a channel to a node. The channel connects on first use and reconnects after each
+    /// failure. A call waits at most `within` for the connection.
+    fn channel(
+        &self,
+        endpoint: &Endpoint,
+        to: NodeId,
+        within: Duration,
+    ) -> Result<Channel, RaftError>;
+
+    /// Replaces the certificate and CA used for new connections to other nodes.
+    fn renew(&self, _authority: Authority, _certificate: tls::Identity) {}
+
+    /// Waits until the host of `host:port` has an address, which can take longer than a call may.
+    fn resolve<'a>(&'a self, _address: &'a str) -> BoxFuture<'a, Result<(), ConnectError>> {
+        std::future::ready(Ok(())).boxed()
+    }
+
+    /// Probes whether a process is listening at `host:port`.
+    fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>>;
+}
+
+/// Dialler for TLS over TCP, which verifies that the remote end is the intended node.
+pub(crate) struct TlsDial {
+    cluster: ClusterId,
+    own: Arc<RwLock<(Authority, tls::Identity)>>,
+}
+
+impl TlsDial {
+    pub(crate) fn new(identity: Identity, files: &PeerTls) -> Result<Self, TlsError> {
+        let authority = Authority::from_pem_file("tls.node_ca", &files.node_ca)?;
+        let certificate = tls::Identity::load(&files.cert, &files.key)?;
+        certificate.expect(identity.cluster, &Actor::Node(identity.id))?;
+        let own = Arc::new(RwLock::new((authority, certificate)));
+        Ok(Self { cluster: identity.cluster, own })
+    }
+}
+
+impl Dial for TlsDial {
+    fn channel(
+        &self,
+        endpoint: &Endpoint,
+        to: NodeId,
+        within: Duration,
+    ) -> Result<Channel, RaftError> {
+        let (own, cluster) = (Arc::clone(&self.own), self.cluster);
+        let config = move || {
+            let own = own.read();
+            tls::peer_client_config(&own.0, &own.1, cluster, to).map_err(io::Error::other)
+        };
+        Ok(endpoint
+            .connect_with_connector_lazy(tls::Connector::with_config_factory(config, within)))
+    }
+
+    fn renew(&self, authority: Authority, certificate: tls::Identity) {
+        *self.own.write() = (authority, certificate);
+    }
+
+    fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, Result<(), ConnectError>> {
+        net::resolve(net::host_of(address)).map(|found| found.map(drop)).boxed()
+    }
+
+    fn probe<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
+        Box::pin(async move {
+            let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+            net::connect(net::host_of(address), port.ok_or(io::ErrorKind::InvalidInput)?).await?;
+            Ok(())
+        })
+    }
+}

@@ -1,0 +1,379 @@
+//! `holdfast.v1.AdminService`: the deny-list, devices and their groups. Its RPCs for grants and
+//! credentials are in `people.rs`.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{
+    DenialSubject, DeviceId, FieldError, GroupName, RequestId, SearchTerm, Text,
+};
+use holdfast_proto::v1;
+use holdfast_report::{GroupSummary, HostNameMatch};
+use holdfast_state::query::{self, DeviceEvaluation, NamePurpose};
+use holdfast_state::{CommandBody, Denial, Registration, Volume};
+
+use crate::grpc::api::{Api, handlers};
+use crate::grpc::authorizer::{ApiRequest, ChangeRequest, parser};
+use crate::grpc::page::{Page, token_after};
+use crate::grpc::{decode, encode};
+use holdfast_service::{Changed, DeviceFilter, KnownDevice, ServiceError};
+
+handlers! {
+    DenyCertificate(DenyCertificateRequest) => deny;
+    AllowCertificate(AllowCertificateRequest);
+    ListDenials(ListDenialsRequest) => denials;
+    GetDevice(GetDeviceRequest) => device;
+    ListDevices(ListDevicesRequest) => devices;
+    ResolveDevice(ResolveDeviceRequest) => resolve_device;
+    AddDeviceToGroup(AddDeviceToGroupRequest);
+    RegisterDevice(RegisterDeviceRequest);
+    RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
+    OrderRotation(OrderRotationRequest);
+    ListHostNameMatches(ListHostNameMatchesRequest) => host_name_matches;
+    ConfirmRestore(ConfirmRestoreRequest);
+    AcceptClock(AcceptClockRequest);
+    ListDeviceGroups(ListDeviceGroupsRequest) => groups;
+    ListGroups(ListGroupsRequest) => list_groups;
+    CreateGroup(CreateGroupRequest);
+    DeleteGroup(DeleteGroupRequest) => delete_group;
+}
+
+impl Api {
+    async fn deny(
+        &self,
+        permit: Permit,
+        (id, subject, reason): (RequestId, DenialSubject, Text),
+    ) -> Result<v1::DenyCertificateResponse, ServiceError> {
+        let Changed { changed, position } = self.context.deny(&permit, id, subject, reason).await?;
+        let position = Some(encode::position(position));
+        Ok(v1::DenyCertificateResponse { changed, position })
+    }
+
+    async fn denials(
+        &self,
+        permit: Permit,
+        page: Page<DenialSubject>,
+    ) -> Result<v1::ListDenialsResponse, ServiceError> {
+        let (after, limit) = (page.after.clone(), page.limit());
+        let found = self
+            .context
+            .read_linearizable(&permit, move |view| query::denials(view, after.as_ref(), limit))
+            .await?;
+        let mut named = Vec::new();
+        for denial in &found {
+            let name = match &denial.subject {
+                DenialSubject::Identity(actor) => self.context.login_name(actor)?,
+                DenialSubject::Certificate(_) | DenialSubject::AgentCa(_) => String::new(),
+            };
+            named.push((&denial.subject, encode_denial(denial, name)));
+        }
+        let (denials, next_page_token) =
+            page.cut(&named, |(_, denial)| denial.clone(), |(subject, _)| (*subject).clone());
+        Ok(v1::ListDenialsResponse { denials, next_page_token })
+    }
+
+    async fn groups(
+        &self,
+        permit: Permit,
+        device: DeviceId,
+    ) -> Result<v1::ListDeviceGroupsResponse, ServiceError> {
+        let groups =
+            self.context.read_device(&permit, device, move |view| query::groups_of(view, device));
+        let groups = groups.await?;
+        Ok(v1::ListDeviceGroupsResponse { groups: encode::names(&groups) })
+    }
+
+    async fn list_groups(
+        &self,
+        permit: Permit,
+        page: Page<GroupName>,
+    ) -> Result<v1::ListGroupsResponse, ServiceError> {
+        let all = self.reports.groups(&permit).await?.into_iter();
+        let found: Vec<_> =
+            all.filter(|(name, _)| Some(name) > page.after.as_ref()).take(page.limit()).collect();
+        let encode = |(name, group): &(GroupName, GroupSummary)| v1::Group {
+            name: name.to_string(),
+            devices: group.devices,
+            compliant_devices: group.compliant_devices,
+            has_policy: group.has_policy,
+            dual_control: group.dual_control,
+            in_use: group.is_in_use(),
+        };
+        let (groups, next_page_token) = page.cut(&found, encode, |(name, _)| name.clone());
+        Ok(v1::ListGroupsResponse { groups, next_page_token })
+    }
+
+    async fn delete_group(
+        &self,
+        permit: Permit,
+        (id, group): (RequestId, GroupName),
+    ) -> Result<v1::DeleteGroupResponse, ServiceError> {
+        let Changed { changed, position } = self.reports.delete_group(&permit, id, group).await?;
+        Ok(v1::DeleteGroupResponse { changed, position: Some(encode::position(position)) })
+    }
+
+    async fn resolve_device(
+        &self,
+        permit: Permit,
+        (name, purpose): (SearchTerm, NamePurpose),
+    ) -> Result<v1::ResolveDeviceResponse, ServiceError> {
+        let (selected, found) = self.context.resolve_device(&permit, name.clone(), purpose).await?;
+        let encode = |known: &KnownDevice| v1::Device {
+            matched_by: encode::match_kind(known.device.matched_by(&name)).into(),
+            volumes: Vec::new(),
+            ..encode_device(known)
+        };
+        Ok(v1::ResolveDeviceResponse {
+            device_id: selected.map(|id| id.to_string()).unwrap_or_default(),
+            matches: found.iter().map(encode).collect(),
+        })
+    }
+
+    async fn host_name_matches(
+        &self,
+        permit: Permit,
+        page: Page<DeviceId>,
+    ) -> Result<v1::ListHostNameMatchesResponse, ServiceError> {
+        let found = self.reports.host_name_matches(&permit, page.after, page.limit()).await?;
+        let encode = |both: &HostNameMatch| v1::HostNameMatch {
+            imported_id: both.imported.to_string(),
+            imported_name: both.imported_name.clone(),
+            device_id: both.device.to_string(),
+            host_name: both.host_name.clone(),
+            ambiguous: both.is_ambiguous,
+        };
+        let (matches, next_page_token) = page.cut(&found, encode, |both| both.imported);
+        Ok(v1::ListHostNameMatchesResponse { matches, next_page_token })
+    }
+
+    async fn device(
+        &self,
+        permit: Permit,
+        (device, stale): (DeviceId, bool),
+    ) -> Result<v1::GetDeviceResponse, ServiceError> {
+        let (device, read) = self.context.device(&permit, device, stale).await?;
+        let links = self.context.device_links(&permit, device.device.clone()).await?;
+        let deletion = self.context.deletion_of(&device.device)?;
+        let change = self.context.primary_user_change(device.device.id).await?;
+        Ok(v1::GetDeviceResponse {
+            primary_user_change: change.as_ref().map(crate::grpc::devices::users::encode_change),
+            deletion: deletion.as_ref().map(crate::grpc::retention::deletion::encode_deletion),
+            links: Some(crate::grpc::devices::links::encode_links(&links)),
+            device: Some(encode_device(&device)),
+            applied_index: read.applied_index,
+            age_ms: encode::age_ms(read.age),
+        })
+    }
+
+    async fn devices(
+        &self,
+        permit: Permit,
+        (page, filter, stale): (Page<DeviceId>, DeviceFilter, bool),
+    ) -> Result<v1::ListDevicesResponse, ServiceError> {
+        let range = (page.after, page.limit());
+        let search = filter.1.clone();
+        let found = self.context.devices(&permit, range, filter, stale).await?;
+        let encode = |known: &KnownDevice| {
+            let kind = search.as_ref().map(|term| known.device.matched_by(term));
+            let matched_by = kind.map(encode::match_kind).unwrap_or_default().into();
+            v1::Device { matched_by, ..encode_device(known) }
+        };
+        let (devices, next) = page.cut(&found.devices, encode, |known| known.device.id);
+        let looked_to = || found.last_scanned.as_ref().map(token_after).unwrap_or_default();
+        Ok(v1::ListDevicesResponse {
+            next_page_token: if next.is_empty() { looked_to() } else { next },
+            devices,
+            applied_index: found.read.applied_index,
+            age_ms: encode::age_ms(found.read.age),
+        })
+    }
+}
+
+parser!(v1::DenyCertificateRequest, (RequestId, DenialSubject, Text), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let subject = decode::id("subject", &request.subject)?;
+    Ok((id, subject, decode::required_reason(request.reason)?))
+});
+
+parser!(v1::AllowCertificateRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::Allow { subject: decode::id("subject", &request.subject)? }))
+});
+
+parser!(v1::ListDenialsRequest, Page<DenialSubject>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+impl ApiRequest for v1::GetDeviceRequest {
+    type Parsed = (DeviceId, bool);
+
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
+        Ok((decode::id("device_id", &self.device_id)?, self.stale))
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+impl ApiRequest for v1::ListDevicesRequest {
+    type Parsed = (Page<DeviceId>, DeviceFilter, bool);
+
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
+        let page = Page::read(self.page_size, &self.page_token)?;
+        let group = decode::optional_id("group", &self.group)?;
+        let search = (!self.search.is_empty()).then(|| SearchTerm::new("search", &self.search));
+        let state = (self.state != 0).then(|| decode::device_state("state", self.state));
+        Ok((page, (group, search.transpose()?, state.transpose()?), self.stale))
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
+    let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
+    Ok((id, CommandBody::AddToGroup { device, group }))
+});
+
+parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let registration = Registration {
+        device: decode::id("device_id", &request.device_id)?,
+        group: decode::optional_id("group", &request.group)?,
+        certificate: decode::optional_id("certificate", &request.certificate)?,
+        firmware_uuid: decode::optional_id("firmware_uuid", &request.firmware_uuid)?,
+    };
+    Ok((id, CommandBody::RegisterDevice(registration)))
+});
+
+parser!(v1::RemoveDeviceFromGroupRequest, ChangeRequest, |request| {
+    let (id, device, group) = membership(&request.request_id, &request.device_id, &request.group)?;
+    Ok((id, CommandBody::RemoveFromGroup { device, group }))
+});
+
+parser!(v1::ListGroupsRequest, Page<GroupName>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+parser!(v1::CreateGroupRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::CreateGroup(decode::id("group", &request.group)?)))
+});
+
+parser!(v1::ResolveDeviceRequest, (SearchTerm, NamePurpose), |request| {
+    let purpose = match request.purpose() {
+        v1::NamePurpose::Change => NamePurpose::Change,
+        v1::NamePurpose::Read => NamePurpose::Read,
+        v1::NamePurpose::Unmerge => NamePurpose::Unmerge,
+        v1::NamePurpose::Unspecified => {
+            return Err(FieldError::new("purpose", "must be one of the named values").into());
+        }
+    };
+    Ok((SearchTerm::new("name", &request.name)?, purpose))
+});
+
+parser!(v1::DeleteGroupRequest, (RequestId, GroupName), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, decode::id("group", &request.group)?))
+});
+
+fn membership(
+    request_id: &str,
+    device: &str,
+    group: &str,
+) -> Result<(RequestId, DeviceId, GroupName), FieldError> {
+    let id = decode::request_id(request_id)?;
+    Ok((id, decode::id("device_id", device)?, decode::id("group", group)?))
+}
+
+parser!(v1::OrderRotationRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let device = decode::id("device_id", &request.device_id)?;
+    let volume = decode::optional_id("volume_id", &request.volume_id)?;
+    if request.enrol_tpm {
+        return Ok((id, CommandBody::OrderTpmEnrolment { device, volume }));
+    }
+    Ok((id, CommandBody::OrderRotation { device, volume }))
+});
+
+parser!(v1::ListHostNameMatchesRequest, Page<DeviceId>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+parser!(v1::AcceptClockRequest, ChangeRequest, |request| {
+    Ok((decode::request_id(&request.request_id)?, CommandBody::AcceptClock))
+});
+
+parser!(v1::ConfirmRestoreRequest, ChangeRequest, |request| {
+    Ok((decode::request_id(&request.request_id)?, CommandBody::ConfirmRestore))
+});
+
+parser!(v1::ListDeviceGroupsRequest, DeviceId, |request| {
+    Ok(decode::id("device_id", &request.device_id)?)
+});
+
+fn encode_denial(denial: &Denial, name: String) -> v1::Denial {
+    v1::Denial {
+        name,
+        subject: denial.subject.to_string(),
+        denied_by: denial.denied_by.to_string(),
+        denied_at_ms: denial.denied_at.as_millis(),
+        reason: match denial.joining_node {
+            Some(node) => format!("node {node} was invited and has not joined"),
+            None => denial.reason.to_string(),
+        },
+        joining_node_id: denial.joining_node.map_or(0, |node| node.get()),
+    }
+}
+
+fn encode_device(known: &KnownDevice) -> v1::Device {
+    let KnownDevice { device, groups, judged } = known;
+    let volume = |volume| encode_volume(volume, judged);
+    v1::Device {
+        state: encode::device_state(device.state()).into(),
+        retired: device.retired.as_ref().map(encode::mark),
+        lost: device.lost.as_ref().map(encode::mark),
+        hold: device.hold.as_ref().map(encode::mark),
+        device_id: device.id.to_string(),
+        host_name: device.host_name.to_string(),
+        operating_system: device.operating_system.to_string(),
+        manufacturer: device.manufacturer.to_string(),
+        model: device.model.to_string(),
+        has_tpm: device.has_tpm,
+        serial_number: device.serial_number.to_string(),
+        former_host_names: device.former_host_names.iter().map(Text::to_string).collect(),
+        id_conflict_at_ms: encode::millis(device.id_conflict_at),
+        matched_by: v1::MatchKind::Unspecified.into(),
+        users: encode::users(&device.users),
+        volumes: device.volumes.iter().map(volume).collect(),
+        first_seen_ms: device.first_seen.as_millis(),
+        last_contact_ms: device.last_contact.as_millis(),
+        groups: encode::names(groups),
+        shared: device.is_shared,
+        firmware_uuid: device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default(),
+        compliance_status: encode::compliance_status(judged.verdict.status).into(),
+        reasons: judged.verdict.codes.iter().collect(),
+    }
+}
+
+fn encode_volume(volume: &Volume, judged: &DeviceEvaluation) -> v1::Volume {
+    let verdict = judged.volumes.get(&volume.id);
+    let status = volume.key_status();
+    v1::Volume {
+        volume_id: volume.id.to_string(),
+        volume_kind: encode::volume_kind(volume.kind).into(),
+        key_version: volume.key_version().get(),
+        protector_id: volume.key.map(|key| key.protector.to_string()).unwrap_or_default(),
+        key_status: status.map(encode::key_status).unwrap_or_default().into(),
+        key_verified_at_ms: encode::millis(status.and_then(|status| status.verified_at())),
+        rotation_due: volume.rotation_due,
+        gone: volume.gone,
+        compliance: volume.compliance.as_ref().map(|(report, _)| encode::compliance(report)),
+        reported_at_ms: encode::millis(volume.compliance.as_ref().map(|(_, at)| *at)),
+        reasons: verdict.iter().flat_map(|verdict| verdict.codes.iter()).collect(),
+        compliance_status: verdict
+            .map(|one| encode::compliance_status(one.status))
+            .unwrap_or_default()
+            .into(),
+    }
+}

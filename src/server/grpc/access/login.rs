@@ -1,0 +1,101 @@
+//! The calls of `holdfast.v1.AdminService` about logins at the portal.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_auth::directory::{AccountQuery, Directory};
+use holdfast_core::domain::{Actor, FieldError, Fingerprint, RequestId, SettingGroup, Text};
+use holdfast_proto::v1;
+use holdfast_service::ServiceError;
+use holdfast_state::query;
+use tokio::sync::watch;
+
+use crate::grpc::api::{Api, handlers};
+use crate::grpc::authorizer::parser;
+use crate::grpc::decode;
+
+/// What the API needs to know about this server's portal and its logins.
+#[derive(Default)]
+pub struct LoginServices {
+    /// The URL of this server's own portal, and the fingerprint of its current certificate; `None`
+    /// if the portal is disabled.
+    pub(crate) portal: Option<(String, watch::Receiver<Fingerprint>)>,
+    /// The client of Active Directory, if people log in with it.
+    pub(crate) directory: watch::Sender<Option<Arc<Directory>>>,
+}
+
+handlers! {
+    CreateLoginLink(CreateLoginLinkRequest) => create_login_link;
+    UnlockLogin(UnlockLoginRequest) => unlock_login;
+}
+
+impl Api {
+    async fn create_login_link(
+        &self,
+        permit: Permit,
+        (id, digest): (RequestId, [u8; 32]),
+    ) -> Result<v1::CreateLoginLinkResponse, ServiceError> {
+        let (own_url, fingerprint) = self.logins.portal.as_ref().ok_or_else(|| {
+            let what = "is not set on this server: call a server that serves the portal";
+            FieldError::new("portal_listen", what)
+        })?;
+        let link = self.context.create_login_link(&permit, id, digest).await?;
+        let store = self.context.consensus().state_store();
+        let settings = query::settings(store, &[SettingGroup::Portal])?;
+        let url = settings.get("portal.url").unwrap_or(own_url);
+        let Actor::Operator(name) = &link.person else {
+            return Err(ServiceError::Unexpected("a login link does not belong to a certificate"));
+        };
+        let user: String = form_urlencoded::byte_serialize(name.to_string().as_bytes()).collect();
+        let fingerprint = *fingerprint.borrow();
+        Ok(v1::CreateLoginLinkResponse {
+            // Browsers send a fragment to no server, neither in the request nor in `Referer`.
+            url_prefix: format!("{url}/login/link?user={user}#{}.", link.number),
+            expires_ms: link.ends_at().as_millis(),
+            portal_fingerprint: Bytes::copy_from_slice(fingerprint.as_bytes()),
+        })
+    }
+
+    async fn unlock_login(
+        &self,
+        permit: Permit,
+        (id, name): (RequestId, Text),
+    ) -> Result<v1::UnlockLoginResponse, ServiceError> {
+        let directory = self.logins.directory.borrow().clone().ok_or_else(|| {
+            let what = "is not set: Holdfast pauses only the logins of Active Directory accounts";
+            FieldError::new("directory.controllers", what)
+        })?;
+        let actor = name.as_str().parse();
+        let wanted = match &actor {
+            Ok(Actor::Oidc(login)) => AccountQuery::Sid(login.subject()),
+            Ok(_) | Err(_) => AccountQuery::Name(name.as_str()),
+        };
+        let found = directory.find(wanted, self.context.now()).await;
+        let found = found.map_err(|error| ServiceError::Directory(error.to_string()))?;
+        let unknown = || FieldError::new("account", "is not the name of a person in the domain");
+        let account = found.ok_or_else(unknown)?.account;
+        let paused = self.context.unlock_login(&permit, id, &account).await?;
+        // A port that is not set up, or that never accepts this account, has no pause to end.
+        let store = self.context.consensus().state_store();
+        let settings = query::settings(store, &[SettingGroup::Portal])?;
+        let has_self_service = settings.get("portal.self_service_url").is_some()
+            && account.lockout.self_service_limit() > 0;
+        Ok(v1::UnlockLoginResponse {
+            login: account.caller.actor().to_string(),
+            display_name: account.caller.claims().display_name.to_string(),
+            internal_port_paused: paused.internal,
+            self_service_port_paused: paused.self_service && has_self_service,
+        })
+    }
+}
+
+parser!(v1::CreateLoginLinkRequest, (RequestId, [u8; 32]), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let digest = <[u8; 32]>::try_from(request.digest.as_ref());
+    Ok((id, digest.map_err(|_| FieldError::new("digest", "must have 32 bytes"))?))
+});
+
+parser!(v1::UnlockLoginRequest, (RequestId, Text), |request| {
+    Ok((decode::request_id(&request.request_id)?, decode::name("account", request.account)?))
+});

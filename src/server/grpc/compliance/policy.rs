@@ -1,0 +1,167 @@
+//! `holdfast.v1.PolicyService`: the compliance policy and the exemptions from it.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{
+    CompliancePolicy, DeviceId, ExemptionSubject, FieldError, PolicyText, limits,
+};
+use holdfast_proto::v1;
+use holdfast_state::{CommandBody, DecideExemption, RequestExemption, SetCompliancePolicy};
+
+use crate::grpc::api::{Api, handlers};
+use crate::grpc::authorizer::{ApiRequest, ChangeRequest, parser};
+use crate::grpc::page::Page;
+use crate::grpc::{decode, encode};
+use holdfast_service::{ExemptionFilter, ListedExemption, ServiceError, VisiblePolicy};
+
+type ExemptionPage = Page<(Option<DeviceId>, ExemptionSubject)>;
+
+handlers! {
+    SetCompliancePolicy(SetCompliancePolicyRequest);
+    ListCompliancePolicies(ListCompliancePoliciesRequest) => policies;
+    RequestExemption(RequestExemptionRequest);
+    DecideExemption(DecideExemptionRequest);
+    DismissFindings(DismissFindingsRequest);
+    ListExemptions(ListExemptionsRequest) => exemptions;
+}
+
+impl Api {
+    async fn policies(
+        &self,
+        permit: Permit,
+        page: Page<u64>,
+    ) -> Result<v1::ListCompliancePoliciesResponse, ServiceError> {
+        let (before, limit) = (page.after, page.limit());
+        let found = self.context.compliance_policies(&permit, before, limit).await?;
+        let (policies, next_page_token) = page.cut(&found, encode_policy, |found| found.version);
+        Ok(v1::ListCompliancePoliciesResponse { policies, next_page_token })
+    }
+
+    async fn exemptions(
+        &self,
+        permit: Permit,
+        (filter, page): (ExemptionFilter, ExemptionPage),
+    ) -> Result<v1::ListExemptionsResponse, ServiceError> {
+        let (after, limit) = (page.after.clone(), page.limit());
+        let (found, sequence) = self.context.exemptions(&permit, filter, after, limit).await?;
+        let (exemptions, next_page_token) = page.cut(&found, encode_exemption, |one| {
+            (one.exemption.scope(), one.exemption.subject.clone())
+        });
+        Ok(v1::ListExemptionsResponse { exemptions, next_page_token, sequence })
+    }
+}
+
+fn encode_policy(policy: &VisiblePolicy) -> v1::CompliancePolicy {
+    v1::CompliancePolicy {
+        version: policy.version,
+        policy: policy.text.clone(),
+        filtered: policy.filtered,
+        set_by: policy.set_by.to_string(),
+        set_at_ms: policy.set_at.as_millis(),
+    }
+}
+
+fn encode_exemption(
+    ListedExemption { exemption, host_name, mount_point }: &ListedExemption,
+) -> v1::Exemption {
+    v1::Exemption {
+        user: exemption.subject.user().map(encode::user),
+        volume_id: exemption.subject.volume().map(|id| id.to_string()).unwrap_or_default(),
+        state: encode::exemption_state(exemption.state).into(),
+        until_ms: exemption.until.as_millis(),
+        by: exemption.by.to_string(),
+        at_ms: exemption.at.as_millis(),
+        reason: exemption.reason.to_string(),
+        device_id: exemption.device.map(|device| device.to_string()).unwrap_or_default(),
+        device_only: exemption.device_only,
+        host_name: host_name.to_string(),
+        mount_point: mount_point.to_string(),
+        request: exemption.requested().as_ref().map(encode::mark),
+    }
+}
+
+/// Decodes the subject of an exemption: the user if there is one, otherwise the volume or device.
+fn subject(
+    user: Option<v1::User>,
+    device: Option<DeviceId>,
+    volume_id: &str,
+) -> Result<ExemptionSubject, FieldError> {
+    match (user, device, decode::optional_id("volume_id", volume_id)?) {
+        (Some(user), _, None) => decode::named_user(user).map(ExemptionSubject::User),
+        (Some(_), _, Some(_)) => Err(FieldError::new("volume_id", "must be empty for a user")),
+        (None, Some(_), None) => Ok(ExemptionSubject::Device),
+        (None, Some(_), Some(volume)) => Ok(ExemptionSubject::Volume(volume)),
+        (None, None, None) => Err(FieldError::new("user", "is missing: name a user or a device")),
+        (None, None, Some(_)) => Err(FieldError::new("device_id", "is required for a volume")),
+    }
+}
+
+parser!(v1::SetCompliancePolicyRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let text = PolicyText::new(request.policy)?;
+    CompliancePolicy::parse(text.as_str())?;
+    let set = SetCompliancePolicy { replaces: request.replaces, text };
+    Ok((id, CommandBody::SetCompliancePolicy(set)))
+});
+
+parser!(v1::ListCompliancePoliciesRequest, Page<u64>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+impl ApiRequest for v1::RequestExemptionRequest {
+    type Parsed = ChangeRequest;
+
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
+        let id = decode::request_id(&self.request_id)?;
+        let device = decode::optional_id("device_id", &self.device_id)?;
+        let request = RequestExemption {
+            subject: subject(self.user, device, &self.volume_id)?,
+            device,
+            reason: decode::required_reason(self.reason)?,
+        };
+        Ok((id, CommandBody::RequestExemption(request)))
+    }
+
+    fn device(&self) -> Result<Option<DeviceId>, FieldError> {
+        decode::optional_id("device_id", &self.device_id)
+    }
+}
+
+parser!(v1::DecideExemptionRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let days = if request.days == 0 { limits::DEFAULT_EXEMPTION_DAYS } else { request.days };
+    if days > limits::MAX_EXEMPTION_DAYS {
+        let what = format!("must be 1 to {}", limits::MAX_EXEMPTION_DAYS);
+        return Err(FieldError::new("days", what).into());
+    }
+    let device = decode::optional_id("device_id", &request.device_id)?;
+    if request.user.is_some() && device.is_some() {
+        let what = "must be empty for a user, whose exemption applies to all their devices";
+        return Err(FieldError::new("device_id", what).into());
+    }
+    let decide = DecideExemption {
+        subject: subject(request.user, device, &request.volume_id)?,
+        device,
+        approve: request.approve,
+        days,
+        seen: Some(request.seen_sequence).filter(|seen| *seen != 0),
+        reason: decode::required_reason(request.reason)?,
+    };
+    Ok((id, CommandBody::DecideExemption(decide)))
+});
+
+parser!(v1::DismissFindingsRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let device = decode::id("device_id", &request.device_id)?;
+    let volume = decode::optional_id("volume_id", &request.volume_id)?;
+    let reason = decode::required_reason(request.reason)?;
+    Ok((id, CommandBody::DismissFindings { device, volume, reason }))
+});
+
+parser!(v1::ListExemptionsRequest, (ExemptionFilter, ExemptionPage), |request| {
+    let filter = ExemptionFilter {
+        waiting: request.waiting,
+        user: request.user.map(|user| decode::user("user", user)).transpose()?,
+        device: decode::optional_id("device_id", &request.device_id)?,
+    };
+    Ok((filter, Page::read(request.page_size, &request.page_token)?))
+});

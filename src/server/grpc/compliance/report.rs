@@ -1,0 +1,446 @@
+//! `holdfast.v1.ReportService`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use holdfast_auth::Permit;
+use holdfast_core::domain::{
+    CompliancePolicy, ComplianceStatus, FieldError, PolicyText, ReasonCodes, Timestamp, User,
+    limits,
+};
+use holdfast_core::report::{
+    Cell, Cells, Counts, Csv, DailyCompliance, LineSink, Report, SearchWords,
+};
+use holdfast_proto::v1;
+use holdfast_report::{
+    AUDIT_COLUMNS, DeviceCursor, ExportLine, ExportTable, Filter, FilterValues, KeyType, Order,
+    RecoveryAuditFilter, Selection,
+};
+use holdfast_state::DeviceState;
+use prost::Message;
+
+use crate::grpc::api::{Api, handlers};
+use crate::grpc::authorizer::ApiRequest;
+use crate::grpc::dispatch::Responses;
+use crate::grpc::page::{MessageBudget, Page, token_after};
+use crate::grpc::{decode, encode};
+use holdfast_service::{Export, Filter as AuditFilter, Listing, ReportStream, ServiceError};
+
+type Parts = Responses<v1::RunReportResponse>;
+
+handlers! {
+    RunReport(RunReportRequest) => stream run_report;
+    RunRecoveryAudit(RunRecoveryAuditRequest) => stream run_recovery_audit;
+    ExportReports(ExportReportsRequest) => stream export_reports;
+}
+
+/// The options that both kinds of report request have.
+pub(in crate::grpc) struct ReportOptions {
+    stale: bool,
+    csv: bool,
+}
+
+impl Api {
+    async fn run_report(
+        &self,
+        permit: Permit,
+        (query, ReportOptions { stale, csv }): (ReportQuery, ReportOptions),
+    ) -> Result<Parts, ServiceError> {
+        let ReportQuery { report, selection, ids_only } = query;
+        let running = self.reports.run(&permit, (report, selection), stale).await?;
+        if ids_only {
+            return Ok(id_parts(running));
+        }
+        let parts = if csv { report_parts::<Csv> } else { report_parts::<Cells> };
+        Ok(parts(running, stale))
+    }
+
+    async fn run_recovery_audit(
+        &self,
+        permit: Permit,
+        (query, filter, options, records): (RecoveryAuditFilter, AuditFilter, ReportOptions, bool),
+    ) -> Result<Responses<v1::RunRecoveryAuditResponse>, ServiceError> {
+        let listing = self.audit.list(&permit, filter, options.stale).await?;
+        let [named, merged] = self.context.devices_named(&query.computer).await?;
+        let user_domains = self.context.user_domains()?;
+        let query = RecoveryAuditFilter { named, merged, user_domains, ..query };
+        if records {
+            return Ok(audit_records(query, listing));
+        }
+        let parts = if options.csv { audit_parts::<Csv> } else { audit_parts::<Cells> };
+        let parts = parts(query, listing, self.context.now(), options.stale);
+        Ok(Box::pin(
+            parts.map_ok(|part| v1::RunRecoveryAuditResponse {
+                part: Some(part),
+                records: Vec::new(),
+            }),
+        ))
+    }
+
+    async fn export_reports(
+        &self,
+        permit: Permit,
+        stale: bool,
+    ) -> Result<Responses<v1::ExportReportsResponse>, ServiceError> {
+        let mut export = Export::begin(Arc::clone(&self.context), &permit, stale).await?;
+        Ok(Box::pin(async_stream::try_stream! {
+            let tables = ExportTable::ALL.iter().map(table).collect();
+            yield v1::ExportReportsResponse { tables, lines: Vec::new() };
+            while let Some(lines) = export.next_lines().await? {
+                for lines in split_into_messages(lines.into_iter().map(exported_line)) {
+                    yield v1::ExportReportsResponse { tables: Vec::new(), lines };
+                }
+            }
+        }))
+    }
+}
+
+/// A wire format for report lines.
+trait WireFormat: LineSink {
+    /// Returns the first message of a report stream, with the column names but without the report's
+    /// metadata.
+    fn head(columns: &[impl AsRef<str>]) -> v1::RunReportResponse {
+        let columns = columns.iter().map(|column| column.as_ref().to_owned()).collect();
+        v1::RunReportResponse { columns, ..Default::default() }
+    }
+
+    /// Splits the collected report lines into response messages that each fit the size limit.
+    fn parts(self) -> Vec<v1::RunReportResponse>;
+}
+
+impl WireFormat for Cells {
+    fn parts(self) -> Vec<v1::RunReportResponse> {
+        let parts = split_into_messages(self.lines.into_iter().map(report_line)).into_iter();
+        parts.map(|lines| v1::RunReportResponse { lines, ..Default::default() }).collect()
+    }
+}
+
+impl WireFormat for Csv {
+    fn head(columns: &[impl AsRef<str>]) -> v1::RunReportResponse {
+        let csv = Self::header(columns).into_bytes().into();
+        v1::RunReportResponse { csv, ..<Cells as WireFormat>::head(columns) }
+    }
+
+    fn parts(self) -> Vec<v1::RunReportResponse> {
+        let all = Bytes::from(self.into_bytes());
+        let pieces = all.chunks(limits::MAX_MESSAGE_BYTES / 2).map(|piece| all.slice_ref(piece));
+        pieces.map(|csv| v1::RunReportResponse { csv, ..Default::default() }).collect()
+    }
+}
+
+fn report_parts<F: WireFormat>(mut running: ReportStream, stale: bool) -> Parts {
+    let heading = running.heading;
+    Box::pin(async_stream::try_stream! {
+        yield v1::RunReportResponse {
+            applied_index: heading.read.applied_index,
+            age_ms: encode::age_ms(heading.read.age),
+            policy_version: heading.policy_version,
+            time_ms: heading.time.as_millis(),
+            total_devices: heading.total as u64,
+            total_is_upper_bound: heading.is_upper_bound,
+            linearizable: !stale,
+            counts: running.figures.counts.map(counts),
+            trend: running.figures.trend.iter().map(daily_compliance).collect(),
+            filter_values: running.filter_values.take().map(filter_values),
+            ..F::head(running.report().columns())
+        };
+        while let Some(lines) = running.next_lines::<F>().await? {
+            for part in lines.parts() {
+                yield part;
+            }
+        }
+        if let Some(next_page_token) = running.next.as_ref().map(token_after) {
+            yield v1::RunReportResponse { next_page_token, ..Default::default() };
+        }
+    })
+}
+
+/// Streams the ids of a report's devices.
+fn id_parts(mut running: ReportStream) -> Parts {
+    Box::pin(async_stream::try_stream! {
+        while let Some(ids) = running.next_ids().await? {
+            let device_ids = ids.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
+            yield v1::RunReportResponse { device_ids, ..Default::default() };
+        }
+        let next_page_token = running.next.as_ref().map(token_after).unwrap_or_default();
+        yield v1::RunReportResponse { next_page_token, ..Default::default() };
+    })
+}
+
+fn filter_values(values: FilterValues) -> v1::FilterValues {
+    let FilterValues { groups, operating_systems, agent_versions } = values;
+    v1::FilterValues { groups, operating_systems, agent_versions }
+}
+
+fn audit_parts<F: WireFormat>(
+    query: RecoveryAuditFilter,
+    mut listing: Listing,
+    now: Timestamp,
+    stale: bool,
+) -> Parts {
+    Box::pin(async_stream::try_stream! {
+        yield v1::RunReportResponse {
+            applied_index: listing.head.read.applied_index,
+            archived_sequence: listing.head.archived.map_or(0, |last| last.sequence),
+            age_ms: encode::age_ms(listing.head.read.age),
+            time_ms: now.as_millis(),
+            linearizable: !stale,
+            ..F::head(&AUDIT_COLUMNS)
+        };
+        while let Some(lines) = requests::<F>(&query, &mut listing).await? {
+            for part in lines.parts() {
+                yield part;
+            }
+        }
+    })
+}
+
+/// Streams the audit records for which the recovery audit report has a line.
+fn audit_records(
+    query: RecoveryAuditFilter,
+    mut listing: Listing,
+) -> Responses<v1::RunRecoveryAuditResponse> {
+    Box::pin(async_stream::try_stream! {
+        while let Some(page) = listing.next_page().await? {
+            let requests = page.iter().filter(|record| query.line(record).is_some());
+            for records in split_into_messages(requests.map(holdfast_client::encode_record)) {
+                yield v1::RunRecoveryAuditResponse { part: None, records };
+            }
+        }
+    })
+}
+
+/// Returns the recovery audit report's lines (possibly none) for the next page of audit records, or
+/// `None` at the end.
+async fn requests<L: LineSink>(
+    query: &RecoveryAuditFilter,
+    listing: &mut Listing,
+) -> Result<Option<L>, ServiceError> {
+    let Some(records) = listing.next_page().await? else { return Ok(None) };
+    let mut lines = L::default();
+    records.iter().filter_map(|record| query.line(record)).for_each(|line| lines.line(line));
+    Ok(Some(lines))
+}
+
+const fn counts(counts: Counts) -> v1::ComplianceCounts {
+    v1::ComplianceCounts {
+        compliant: counts.of(ComplianceStatus::Compliant),
+        non_compliant: counts.of(ComplianceStatus::NonCompliant),
+        no_recovery_key: counts.of(ComplianceStatus::NoRecoveryKey),
+        exempt: counts.of(ComplianceStatus::Exempt),
+        temporarily_exempt: counts.of(ComplianceStatus::TemporarilyExempt),
+        policy_not_enforced: counts.of(ComplianceStatus::PolicyNotEnforced),
+        unknown: counts.of(ComplianceStatus::Unknown),
+        retired: counts.retired,
+        unmanaged: counts.unmanaged,
+        merged: counts.merged,
+    }
+}
+
+const fn daily_compliance(day: &DailyCompliance) -> v1::DailyCompliance {
+    v1::DailyCompliance { day_ms: day.day.as_millis(), percent_compliant: day.percent }
+}
+
+impl ApiRequest for v1::RunRecoveryAuditRequest {
+    type Parsed = (RecoveryAuditFilter, AuditFilter, ReportOptions, bool);
+
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
+        let [successful, key_type] = [self.result, self.key_type].map(|value| match value {
+            0 => Ok(None),
+            1 => Ok(Some(true)),
+            2 => Ok(Some(false)),
+            _ => Err("must be one of the named values"),
+        });
+        let successful = successful.map_err(|what| FieldError::new("result", what))?;
+        let key_type = key_type.map_err(|what| FieldError::new("key_type", what))?;
+        let query = RecoveryAuditFilter {
+            helpdesk_user: decode::name("helpdesk_user", self.helpdesk_user)?.to_string(),
+            end_user: decode::name("end_user", self.end_user)?.to_string(),
+            computer: decode::name("computer", self.computer)?.to_string(),
+            named: Default::default(),
+            merged: Default::default(),
+            user_domains: Default::default(),
+            successful,
+            key_type: key_type.map(|is_key| if is_key { KeyType::Password } else { KeyType::Id }),
+        };
+        let [since, until] = decode::time_range(self.since_ms, self.until_ms)?;
+        let Self { first_sequence: first, last_sequence: last, newest_first, .. } = self;
+        let range = AuditFilter { first, last, since, until, newest_first, ..Default::default() };
+        Ok((query, range, ReportOptions { stale: self.stale, csv: self.csv }, self.records))
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+impl ApiRequest for v1::ExportReportsRequest {
+    type Parsed = bool;
+
+    fn parse(self) -> Result<bool, ServiceError> {
+        Ok(self.stale)
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+fn table(table: &ExportTable) -> v1::ExportedTable {
+    let column = |(name, numbers): &(&str, bool)| v1::ExportedColumn {
+        name: (*name).to_owned(),
+        numbers: *numbers,
+    };
+    let columns = table.columns().iter().map(column).collect();
+    v1::ExportedTable { name: table.name().to_owned(), columns }
+}
+
+fn exported_line((table, cells): ExportLine) -> v1::ExportedLine {
+    // The cast is safe, because there are only a dozen tables.
+    v1::ExportedLine { table: table as u32, cells: cells.into_iter().map(cell).collect() }
+}
+
+/// A parsed request to run a report.
+pub(in crate::grpc) struct ReportQuery {
+    report: Report,
+    selection: Selection,
+    ids_only: bool,
+}
+
+impl ApiRequest for v1::RunReportRequest {
+    type Parsed = (ReportQuery, ReportOptions);
+
+    fn parse(self) -> Result<Self::Parsed, ServiceError> {
+        let unknown = || {
+            let names: Vec<_> = Report::ALL.iter().map(|report| report.name()).collect();
+            FieldError::new("report", format!("must be one of {}", names.join(", ")))
+        };
+        let report = Report::named(&self.report).ok_or_else(unknown)?;
+        let status = match self.compliance_status {
+            0 => None,
+            status => Some(decode::compliance_status("compliance_status", status)?),
+        };
+        if self.reason.is_some_and(|code| code >= ReasonCodes::COUNT) {
+            return Err(FieldError::new("reason", "must be a code from 0 to 29").into());
+        }
+        let order = match v1::ReportOrder::try_from(self.order) {
+            Ok(v1::ReportOrder::Unspecified) => Order::Name,
+            Ok(v1::ReportOrder::LastContact) => Order::LastContact,
+            Ok(v1::ReportOrder::Status) => Order::Status,
+            Err(_) => {
+                return Err(FieldError::new("order", "must be one of the named values").into());
+            }
+        };
+        let page = Page::<(Order, DeviceCursor)>::read(self.page_size, &self.page_token)?;
+        if page.after.as_ref().is_some_and(|(of, _)| *of != order) {
+            return Err(FieldError::new("page_token", "is of a report in another order").into());
+        }
+        let limit = if self.page_size == 0 { usize::MAX } else { page.size };
+        // The report table holds users as DOMAIN\name.
+        let user = self.user.parse::<User>().map_or(self.user, |user| user.to_string());
+        let filter = Filter {
+            status,
+            code: self.reason,
+            computer: decode::name("computer", self.computer)?.to_string(),
+            user: decode::name("user", user)?.to_string(),
+            group: decode::optional_id("group", &self.group)?,
+            silent_days: self.silent_days,
+            state: listed_state(self.state)?,
+            search: SearchWords::new(decode::name("search", self.search)?.as_str())?,
+            operating_system: decode::name("operating_system", self.operating_system)?.to_string(),
+            agent_version: decode::name("agent_version", self.agent_version)?.to_string(),
+
+            affected_only: self.affected_only,
+        };
+        let draft = draft(self.policy, report, order, &filter)?;
+        let after = page.after.map(|(_, mark)| mark);
+        let (descending, skip) = (self.descending, self.skip as usize);
+        let with_filter_values = self.with_filter_values;
+        let selection =
+            Selection { filter, draft, order, descending, after, skip, limit, with_filter_values };
+        let options = ReportOptions { stale: self.stale, csv: self.csv };
+        Ok((ReportQuery { report, selection, ids_only: self.ids_only }, options))
+    }
+
+    fn stale(&self) -> bool {
+        self.stale
+    }
+}
+
+/// Parses the policy against which a report evaluates the devices instead of the one in force.
+fn draft(
+    text: Option<String>,
+    report: Report,
+    order: Order,
+    filter: &Filter,
+) -> Result<Option<CompliancePolicy>, FieldError> {
+    match (text, report) {
+        (None, _) if filter.affected_only => {
+            Err(FieldError::new("affected_only", "needs a policy"))
+        }
+        (None, _) => Ok(None),
+        (Some(_), Report::Devices) if order == Order::Status => {
+            Err(FieldError::new("order", "must not be the status if there is a policy draft"))
+        }
+        (Some(text), Report::EnterpriseCompliance | Report::Devices) => {
+            CompliancePolicy::parse(PolicyText::new(text)?.as_str()).map(Some)
+        }
+        (Some(_), _) => {
+            Err(FieldError::new("policy", "is only for enterprise-compliance and devices"))
+        }
+    }
+}
+
+/// Decodes the device state that a report is limited to.
+fn listed_state(state: i32) -> Result<Option<DeviceState>, FieldError> {
+    match v1::DeviceState::try_from(state) {
+        Ok(v1::DeviceState::Unspecified) => Ok(None),
+        Ok(v1::DeviceState::Active) => Ok(Some(DeviceState::Active)),
+        Ok(v1::DeviceState::Retired) => Ok(Some(DeviceState::Retired)),
+        Ok(v1::DeviceState::Unmanaged) => Ok(Some(DeviceState::Unmanaged)),
+        Ok(v1::DeviceState::Lost) => Ok(Some(DeviceState::Lost)),
+        Ok(_) | Err(_) => {
+            Err(FieldError::new("state", "must be active, retired, unmanaged or lost"))
+        }
+    }
+}
+
+/// Splits encoded report or export lines into groups that each fit in one response message.
+fn split_into_messages<M: Message>(lines: impl Iterator<Item = M>) -> Vec<Vec<M>> {
+    let (mut out, mut budget, mut part) = (Vec::new(), MessageBudget::default(), Vec::new());
+    for line in lines {
+        if !budget.try_add(&line) {
+            out.push(std::mem::take(&mut part));
+            budget = MessageBudget::default();
+            budget.try_add(&line);
+        }
+        part.push(line);
+    }
+    out.push(part);
+    out
+}
+
+fn report_line(cells: Vec<Cell>) -> v1::ReportLine {
+    v1::ReportLine { cells: cells.into_iter().map(cell).collect() }
+}
+
+fn cell(cell: Cell) -> v1::ReportCell {
+    use v1::report_cell::{Status, Value};
+    let named = |name: &str, status| (Value::Text(name.to_owned()), Some(status));
+    let (value, status) = match cell {
+        Cell::Text(text) => (Value::Text(text), None),
+        Cell::LostDevice(name) => (Value::Text(name), Some(Status::Lost(true))),
+        Cell::Number(number) => (Value::Number(number), None),
+        Cell::Percent(percent) => (Value::Percent(percent), None),
+        Cell::Time(time) => (Value::TimeMs(time.as_millis()), None),
+        Cell::Compliance(status) => named(
+            status.as_str(),
+            Status::ComplianceStatus(encode::compliance_status(status).into()),
+        ),
+        Cell::Key(status) => {
+            named(status.as_str(), Status::KeyStatus(encode::key_status(status).into()))
+        }
+    };
+    v1::ReportCell { value: Some(value), status }
+}

@@ -1,0 +1,173 @@
+//! `holdfast.v1.ChangeService`: the mode and pending changes.
+
+use holdfast_auth::Permit;
+use holdfast_core::crypto::RootKey;
+use holdfast_core::domain::{
+    Actor, AuditDetails, Detail, DeviceId, FieldError, Mode, RequestId, SettingGroup, Settings,
+};
+use holdfast_proto::v1;
+use holdfast_state::{Accepted, Appointment, CommandBody, PendingChange, query};
+
+use crate::grpc::api::{Api, handlers};
+use crate::grpc::authorizer::{ChangeRequest, parser};
+use crate::grpc::page::Page;
+use crate::grpc::{decode, encode};
+use holdfast_service::ServiceError;
+
+handlers! {
+    ListChanges(ListChangesRequest) => changes;
+    ApproveChange(ApproveChangeRequest) => approve_change;
+    CancelChange(CancelChangeRequest);
+    SetMode(SetModeRequest);
+    AppointAdministrator(AppointAdministratorRequest) => appoint_administrator;
+}
+
+impl Api {
+    async fn changes(
+        &self,
+        permit: Permit,
+        page: Page<u64>,
+    ) -> Result<v1::ListChangesResponse, ServiceError> {
+        let (after, limit) = (page.after.unwrap_or(0), page.limit());
+        let read = self.context.read_linearizable(&permit, move |view| {
+            let settings = query::settings(view, &SettingGroup::ALL)?;
+            let mut found = Vec::new();
+            for change in query::pending_changes(view, after, limit)? {
+                found.push((query::describe_change(view, &change)?, change));
+            }
+            Ok((found, settings))
+        });
+        let (found, settings) = read.await?;
+        let own =
+            query::credentials_of(self.context.consensus().state_store(), permit.caller().actor())?;
+        let mut named = Vec::new();
+        for (description, change) in found {
+            let proposer = self.context.display_name(&change.command.actor, change.proposed_at)?;
+            let mut encoded = encode_change(&change, &settings, proposer, description);
+            encoded.own = own.contains(&change.command.actor);
+            named.push(encoded);
+        }
+        let (changes, next_page_token) = page.cut(&named, Clone::clone, |change| change.change_id);
+        Ok(v1::ListChangesResponse { changes, next_page_token })
+    }
+
+    async fn approve_change(
+        &self,
+        permit: Permit,
+        (id, approve): ChangeRequest,
+    ) -> Result<v1::ApproveChangeResponse, ServiceError> {
+        let answer = self.context.propose(&permit, id, approve).await?;
+        let effective_at_ms = match answer.accepted {
+            Accepted::Held(held) => held.effective_at.as_millis(),
+            _ => 0,
+        };
+        let position = Some(encode::position(answer.position));
+        Ok(v1::ApproveChangeResponse { changed: true, position, effective_at_ms })
+    }
+
+    async fn appoint_administrator(
+        &self,
+        permit: Permit,
+        (id, appointment, root): (RequestId, Appointment, RootKey),
+    ) -> Result<v1::AppointAdministratorResponse, ServiceError> {
+        // The check value is public, so the server must derive it from the key itself.
+        let root_check = root.check_value(self.context.cluster());
+        let root_check =
+            root_check.map_err(|_| ServiceError::Unexpected("a root key has no check value"))?;
+        let body = CommandBody::AppointAdministrator(Appointment { root_check, ..appointment });
+        let done = self.context.change(&permit, id, body).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::AppointAdministratorResponse { changed: done.changed, position })
+    }
+}
+
+parser!(v1::ListChangesRequest, Page<u64>, |request| {
+    Ok(Page::read(request.page_size, &request.page_token)?)
+});
+
+parser!(v1::ApproveChangeRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::ApproveChange(change_id(request.change_id)?)))
+});
+
+parser!(v1::CancelChangeRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::CancelChange(change_id(request.change_id)?)))
+});
+
+parser!(v1::SetModeRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::SetMode(Mode::from_flag(request.two_person))))
+});
+
+parser!(v1::AppointAdministratorRequest, (RequestId, Appointment, RootKey), |request| {
+    let root = RootKey::from_slice(&request.root_key)
+        .ok_or_else(|| FieldError::new("root_key", "must have 32 bytes"))?;
+    let id = decode::request_id(&request.request_id)?;
+    let appointment = Appointment {
+        administrator: decode::id("administrator", &request.administrator)?,
+        link: request.link.iter().map(|one| decode::id("link", one)).collect::<Result<_, _>>()?,
+        root_check: [0; 32],
+    };
+    appointment.check()?;
+    Ok((id, appointment, root))
+});
+
+pub(in crate::grpc) fn change_id(id: u64) -> Result<u64, FieldError> {
+    if id == 0 { Err(FieldError::new("change_id", "must be 1 or more")) } else { Ok(id) }
+}
+
+/// Returns the devices that the command of a pending change is about.
+fn devices_of(body: &CommandBody) -> Vec<DeviceId> {
+    match body {
+        CommandBody::ChangeDeviceState(change) => vec![change.device],
+        CommandBody::AssignUser(change) => vec![change.device],
+        CommandBody::RegisterDevice(new) => vec![new.device],
+        CommandBody::MergeDevice { old, new, .. } => vec![*old, *new],
+        CommandBody::AddToGroup { device, .. }
+        | CommandBody::RemoveFromGroup { device, .. }
+        | CommandBody::DeleteDevice { device, .. }
+        | CommandBody::UnmergeDevice { old: device }
+        | CommandBody::EndInheritance { device: Some(device), .. } => vec![*device],
+        _ => Vec::new(),
+    }
+}
+
+fn encode_change(
+    change: &PendingChange,
+    settings: &Settings,
+    proposer_name: String,
+    query::ChangeDescription { title, notes }: query::ChangeDescription,
+) -> v1::PendingChange {
+    let details = match &change.command.body {
+        CommandBody::EditSettings(edits) => {
+            settings.describe_proposal(&settings.clone().with(edits))
+        }
+        CommandBody::SetMode(Mode::TwoPerson) => settings.describe_for_review(),
+        _ => Vec::new(),
+    };
+    let proposed = |one: &AuditDetails| v1::ProposedSetting {
+        key: one.get(Detail::Setting).unwrap_or_default().to_owned(),
+        value: one
+            .get(Detail::OldValue)
+            .or(one.get(Detail::KeptValue))
+            .unwrap_or_default()
+            .to_owned(),
+        proposed: one.get(Detail::NewValue).map(str::to_owned),
+    };
+    v1::PendingChange {
+        title,
+        notes,
+        settings: details.iter().map(proposed).collect(),
+        own: false,
+        proposer_name,
+        device_ids: devices_of(&change.command.body).iter().map(ToString::to_string).collect(),
+        change_id: change.id,
+        approved_by: change.approver.as_ref().map(Actor::to_string).unwrap_or_default(),
+        proposed_by: change.command.actor.to_string(),
+        proposed_at_ms: change.proposed_at.as_millis(),
+        effective_at_ms: change.effective_at().as_millis(),
+        is_erasure: matches!(change.command.body, CommandBody::EraseUser(_)),
+        needs_approval: change.needs_approval(),
+    }
+}

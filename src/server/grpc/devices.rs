@@ -1,0 +1,79 @@
+//! `holdfast.v1.DeviceService`: the life cycle of a device.
+
+pub(super) mod links;
+pub(super) mod users;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{DeviceId, RequestId};
+use holdfast_proto::v1;
+use holdfast_service::ServiceError;
+use holdfast_state::{CommandBody, StateChange, Transition};
+
+use super::api::{Api, handlers};
+use super::authorizer::{ChangeRequest, parser};
+use super::{decode, encode};
+
+handlers! {
+    RetireDevice(RetireDeviceRequest);
+    MarkDeviceLost(MarkDeviceLostRequest);
+    MarkDeviceFound(MarkDeviceFoundRequest);
+    PlaceHold(PlaceHoldRequest);
+    LiftHold(LiftHoldRequest);
+    ListDeviceUsers(ListDeviceUsersRequest) => users;
+    AssignUser(AssignUserRequest);
+    RemoveUser(RemoveUserRequest) => replacing;
+    DeleteDevice(DeleteDeviceRequest);
+    CancelDeletion(CancelDeletionRequest);
+    ListDeletions(ListDeletionsRequest) => deletions;
+    GetDeviceEvidence(GetDeviceEvidenceRequest) => evidence;
+    MergeDevice(MergeDeviceRequest);
+    UnmergeDevice(UnmergeDeviceRequest);
+    MarkKeyReplaced(MarkKeyReplacedRequest);
+    EndInheritance(EndInheritanceRequest);
+}
+
+impl Api {
+    async fn evidence(
+        &self,
+        permit: Permit,
+        (id, device): (RequestId, DeviceId),
+    ) -> Result<v1::GetDeviceEvidenceResponse, ServiceError> {
+        let signed = self.audit.device_evidence(&permit, id, device).await?;
+        Ok(v1::GetDeviceEvidenceResponse {
+            text: signed.text,
+            cluster_id: signed.cluster.to_string(),
+            head: Some(encode::audit_head(&signed.fields.head)),
+            time_ms: signed.fields.time.as_millis(),
+            node_id: signed.node.get(),
+            signature: signed.signature,
+            signer_chain: signed.signer_chain,
+        })
+    }
+}
+
+parser!(v1::GetDeviceEvidenceRequest, (RequestId, DeviceId), |request| {
+    Ok((decode::request_id(&request.request_id)?, decode::id("device_id", &request.device_id)?))
+});
+
+/// Implements the parsing of requests that consist of a device and a reason.
+macro_rules! transitions {
+    ($($request:ident => $transition:ident,)+) => {$(
+        parser!(v1::$request, ChangeRequest, |request| {
+            let id = decode::request_id(&request.request_id)?;
+            let change = StateChange {
+                device: decode::id("device_id", &request.device_id)?,
+                transition: Transition::$transition,
+                reason: decode::required_reason(request.reason)?,
+            };
+            Ok((id, CommandBody::ChangeDeviceState(change)))
+        });
+    )+};
+}
+
+transitions! {
+    RetireDeviceRequest => Retire,
+    MarkDeviceLostRequest => MarkLost,
+    MarkDeviceFoundRequest => MarkFound,
+    PlaceHoldRequest => PlaceHold,
+    LiftHoldRequest => LiftHold,
+}

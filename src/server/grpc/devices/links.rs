@@ -1,0 +1,78 @@
+//! The requests and responses about links between devices: merges and inherited restrictions.
+
+use holdfast_core::domain::FieldError;
+use holdfast_proto::v1;
+use holdfast_service::{DeviceLinks, LinkedDevice};
+use holdfast_state::CommandBody;
+use holdfast_state::query::Link;
+
+use crate::grpc::authorizer::{ChangeRequest, parser};
+use crate::grpc::decode;
+
+parser!(v1::MergeDeviceRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let old = decode::id("old_device_id", &request.old_device_id)?;
+    let new = decode::id("new_device_id", &request.new_device_id)?;
+    Ok((id, CommandBody::MergeDevice { old, new, automatic: request.automatic }))
+});
+
+parser!(v1::UnmergeDeviceRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let old = decode::id("old_device_id", &request.old_device_id)?;
+    Ok((id, CommandBody::UnmergeDevice { old }))
+});
+
+parser!(v1::EndInheritanceRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let volume = decode::id("volume_id", &request.volume_id)?;
+    let device = decode::optional_id("device_id", &request.device_id)?;
+    // A forgotten device id must not widen the request to all devices.
+    if device.is_some() == request.all_devices {
+        let what = "must be given unless all_devices is set, and must be empty if it is";
+        return Err(FieldError::new("device_id", what).into());
+    }
+    Ok((id, CommandBody::EndInheritance { volume, device }))
+});
+
+/// Converts the links of a device to their wire form.
+pub(in crate::grpc) fn encode_links(links: &DeviceLinks) -> v1::DeviceLinks {
+    let restricted_by = links.restricted_by.iter().map(|source| v1::RestrictionSource {
+        device: Some(encode_device(&source.device)),
+        volume_id: volume_id(source.link),
+        firmware: matches!(source.link, Link::Firmware(_)),
+        volume_only: matches!(source.link, Link::RemovableDrive(_)),
+        groups: source.groups.iter().map(ToString::to_string).collect(),
+        dual_control: source.dual_control,
+        lost: source.lost,
+        hold: source.hold,
+    });
+    let moved = links.moved.iter().map(|(volume, device)| v1::MovedVolume {
+        volume_id: volume.to_string(),
+        device: Some(encode_device(device)),
+    });
+    v1::DeviceLinks {
+        merged_into: links.merged_into.as_ref().map(encode_device),
+        restricted_by: restricted_by.collect(),
+        truncated: links.truncated,
+        truncated_volume_id: links.truncated_at.map(volume_id).unwrap_or_default(),
+        moved: moved.collect(),
+    }
+}
+
+fn encode_device(device: &LinkedDevice) -> v1::LinkedDevice {
+    match device {
+        LinkedDevice::Visible { id, host_name } => {
+            v1::LinkedDevice { device_id: id.to_string(), host_name: host_name.to_string() }
+        }
+        LinkedDevice::Hidden => v1::LinkedDevice::default(),
+    }
+}
+
+fn volume_id(link: Link) -> String {
+    match link {
+        Link::Merge => String::new(),
+        Link::Disk(volume) | Link::Firmware(volume) | Link::RemovableDrive(volume) => {
+            volume.to_string()
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The requests and the status of `holdfast key sync`.
+
+use holdfast_core::domain::{FieldError, Text, Timestamp};
+use holdfast_proto::v1;
+use holdfast_state::{CommandBody, SyncOutcome, SyncReport, SyncStatus};
+
+use crate::grpc::authorizer::{ChangeRequest, parser};
+use crate::grpc::{decode, encode};
+
+parser!(v1::ReportSyncRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let report = decode::required("report", request.report)?;
+    let outcome = match report.outcome() {
+        v1::SyncOutcome::Succeeded => SyncOutcome::Succeeded,
+        v1::SyncOutcome::Failed => SyncOutcome::Failed,
+        v1::SyncOutcome::Denied => SyncOutcome::Denied,
+        v1::SyncOutcome::Unspecified => {
+            return Err(FieldError::new("report.outcome", "is missing or unknown").into());
+        }
+    };
+    let report = SyncReport {
+        source: source("report.source", report.source)?,
+        outcome,
+        problem: Text::free("report.problem", report.problem)?,
+        keys: report.keys,
+        refused: report.refused,
+        certificate_not_after: Timestamp::from_millis(report.certificate_not_after_ms),
+    };
+    Ok((id, CommandBody::ReportSync(report)))
+});
+
+parser!(v1::ForgetSyncRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    Ok((id, CommandBody::ForgetSync(source("source", request.source)?)))
+});
+
+/// Parses the name of a source. The name becomes a metric label, which is written unescaped.
+fn source(field: &'static str, text: String) -> Result<Text, FieldError> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
+    if text.is_empty() || !text.bytes().all(is_plain) {
+        return Err(FieldError::new(field, "must be a host name or a tenant, without ldaps://"));
+    }
+    Text::name(field, text)
+}
+
+pub(in crate::grpc) fn encode_status(status: &SyncStatus, now: Timestamp) -> v1::SyncStatus {
+    let report = &status.report;
+    let outcome = match report.outcome {
+        SyncOutcome::Succeeded => v1::SyncOutcome::Succeeded,
+        SyncOutcome::Failed => v1::SyncOutcome::Failed,
+        SyncOutcome::Denied => v1::SyncOutcome::Denied,
+    };
+    v1::SyncStatus {
+        service: status.service.to_string(),
+        report: Some(v1::SyncReport {
+            source: report.source.to_string(),
+            outcome: outcome.into(),
+            problem: report.problem.to_string(),
+            keys: report.keys,
+            refused: report.refused,
+            certificate_not_after_ms: report.certificate_not_after.as_millis(),
+        }),
+        succeeded_at_ms: encode::millis(status.succeeded_at),
+        overdue: status.is_overdue(now),
+    }
+}

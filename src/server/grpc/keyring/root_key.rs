@@ -1,0 +1,247 @@
+//! `holdfast.v1.RootKeyService`: the calls for holders of the root key.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::crypto::{RootKey, Secret, Share};
+use holdfast_core::domain::{
+    Epoch, FieldError, RequestId, ShareSet, ShareSetId, SuiteChoice, Text,
+};
+use holdfast_proto::v1;
+use holdfast_state::KeyRef;
+
+use crate::grpc::api::{Api, handlers};
+use crate::grpc::authorizer::{ApiRequest, parser};
+use crate::grpc::cluster::{MAX_CERTIFICATE_BYTES, MAX_CHAIN_CERTIFICATES};
+use crate::grpc::{decode, encode, page};
+use holdfast_service::{NewRootKey, SealStatus, ServiceError};
+
+handlers! {
+    GetSealStatus(GetSealStatusRequest) => seal_status;
+    GiveShare(GiveShareRequest) => give_share;
+    SealCluster(SealClusterRequest) => seal;
+    UnsealCluster(UnsealClusterRequest) => unseal;
+    RotateEscrowKey(RotateEscrowKeyRequest) => rotate;
+    ResealKeys(ResealKeysRequest) => reseal;
+    RekeyRootKey(RekeyRootKeyRequest) => rekey;
+    RenewEscrowSigner(RenewEscrowSignerRequest) => renew_signer;
+}
+
+impl Api {
+    async fn seal_status(
+        &self,
+        permit: Permit,
+        stale: bool,
+    ) -> Result<v1::GetSealStatusResponse, ServiceError> {
+        Ok(encode_status(self.root_key.status(&permit, stale).await?))
+    }
+
+    async fn give_share(
+        &self,
+        permit: Permit,
+        (id, share): (RequestId, Share),
+    ) -> Result<v1::GiveShareResponse, ServiceError> {
+        let given = self.root_key.give_share(&permit, id, share).await?;
+        Ok(v1::GiveShareResponse {
+            node_id: given.node.get(),
+            unsealed: given.unsealed,
+            shares_given: given.given.into(),
+            threshold: given.threshold.into(),
+        })
+    }
+
+    async fn seal(
+        &self,
+        permit: Permit,
+        (id, reason): (RequestId, Text),
+    ) -> Result<v1::SealClusterResponse, ServiceError> {
+        let done = self.root_key.seal(&permit, id, reason).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::SealClusterResponse { changed: done.changed, position })
+    }
+
+    async fn unseal(
+        &self,
+        permit: Permit,
+        id: RequestId,
+    ) -> Result<v1::UnsealClusterResponse, ServiceError> {
+        let done = self.root_key.unseal(&permit, id).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::UnsealClusterResponse { changed: done.changed, position })
+    }
+
+    async fn rotate(
+        &self,
+        permit: Permit,
+        (current, above, choice): (Epoch, Epoch, SuiteChoice),
+    ) -> Result<v1::RotateEscrowKeyResponse, ServiceError> {
+        let done = self.root_key.rotate(&permit, current, above, choice).await?;
+        Ok(v1::RotateEscrowKeyResponse {
+            epoch: done.epoch.get(),
+            suite: encode::cipher_suite(done.suite).into(),
+            changed: done.changed,
+        })
+    }
+
+    async fn reseal(
+        &self,
+        permit: Permit,
+        after: Option<KeyRef>,
+    ) -> Result<v1::ResealKeysResponse, ServiceError> {
+        let step = self.root_key.reseal(&permit, after).await?;
+        Ok(v1::ResealKeysResponse {
+            looked_at: step.scanned,
+            resealed: step.resealed,
+            changed_meanwhile: step.changed_meanwhile,
+            failed: step.failed,
+            next_page_token: step.next.as_ref().map(page::token_after).unwrap_or_default(),
+            epoch: step.epoch.map_or(0, Epoch::get),
+        })
+    }
+
+    async fn rekey(
+        &self,
+        permit: Permit,
+        new: NewRootKey,
+    ) -> Result<v1::RekeyRootKeyResponse, ServiceError> {
+        Ok(v1::RekeyRootKeyResponse { changed: self.root_key.rekey(&permit, new).await? })
+    }
+
+    async fn renew_signer(
+        &self,
+        permit: Permit,
+        chain: Vec<Bytes>,
+    ) -> Result<v1::RenewEscrowSignerResponse, ServiceError> {
+        let changed = self.root_key.renew_signer(&permit, chain).await?;
+        Ok(v1::RenewEscrowSignerResponse { changed })
+    }
+}
+
+impl ApiRequest for v1::GetSealStatusRequest {
+    type Parsed = bool;
+
+    fn parse(self) -> Result<bool, ServiceError> {
+        Ok(self.stale())
+    }
+
+    /// Returns true unless the request sets `confirmed`: the seal status is served from stale state
+    /// by default, because it is needed most when there is no quorum.
+    fn stale(&self) -> bool {
+        !self.confirmed
+    }
+}
+
+parser!(v1::GiveShareRequest, (RequestId, Share), |request| {
+    // Wrap the share first, so that it is zeroised even if validation fails.
+    let text = Secret::new(request.share.to_vec());
+    let id = decode::request_id(&request.request_id)?;
+    let share = Share::parse(text.expose_secret());
+    Ok((id, share.map_err(|fault| FieldError::new("share", fault.to_string()))?))
+});
+
+parser!(v1::SealClusterRequest, (RequestId, Text), |request| {
+    Ok((decode::request_id(&request.request_id)?, decode::required_reason(request.reason)?))
+});
+
+parser!(v1::UnsealClusterRequest, RequestId, |request| {
+    Ok(decode::request_id(&request.request_id)?)
+});
+
+// Decodes to the current epoch, the number that the next epoch must exceed, and its suite.
+parser!(v1::RotateEscrowKeyRequest, (Epoch, Epoch, SuiteChoice), |request| {
+    let suite = (request.suite != 0).then(|| decode::cipher_suite("suite", request.suite));
+    let choice =
+        SuiteChoice { suite: suite.transpose()?, allow_downgrade: request.allow_downgrade };
+    match (request.current_epoch, request.above_epoch) {
+        (0, _) => Err(FieldError::new("current_epoch", "must be 1 or more").into()),
+        (_, u32::MAX) => Err(FieldError::new("above_epoch", "no number is above it").into()),
+        (current, above) => Ok((Epoch::new(current), Epoch::new(above), choice)),
+    }
+});
+
+parser!(v1::ResealKeysRequest, Option<KeyRef>, |request| Ok(page::decode_page_token(
+    &request.page_token
+)?));
+
+parser!(v1::RekeyRootKeyRequest, NewRootKey, |request| {
+    // Wrap the keys first, so that they are zeroised even if validation fails.
+    let (root, current) =
+        (Secret::new(request.root_key.to_vec()), Secret::new(request.current_root_key.to_vec()));
+    let read = |field: &'static str, key: &Secret| {
+        RootKey::from_slice(key.expose_secret())
+            .ok_or_else(|| FieldError::new(field, "must have 32 bytes"))
+    };
+    let root = Arc::new(read("root_key", &root)?);
+    let current = read("current_root_key", &current)?;
+    let shares = request.share_set.as_ref().map(decode_share_set).transpose()?;
+    Ok(NewRootKey { current, root, shares })
+});
+
+// Decodes to the escrow signer's new certificate chain.
+parser!(v1::RenewEscrowSignerRequest, Vec<Bytes>, |request| {
+    if request.signer_chain.is_empty() {
+        return Err(FieldError::new("signer_chain", "is empty").into());
+    }
+    check_signer_chain(&request.signer_chain)?;
+    Ok(request.signer_chain)
+});
+
+/// Decodes the parameters with which a root key is split into key shares.
+pub(in crate::grpc) fn decode_share_set(set: &v1::ShareSet) -> Result<ShareSet, FieldError> {
+    let at = |field: &str| format!("share_set.{field}");
+    let mut id = [0; 8];
+    hex::decode_to_slice(&set.id, &mut id)
+        .map_err(|_| FieldError::new(at("id"), "must have 16 hexadecimal digits"))?;
+    // A value that does not fit in a byte is above the limit anyway, so saturate.
+    let byte = |number: u32| u8::try_from(number).unwrap_or(u8::MAX);
+    ShareSet::new(ShareSetId::from_bytes(id), byte(set.shares), byte(set.threshold)).map_err(
+        |error| {
+            let field = if error.field == "key_shares" { "shares" } else { "threshold" };
+            FieldError::new(at(field), error.what)
+        },
+    )
+}
+
+fn encode_share_set(set: &ShareSet) -> v1::ShareSet {
+    v1::ShareSet {
+        id: set.id().to_string(),
+        shares: set.shares().into(),
+        threshold: set.threshold().into(),
+    }
+}
+
+fn encode_status(status: SealStatus) -> v1::GetSealStatusResponse {
+    let seal = status.seal.as_ref();
+    v1::GetSealStatusResponse {
+        node_id: status.node.get(),
+        unsealed: status.sealed_because.is_none(),
+        sealed_because: status.sealed_because.clone().unwrap_or_default(),
+        trouble: status.trouble.clone().unwrap_or_default(),
+        cluster_sealed: seal.is_some(),
+        sealed_by: seal.map(|seal| seal.sealed_by.to_string()).unwrap_or_default(),
+        sealed_at_ms: seal.map_or(0, |seal| seal.sealed_at.as_millis()),
+        reason: seal.map(|seal| seal.shown_reason().to_owned()).unwrap_or_default(),
+        share_set: status.shares.as_ref().map(encode_share_set),
+        shares_given: status.given.into(),
+        root_key_id: status.root_key.map(|id| id.to_string()).unwrap_or_default(),
+        reads_key_file: status.reads_key_file,
+        epoch: status.epoch.map_or(0, |epoch| epoch.get()),
+        suite: status.suite.map_or(0, |suite| encode::cipher_suite(suite).into()),
+        signer_chain: status.signer_chain,
+        applied_index: status.read.applied_index,
+        age_ms: encode::age_ms(status.read.age),
+    }
+}
+
+/// Checks the length of an escrow signer's certificate chain and the size of each certificate.
+pub(in crate::grpc) fn check_signer_chain(chain: &[Bytes]) -> Result<(), FieldError> {
+    decode::check_max_len("signer_chain", chain, MAX_CHAIN_CERTIFICATES)?;
+    match chain.iter().position(|der| der.len() > MAX_CERTIFICATE_BYTES) {
+        Some(i) => {
+            let what = format!("has more than {MAX_CERTIFICATE_BYTES} bytes");
+            Err(FieldError::new(format!("signer_chain[{i}]"), what))
+        }
+        None => Ok(()),
+    }
+}

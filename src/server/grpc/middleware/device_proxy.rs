@@ -1,0 +1,35 @@
+//! Limits the connections that come through a proxy for devices, which may face the internet.
+
+use holdfast_auth::{Authorities, Operation, identify_cached};
+use holdfast_core::domain::Actor;
+use holdfast_core::tls::PeerCertificates;
+use holdfast_service::{Context, ServiceError};
+
+use super::observe::is_health_check;
+
+/// Checks that a call through a proxy for devices is a device's call from a device. Enrolment has
+/// been served by an outer layer. A token is refused unexamined, so that the response does not
+/// reveal whether the token is valid.
+pub(in crate::grpc) fn check(
+    context: &Context,
+    authorities: &Authorities,
+    peer: &PeerCertificates,
+    path: &str,
+    has_token: bool,
+) -> Result<(), ServiceError> {
+    let identify = || identify_cached(peer, authorities, context.cluster(), context.now());
+    let caller = (!peer.chain().is_empty()).then(identify).transpose()?;
+    let is_device = caller.as_ref().is_some_and(|caller| matches!(caller.actor(), Actor::Agent(_)));
+    if is_device && !has_token && is_device_call(path) {
+        return Ok(());
+    }
+    Err(context.refuse_proxied(caller.as_deref(), peer.remote().ip().to_canonical()))
+}
+
+/// Returns true if an agent with a valid certificate may call the RPC at `path`.
+pub(super) fn is_device_call(path: &str) -> bool {
+    let method = path.strip_prefix("/holdfast.v1.").and_then(|rest| rest.split_once('/'));
+    let operation =
+        method.and_then(|(_, method)| Operation::ALL.iter().find(|one| one.name() == method));
+    is_health_check(path) || operation.is_some_and(|operation| operation.is_for_devices())
+}

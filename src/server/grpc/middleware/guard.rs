@@ -1,0 +1,320 @@
+//! Middleware for both ports that enforces the deny-list on open calls, and per-caller concurrency
+//! limits.
+//!
+//! A caller that is denied while a call is open gets PERMISSION_DENIED as soon as the node has
+//! applied the denial and polled for it (see `background_tasks.rs` for the interval). The same
+//! happens if the caller's CA is no longer trusted. On the client port, no caller can exceed its
+//! limit of concurrent calls.
+//!
+//! Calls of the public API are authorised by the request authorizer, which also checks the
+//! deny-list. This layer checks the deny-list for calls that bypass the authorizer (health,
+//! reflection, the peer port), and again for every open call whenever the list changes.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context as Task, Poll};
+
+use bytes::Bytes;
+use futures::Stream as _;
+use holdfast_auth::{Authorities, Caller, IdentityError, identify_cached};
+use holdfast_core::crypto::CertificateError;
+use holdfast_core::tls::PeerCertificates;
+use http::{HeaderMap, Request, Response};
+use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use tokio_stream::wrappers::WatchStream;
+use tonic::Status;
+use tonic::body::Body;
+use tower::{Layer, Service};
+
+use super::bearer::TokenCaller;
+use super::caller_limits::{CallSlot, CallerLimits};
+use super::observe::is_health_check;
+use crate::grpc::status;
+use holdfast_service::{Context, ServiceError};
+
+/// Path prefixes of calls that check the deny-list themselves, so that a refusal is audited under
+/// the name of the requested operation.
+const SELF_CHECKING_PATHS: [&str; 3] =
+    ["/holdfast.v1.", "/holdfast.peer.v1.UnsealService/", "/holdfast.peer.v1.RenewalService/"];
+/// The operation name in the audit record for a refused call that was already open or is not part
+/// of the public API.
+const OPEN_CALL: &str = "OpenCall";
+
+/// Tower layer that enforces the deny-list and per-caller concurrency limits on a router by
+/// wrapping it in [`CallGuard`].
+#[derive(Clone)]
+pub struct CallGuardLayer {
+    context: Arc<Context>,
+    authorities: Arc<Authorities>,
+    /// The per-caller concurrency limits; `None` if this port has none.
+    limits: Option<CallerLimits>,
+}
+
+/// A caller, and the certificates of its connection, if any. The certificates either authenticate
+/// the caller or accompany its access token.
+#[derive(Clone)]
+struct IdentifiedCaller {
+    caller: Arc<Caller>,
+    peer: Option<PeerCertificates>,
+}
+
+impl CallGuardLayer {
+    /// Creates the call guard layer, without concurrency limits. Callers are authenticated against
+    /// `authorities`, and checked against the deny-list of `context`.
+    pub fn new(context: Arc<Context>, authorities: Arc<Authorities>) -> Self {
+        Self { context, authorities, limits: None }
+    }
+
+    /// Adds per-caller concurrency limits.
+    pub fn with_caller_limits(self, limits: CallerLimits) -> Self {
+        Self { limits: Some(limits), ..self }
+    }
+
+    /// Identifies a request's caller by its token or certificate. Returns `None` if that fails; the
+    /// call is then passed on to its handler, which refuses it.
+    fn caller(&self, request: &Request<Body>) -> Option<IdentifiedCaller> {
+        let peer = request.extensions().get::<PeerCertificates>();
+        if let Some(TokenCaller(caller)) = request.extensions().get() {
+            let peer = peer.filter(|peer| !peer.chain().is_empty()).cloned();
+            return Some(IdentifiedCaller { caller: Arc::clone(caller), peer });
+        }
+        let caller = self.identify(peer?).ok()?;
+        Some(IdentifiedCaller { caller, peer: peer.cloned() })
+    }
+
+    fn identify(&self, peer: &PeerCertificates) -> Result<Arc<Caller>, IdentityError> {
+        identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())
+    }
+
+    /// Returns the gRPC status that refuses a caller who is denied or whose certificate is no
+    /// longer trusted, or `None` if the call may continue. A denial is counted for the audit log.
+    fn refusal(&self, known: &IdentifiedCaller) -> Option<Status> {
+        self.check(known, |caller| self.context.refuse_denied(caller, OPEN_CALL))
+    }
+
+    /// Returns the gRPC status that refuses a denied or no longer trusted caller, if any. Unlike
+    /// `refusal`, it does not count the refusal for the audit log.
+    fn refusal_uncounted(&self, known: &IdentifiedCaller) -> Option<Status> {
+        self.check(known, |caller| self.context.check_denied(caller))
+    }
+
+    /// Checks the caller against the deny-list, and also the holder of the certificate presented
+    /// with a token. The certificate's CA must still be trusted, but a call may outlast the expiry
+    /// of the certificate with which it began.
+    fn check(
+        &self,
+        known: &IdentifiedCaller,
+        check_denied: impl Fn(&Caller) -> Result<(), ServiceError>,
+    ) -> Option<Status> {
+        let expired = IdentityError::Certificate(CertificateError::Expired);
+        let vouched = match known.peer.as_ref().map(|peer| self.identify(peer)) {
+            Some(Ok(holder)) if holder.actor() != known.caller.actor() => check_denied(&holder),
+            Some(Err(error)) if error != IdentityError::Expired && error != expired => {
+                Err(error.into())
+            }
+            _ => Ok(()),
+        };
+        self.status(vouched.and_then(|()| check_denied(&known.caller)))
+    }
+
+    fn status(&self, checked: Result<(), ServiceError>) -> Option<Status> {
+        checked.err().map(|error| status::report(&self.context, &error))
+    }
+
+    /// Watches the deny-list for one direction of a call. Only the response direction counts a
+    /// refusal.
+    fn watch(&self, known: &IdentifiedCaller, side: Side) -> DenialWatch {
+        let (guard, known) = (self.clone(), known.clone());
+        DenialWatch {
+            changes: WatchStream::from_changes(self.context.denial_changes()),
+            refusal: Box::new(move || match side {
+                Side::Request => guard.refusal_uncounted(&known),
+                Side::Response => guard.refusal(&known),
+            }),
+        }
+    }
+}
+
+impl<S> Layer<S> for CallGuardLayer {
+    type Service = CallGuard<S>;
+
+    fn layer(&self, inner: S) -> CallGuard<S> {
+        CallGuard { inner, guard: self.clone() }
+    }
+}
+
+/// Middleware that ends calls when their caller is denied, and applies per-caller concurrency
+/// limits.
+#[derive(Clone)]
+pub struct CallGuard<S> {
+    inner: S,
+    guard: CallGuardLayer,
+}
+
+type CallFuture<E> = Pin<Box<dyn Future<Output = Result<Response<Body>, E>> + Send>>;
+
+impl<S> Service<Request<Body>> for CallGuard<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Future: Send + 'static,
+    S::Error: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = CallFuture<S::Error>;
+
+    fn poll_ready(&mut self, cx: &mut Task<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let known = self.guard.caller(&request);
+        let path = request.uri().path();
+        let mut slot = None;
+        if let Some(limits) = self.guard.limits.as_ref().filter(|_| !is_health_check(path)) {
+            slot = limits.take(known.as_ref().map(|known| &*known.caller));
+            if slot.is_none() {
+                let answer = status::overloaded().into_http();
+                return Box::pin(std::future::ready(Ok(answer)));
+            }
+        }
+        let Some(known) = known else {
+            let response = self.inner.call(request);
+            return Box::pin(async move {
+                let response = response.await;
+                drop(slot);
+                response
+            });
+        };
+        // Subscribe before checking the deny-list, so that no change is missed in between.
+        let request_watch = self.guard.watch(&known, Side::Request);
+        let response_watch = self.guard.watch(&known, Side::Response);
+        let checks_itself = SELF_CHECKING_PATHS.iter().any(|prefix| path.starts_with(prefix))
+            && !slot.as_ref().is_some_and(CallSlot::exceeds_denied_limit);
+        if !checks_itself && let Some(status) = self.guard.refusal(&known) {
+            return Box::pin(std::future::ready(Ok(status.into_http())));
+        }
+        let request =
+            request.map(|body| Body::new(GuardedBody::new(body, request_watch, Side::Request)));
+        let response = self.inner.call(request);
+        Box::pin(async move {
+            let response = response.await?;
+            drop(slot);
+            Ok(response
+                .map(|body| Body::new(GuardedBody::new(body, response_watch, Side::Response))))
+        })
+    }
+}
+
+/// Watches one direction of an open call, and detects when its caller is added to the deny-list or
+/// its CA is no longer trusted.
+struct DenialWatch {
+    changes: WatchStream<(u64, u64)>,
+    refusal: Box<dyn Fn() -> Option<Status> + Send>,
+}
+
+impl DenialWatch {
+    fn poll(&mut self, task: &mut Task<'_>) -> Option<Status> {
+        while let Poll::Ready(Some(_)) = Pin::new(&mut self.changes).poll_next(task) {
+            let refusal = (self.refusal)();
+            if refusal.is_some() {
+                return refusal;
+            }
+        }
+        None
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Side {
+    Request,
+    Response,
+}
+
+/// An HTTP request or response body that is cut off with an error status when its caller is denied.
+struct GuardedBody {
+    /// The wrapped HTTP body; `None` once it has been cut off. Dropping the body also drops its
+    /// producer.
+    inner: Option<Body>,
+    watch: DenialWatch,
+    side: Side,
+}
+
+impl GuardedBody {
+    const fn new(body: Body, watch: DenialWatch, side: Side) -> Self {
+        Self { inner: Some(body), watch, side }
+    }
+}
+
+impl HttpBody for GuardedBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        task: &mut Task<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let refusal = self.watch.poll(task);
+        let Some(inner) = &mut self.inner else { return Poll::Ready(None) };
+        let frame = Pin::new(inner).poll_frame(task);
+        let Some(status) = refusal else { return frame };
+        // If the call finished at this very moment, let its own trailers through.
+        if let Poll::Ready(Some(Ok(frame))) = &frame
+            && frame.is_trailers()
+        {
+            return Poll::Ready(Some(Ok(Frame::trailers(
+                frame.trailers_ref().cloned().unwrap_or_default(),
+            ))));
+        }
+        self.inner = None;
+        Poll::Ready(Some(match self.side {
+            Side::Request => Err(status),
+            Side::Response => {
+                let mut trailers = HeaderMap::new();
+                status.add_header(&mut trailers).map(|()| Frame::trailers(trailers))
+            }
+        }))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.as_ref().is_none_or(HttpBody::is_end_stream)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::default()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a panic fails the test")]
+mod tests {
+    use std::net::SocketAddr;
+
+    use holdfast_core::crypto::testing::{
+        CertificateSpec, TestCa, TestCertificate, days_from_now, operator,
+    };
+
+    use super::*;
+    use holdfast_service::testing::Bench;
+
+    #[tokio::test]
+    async fn open_call_survives_certificate_expiry_but_not_loss_of_trust_in_its_ca() {
+        let (bench, operators) = (Bench::ready().await, TestCa::new("operator"));
+        let (node, agent) = (bench.ca.authority(), TestCa::new("agent").authority());
+        let authorities = Authorities::new(node, agent, operators.authority()).unwrap();
+        let guard = CallGuardLayer::new(Arc::clone(&bench.context), Arc::new(authorities));
+        let refused = |made: &TestCertificate| {
+            let address = SocketAddr::from(([127, 0, 0, 1], 1));
+            let peer = PeerCertificates::new(vec![made.certificate.to_vec()], address);
+            // The caller as identified when the call began.
+            let caller = Arc::new(Caller::authenticated(operator("alice"), days_from_now(1), ""));
+            guard
+                .refusal(&IdentifiedCaller { caller, peer: Some(peer) })
+                .map(|status| status.code())
+        };
+        let order = || CertificateSpec::actor(&operator("alice"));
+        assert_eq!(refused(&operators.issue(&order().expired())), None);
+        let other = TestCa::new("other").issue(&order());
+        assert_eq!(refused(&other), Some(tonic::Code::Unauthenticated));
+    }
+}

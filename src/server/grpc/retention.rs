@@ -1,0 +1,4 @@
+//! Retention: the deletion of devices, and the erasure of personal data.
+
+pub(super) mod deletion;
+pub(super) mod erasure;

@@ -1,0 +1,93 @@
+//! `holdfast.v1.ErasureService`: erasure of a user's personal data.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{FieldError, RequestId};
+use holdfast_proto::v1;
+use holdfast_service::{ErasureStatus, ServiceError};
+use holdfast_state::{DataSubject, EraseUser, ErasureStage};
+
+use crate::grpc::api::{Api, handlers};
+use crate::grpc::authorizer::parser;
+use crate::grpc::controls::change::change_id;
+use crate::grpc::{decode, encode};
+
+handlers! {
+    EraseUser(EraseUserRequest) => request_erasure;
+    PreviewErasure(PreviewErasureRequest) => preview_erasure;
+    ListErasures(ListErasuresRequest) => erasures;
+}
+
+impl Api {
+    async fn request_erasure(
+        &self,
+        permit: Permit,
+        (request_id, erase): (RequestId, EraseUser),
+    ) -> Result<v1::EraseUserResponse, ServiceError> {
+        let done = self.context.erase_user(&permit, request_id, erase).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::EraseUserResponse { changed: done.changed, position })
+    }
+
+    async fn preview_erasure(
+        &self,
+        permit: Permit,
+        change: u64,
+    ) -> Result<v1::PreviewErasureResponse, ServiceError> {
+        let found = self.context.preview_erasure(&permit, change).await?;
+        let counts = found.into_iter().map(|(action, count)| v1::ErasureCount {
+            action: action.to_string(),
+            callers: count.callers,
+            subjects: count.subjects,
+            kept: count.kept,
+        });
+        Ok(v1::PreviewErasureResponse { counts: counts.collect() })
+    }
+
+    async fn erasures(
+        &self,
+        permit: Permit,
+        (): (),
+    ) -> Result<v1::ListErasuresResponse, ServiceError> {
+        let found = self.context.erasures(&permit).await?;
+        Ok(v1::ListErasuresResponse { erasures: found.iter().map(encode_erasure).collect() })
+    }
+}
+
+parser!(v1::EraseUserRequest, (RequestId, EraseUser), |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let user = decode::named_user(decode::required("user", request.user)?)?;
+    let logins = request.logins.iter().map(|login| login.parse()).collect::<Result<_, _>>();
+    let logins = logins.map_err(|_: FieldError| {
+        FieldError::new("logins", "must be operator/NAME or oidc/ISSUER#SUBJECT")
+    })?;
+    let reason = decode::required_reason(request.reason)?;
+    let erase = EraseUser { person: DataSubject { user, logins }, reason };
+    erase.check()?;
+    Ok((id, erase))
+});
+
+parser!(v1::PreviewErasureRequest, u64, |request| Ok(change_id(request.change_id)?));
+
+parser!(v1::ListErasuresRequest, (), |_request| Ok(()));
+
+fn encode_erasure(status: &ErasureStatus) -> v1::Erasure {
+    let erasure = &status.erasure;
+    let stage = match erasure.stage {
+        ErasureStage::Finished => v1::ErasureStage::Finished,
+        _ if status.is_queued => v1::ErasureStage::Queued,
+        _ if !status.is_running => v1::ErasureStage::AwaitingDelivery,
+        ErasureStage::Devices => v1::ErasureStage::Devices,
+        ErasureStage::AuditLog => v1::ErasureStage::AuditLog,
+    };
+    v1::Erasure {
+        number: erasure.number,
+        user: erasure.person.as_ref().map(|person| encode::user(&person.user)),
+        stage: stage.into(),
+        read: erasure.read,
+        erased_records: erasure.erased,
+        held_records: erasure.held,
+        privileged_records: erasure.privileged,
+        begun_at_ms: erasure.begun_at.as_millis(),
+        finished_at_ms: erasure.finished_at.as_millis(),
+    }
+}

@@ -1,0 +1,127 @@
+//! The locally applied deny-list, which is checked for every call and watched on behalf of calls in
+//! progress. Also counts rejected access tokens.
+
+use std::net::IpAddr;
+
+use holdfast_auth::{Caller, Denied, Permit, TokenError};
+use holdfast_core::domain::{Actor, DenialSubject, NodeId, OidcSubject, RequestId, Text};
+use holdfast_replication::raft::{MemberStatus, RaftError};
+use holdfast_state::{CommandBody, query};
+use tokio::sync::watch;
+
+use crate::{Changed, Context, ServiceError};
+
+/// The operation name in audit records of a rejected token, whose call was never examined.
+const TOKEN_OPERATION: &str = "AccessToken";
+
+impl Context {
+    /// Refuses a caller whose identity or certificate is on the deny-list. The refusal is counted
+    /// and audited later.
+    pub fn refuse_denied(&self, caller: &Caller, what: &'static str) -> Result<(), ServiceError> {
+        self.check_denied(caller).inspect_err(|error| {
+            if let ServiceError::Denied(denied) = error {
+                self.count_denied(caller.origin(), what, denied.reason);
+            }
+        })
+    }
+
+    /// Refuses a caller that is on the deny-list, but unlike [`Context::refuse_denied`] does not
+    /// count the refusal. For code that checks the same call twice.
+    pub fn check_denied(&self, caller: &Caller) -> Result<(), ServiceError> {
+        if let (0, _) = self.consensus().denials() {
+            return Ok(());
+        }
+        let view = self.consensus().state_store();
+        let mut entry = query::denial_of(view, caller.actor(), caller.certificate())?;
+        if let (None, Some(renewal)) = (&entry, caller.renewal()) {
+            entry = query::denial_of(view, caller.actor(), Some(renewal.into()))?;
+        }
+        match entry {
+            None => Ok(()),
+            Some(entry) => Err(ServiceError::Denied(Denied::by_deny_list(caller.actor(), &entry))),
+        }
+    }
+
+    /// Adds an identity or a certificate to the deny-list, unless that would leave no responsive
+    /// majority.
+    pub async fn deny(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        subject: DenialSubject,
+        reason: Text,
+    ) -> Result<Changed, ServiceError> {
+        if let DenialSubject::Identity(Actor::Node(node)) = subject {
+            self.check_majority_without(node).await?;
+        }
+        self.change(permit, request_id, CommandBody::Deny { subject, reason }).await
+    }
+
+    /// Checks that a responsive majority remains without `node`. No member responds to a denied
+    /// node, so without that majority nothing could be committed any more, not even the removal of
+    /// the denial.
+    async fn check_majority_without(&self, node: NodeId) -> Result<(), ServiceError> {
+        let members = self.consensus().statuses(true).await.members;
+        let voters: Vec<_> = members.iter().filter(|status| status.voter).collect();
+        let (own, others): (Vec<_>, Vec<_>) =
+            voters.iter().partition::<Vec<&&MemberStatus>, _>(|status| status.member.id == node);
+        let unresponsive: Vec<_> = others.iter().filter(|status| status.report.is_err()).collect();
+        if own.is_empty() || others.len() - unresponsive.len() > voters.len() / 2 {
+            return Ok(());
+        }
+        for status in &unresponsive {
+            // The state machine rejects the denial of a second node, with a more informative
+            // reason.
+            let actor = Actor::Node(status.member.id);
+            if query::denial_of(self.consensus().state_store(), &actor, None)?.is_some() {
+                return Ok(());
+            }
+        }
+        let unresponsive = unresponsive.first().map_or_else(
+            || "there are too few voters".to_owned(),
+            |status| format!("node {} does not", status.member.id),
+        );
+        Err(RaftError::Membership(format!(
+            "no majority would be left that answers: {unresponsive}. Bring another one back, or add one, first; or close the peer port to node {node}"
+        ))
+        .into())
+    }
+
+    /// Counts a rejected access token for later auditing. It is attributed to the user that it
+    /// authenticates, or to this node if it authenticates no user.
+    pub fn count_rejected_token(
+        &self,
+        (subject, address): (Option<OidcSubject>, Option<IpAddr>),
+        error: &TokenError,
+    ) {
+        match subject.map(Actor::Oidc) {
+            Some(person) => self.count_denied((&person, address), TOKEN_OPERATION, error.reason()),
+            None => self.count_unauthenticated(address, TOKEN_OPERATION, error.reason()),
+        }
+    }
+
+    /// Returns the error for a call that a proxy for devices must not carry, and counts the refusal
+    /// for later auditing. `caller` is the holder of the connection's certificate, if any.
+    pub fn refuse_proxied(&self, caller: Option<&Caller>, address: IpAddr) -> ServiceError {
+        let (operation, reason) = ("ProxiedCall", "PROXY_FOR_DEVICES");
+        match caller {
+            Some(caller) => self.count_denied(caller.origin(), operation, reason),
+            None => self.count_unauthenticated(Some(address), operation, reason),
+        }
+        let message = "this address is a proxy for devices, which serves no users: connect to the servers' own addresses";
+        Denied::new(reason, message.to_owned()).into()
+    }
+
+    /// Notifies subscribers if the deny-list or the CAs have changed since the last call.
+    /// `replaced` is the number of times that the CAs have been replaced.
+    pub fn refresh_denials(&self, replaced: u64) {
+        let changes = (self.consensus().denials().1, replaced);
+        self.denials.send_if_modified(|known| std::mem::replace(known, changes) != changes);
+    }
+
+    /// Subscribes to the changes of the deny-list or the CAs that [`Context::refresh_denials`]
+    /// detects.
+    pub fn denial_changes(&self) -> watch::Receiver<(u64, u64)> {
+        self.denials.subscribe()
+    }
+}

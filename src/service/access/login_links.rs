@@ -1,0 +1,71 @@
+//! Login links: the holder of a certificate creates one on the command line, and a browser
+//! exchanges it for a portal session of the same user.
+
+use std::net::SocketAddr;
+
+use holdfast_auth::{KeyKind, Permit, SessionKey};
+use holdfast_core::domain::{Actor, FieldError, RequestId};
+use holdfast_state::{Accepted, CommandBody, CreateLoginLink, Session, UseLoginLink, query};
+
+use super::sessions::{LOGIN_OPERATION, caller_of};
+use crate::context::new_request_id;
+use crate::proposing::Proposer;
+use crate::{Context, ServiceError};
+
+impl Context {
+    /// Stores a login link with the hash of its secret, and returns its record.
+    ///
+    /// # Errors
+    /// Fails unless the caller has presented a certificate, and no access token.
+    pub async fn create_login_link(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        digest: [u8; 32],
+    ) -> Result<Session, ServiceError> {
+        let certificate = permit.caller().user_certificate().ok_or_else(|| {
+            let what = "only a certificate can create a login link: call without an access token";
+            FieldError::new("authorization", what)
+        })?;
+        let body = CommandBody::CreateLoginLink(CreateLoginLink { digest, certificate });
+        let stored = self.change(permit, request_id, body).await?;
+        self.wait_applied(stored.position).await?;
+        let number = stored.position.index;
+        let link = match stored.changed {
+            true => query::session(self.consensus().state_store(), number)?,
+            // The first attempt of this request has stored the link under its own log index.
+            false => self.scan(move |store| query::login_link(store, &digest, number)).await?,
+        };
+        let what = "belongs to a link that is no longer valid: create another link";
+        Ok(link.ok_or_else(|| FieldError::new("request_id", what))?)
+    }
+
+    /// Exchanges the login link `NUMBER.HEX_SECRET` of `user` for a session. Returns `None` if the
+    /// link is unknown, used or expired, or belongs to another user.
+    pub async fn use_login_link(
+        &self,
+        user: &Actor,
+        link: &str,
+        remote: SocketAddr,
+    ) -> Result<Option<SessionKey>, ServiceError> {
+        let Ok(mut link) = link.parse::<SessionKey>() else { return Ok(None) };
+        link.kind = KeyKind::LoginLink;
+        let now = self.cluster_time();
+        // An invalid link must not cause a log entry, because anybody can send one.
+        let record = self.stored_session(&link).await?;
+        let record = record.filter(|record| record.person == *user && now < record.ends_at());
+        let Some(caller) = record.and_then(|record| caller_of(record, now)) else {
+            return Ok(None);
+        };
+        let caller = caller.with_address(remote);
+        caller.check_valid(self.now())?;
+        self.refuse_denied(&caller, LOGIN_OPERATION)?;
+        let key = SessionKey::generate(KeyKind::Internal);
+        let (number, digest, session_digest) = (link.number, link.digest(), key.digest());
+        let body = CommandBody::UseLoginLink(UseLoginLink { number, digest, session_digest });
+        let proposer = Proposer::for_caller(&caller, LOGIN_OPERATION);
+        let answer = self.propose_as(proposer, new_request_id(), body).await?;
+        let is_used = matches!(answer.accepted, Accepted::Done { changed: true });
+        Ok(is_used.then(|| key.with_number(answer.position.index)))
+    }
+}

@@ -1,0 +1,63 @@
+//! The users' certificates that this node has seen, for warnings before they expire.
+
+use std::collections::BTreeMap;
+
+use holdfast_auth::Caller;
+use holdfast_core::domain::{Actor, Expiry, Fingerprint, OperatorName};
+use tokio::sync::watch;
+
+/// Where a user's certificate was seen. A browser keeps its own copy, which a renewal on the command
+/// line does not replace, so the expiry of that copy is tracked separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Usage {
+    /// In any call, including those from a browser.
+    Any,
+    /// In a browser at the portal.
+    Browser,
+}
+
+/// A user, the fingerprint of a certificate before its renewals, and where it was seen.
+pub type SeenCertificate = (OperatorName, Fingerprint, Usage);
+
+/// The expiry of the users' certificates, as far as this node knows. The CA is offline, so the
+/// servers learn of a certificate only when it is used.
+#[derive(Debug, Default)]
+pub struct OperatorCertificates(watch::Sender<BTreeMap<SeenCertificate, Expiry>>);
+
+impl OperatorCertificates {
+    /// Records the certificate of `caller`, and returns its expiry. Returns `None` unless the caller
+    /// is a user with a certificate.
+    pub fn observe(&self, caller: &Caller, usage: Usage) -> Option<Expiry> {
+        let Actor::Operator(name) = caller.actor() else { return None };
+        let first = caller.certificate()?.fingerprint;
+        let expiry = Expiry::of_leaf(caller.not_before(), caller.not_after());
+        self.record((name.clone(), first, usage), expiry);
+        Some(expiry)
+    }
+
+    /// Records the expiry of a certificate or of one of its renewals, unless a later renewal is
+    /// known.
+    pub fn record(&self, seen: SeenCertificate, expiry: Expiry) {
+        self.0.send_if_modified(|known| {
+            let is_later = known.get(&seen).is_none_or(|newest| *newest < expiry);
+            if is_later {
+                known.insert(seen, expiry);
+            }
+            is_later
+        });
+    }
+
+    pub(crate) fn remove(&self, seen: &SeenCertificate) {
+        self.0.send_if_modified(|known| known.remove(seen).is_some());
+    }
+
+    /// Returns the newest known renewal of each certificate.
+    pub fn all(&self) -> BTreeMap<SeenCertificate, Expiry> {
+        self.0.borrow().clone()
+    }
+
+    /// Returns a receiver that is notified of every change.
+    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<SeenCertificate, Expiry>> {
+        self.0.subscribe()
+    }
+}

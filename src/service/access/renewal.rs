@@ -1,0 +1,119 @@
+//! Renewal keys for servers and users, and the expiry of the users' certificates.
+
+use std::collections::BTreeMap;
+
+use holdfast_auth::{Caller, Denied, Permit};
+use holdfast_core::crypto::{RenewalKey, RenewalPeriod, ServerSecrets};
+use holdfast_core::domain::{
+    Actor, AuditDetails, Detail, Expiry, FieldError, OperatorName, RequestId, Right,
+};
+use holdfast_state::{CommandBody, StoreError, query};
+
+use crate::{Context, ServiceError, Usage};
+
+/// The operation name in the audit record of a server's refused request.
+const NODE_OPERATION: &str = "GetRenewalKey";
+
+impl Context {
+    /// Returns the renewal key for another server's certificate, which may have expired.
+    ///
+    /// The decision uses the local state, because there is no quorum while the certificates of two
+    /// servers have expired.
+    pub async fn node_renewal_key(
+        &self,
+        caller: &Caller,
+        secrets: Option<&ServerSecrets>,
+    ) -> Result<RenewalKey, ServiceError> {
+        self.refuse_denied(caller, NODE_OPERATION)?;
+        let members = self.consensus().statuses(false).await.members;
+        let mut members = members.iter().map(|status| status.member.id);
+        let member = members.find(|id| *caller.actor() == Actor::Node(*id));
+        let secrets = secrets.ok_or_else(no_secrets)?;
+        let secret = member.and_then(|id| secrets.of_node(id));
+        let (Some(secret), Some(certificate)) = (secret, caller.certificate()) else {
+            let reason = "NOT_A_MEMBER";
+            self.count_denied(caller.origin(), NODE_OPERATION, reason);
+            let message = format!("{} is not another member of the cluster", caller.actor());
+            return Err(Denied::new(reason, message).into());
+        };
+        Ok(secret.key(certificate.fingerprint, RenewalPeriod::at(self.now())))
+    }
+
+    /// Returns the renewal key for a user's certificate, once the audit record is committed.
+    pub async fn operator_renewal_key(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        secrets: Option<&ServerSecrets>,
+    ) -> Result<RenewalKey, ServiceError> {
+        let (Actor::Operator(_), Some(certificate)) =
+            (permit.actor(), permit.caller().certificate())
+        else {
+            let what = "only a certificate can be renewed: call without an access token";
+            return Err(FieldError::new("authorization", what).into());
+        };
+        let secret = secrets.ok_or_else(no_secrets)?.of_operators();
+        let (first, period) = (certificate.fingerprint, RenewalPeriod::at(self.now()));
+        // The period is left out, so that a retry in the next period is the same command.
+        let details = AuditDetails::of(Detail::Certificate, first);
+        self.propose(permit, request_id, CommandBody::RenewOperator { details }).await?;
+        Ok(secret.key(first, period))
+    }
+
+    /// Returns the users with a role whose last certificate to expire is due, or whose last one in a
+    /// browser is. Denied certificates do not count. An expired certificate in a browser does not
+    /// count either if the user has a later one, so that a user who has stopped using a browser is
+    /// not listed permanently.
+    pub fn due_operators(&self) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
+        let (store, now) = (self.consensus().state_store(), self.now());
+        let mut by_user = BTreeMap::<_, (Expiry, Option<Expiry>)>::new();
+        for ((name, first, usage), expiry) in self.operator_certificates().all() {
+            let actor = Actor::Operator(name.clone());
+            if query::denial_of(store, &actor, Some(first.into()))?.is_none() {
+                let (latest, in_browser) = by_user.entry(name).or_insert((expiry, None));
+                *latest = expiry.max(*latest);
+                *in_browser = (usage == Usage::Browser).then_some(expiry).max(*in_browser);
+            }
+        }
+        let mut due = Vec::new();
+        for (name, (latest, in_browser)) in by_user {
+            let counts = |one: &Expiry| one.is_due(now) && (now <= one.not_after || *one == latest);
+            let (usage, expiry) =
+                in_browser.filter(counts).map_or((Usage::Any, latest), |one| (Usage::Browser, one));
+            if expiry.is_due(now) && !query::roles_of(store, &name)?.is_empty() {
+                due.push((name, usage, expiry));
+            }
+        }
+        Ok(due)
+    }
+
+    /// Returns [`Context::due_operators`] if the holder of `permit` may list the users, and nothing
+    /// otherwise.
+    pub fn due_operators_for(
+        &self,
+        permit: &Permit,
+    ) -> Result<Vec<(OperatorName, Usage, Expiry)>, ServiceError> {
+        let roles = self.roles(permit.caller())?;
+        let may_list = Right::ReadGrants.roles().iter().any(|role| roles.contains(role));
+        if may_list { self.due_operators() } else { Ok(Vec::new()) }
+    }
+
+    /// Discards the certificates of users who have no role any more. Does nothing while the local
+    /// state is outdated, because it may then lack a grant.
+    pub fn forget_former_operators(&self) -> Result<(), StoreError> {
+        if self.check_fresh().is_err() {
+            return Ok(());
+        }
+        for seen in self.operator_certificates().all().into_keys() {
+            if query::roles_of(self.consensus().state_store(), &seen.0)?.is_empty() {
+                self.operator_certificates().remove(&seen);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn no_secrets() -> FieldError {
+    let what = "this server's key file has no renewal secrets: issue its certificate with `holdfast cert issue node`";
+    FieldError::new("tls.key", what)
+}

@@ -1,0 +1,32 @@
+//! The authentication of service accounts.
+
+use holdfast_auth::Caller;
+use holdfast_core::crypto::service_token;
+use holdfast_core::domain::{LoginClaims, SettingGroup};
+use holdfast_state::query;
+
+use crate::{Context, ServiceError};
+
+impl Context {
+    /// Returns the service account of a bearer token, or `None` if the token is unknown, revoked or
+    /// expired. If the local state has missed a revocation, the caller has no roles by the time at
+    /// which its command is applied or its read is served.
+    pub async fn service_account(&self, token: &str) -> Result<Option<Caller>, ServiceError> {
+        let digest = service_token::digest(token);
+        let (store, id) = (self.consensus().state_store(), service_token::id(&digest));
+        // The token may have just been created at another server.
+        if query::service_token(store, id)?.is_none() {
+            self.read(false).await?;
+        }
+        let valid = query::service_token(store, id)?
+            .filter(|stored| stored.digest == digest && self.cluster_time() < stored.expires_at);
+        let Some(stored) = valid else { return Ok(None) };
+        let claims = LoginClaims {
+            service_token: Some(id),
+            lacks_second_factor: query::settings(store, &[SettingGroup::Login])?
+                .requires_second_factor(),
+            ..LoginClaims::default()
+        };
+        Ok(Some(Caller::from_service_token(stored.account, stored.expires_at, claims)))
+    }
+}

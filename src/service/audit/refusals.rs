@@ -1,0 +1,264 @@
+//! Coalesces refusals, so that refused calls cannot be used to fill the log: identical refusals
+//! become one audit record with a count.
+//!
+//! Memory is bounded: beyond [`MAX_REFUSAL_KINDS`] distinct refusals, the rest are counted together
+//! and attributed to the node.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use holdfast_auth::Origin;
+use holdfast_core::domain::{Actor, DeviceId, RequestId, Text, limits};
+use holdfast_state::{CommandBody, RefusalCount};
+use parking_lot::Mutex;
+
+use crate::context::new_request_id;
+use crate::proposing::rate_limit::{RateLimitKey, TOO_MANY_RECORDS};
+use crate::{Context, ServiceError};
+
+/// Maximum number of distinct kinds of refused call in one batch of audit records.
+pub const MAX_REFUSAL_KINDS: usize = limits::MAX_PAGE_ITEMS;
+
+/// The action name under which an actor's refusals are audited together once its rate limit is
+/// exhausted.
+const MERGED_ACTION: &str = "Several";
+
+/// Identifies a kind of refusal: actor, action, reason and device.
+type RefusalKind = (Actor, &'static str, &'static str, Option<DeviceId>);
+
+/// In-memory counts of refused calls, kept until they are written to the audit log as a batch.
+#[derive(Debug)]
+pub struct Refusals {
+    node: Actor,
+    state: Mutex<RefusalState>,
+}
+
+#[derive(Debug, Default)]
+struct RefusalState {
+    /// The count, and the most recent client address and display name, for each kind of refusal
+    /// that is not in a batch yet.
+    counts: BTreeMap<RefusalKind, (u64, Option<IpAddr>, Text)>,
+    /// The batch of refusals being committed, if any. It keeps its request id until the outcome is
+    /// known, so that it is recorded only once.
+    pending: Option<(RequestId, Vec<RefusalCount>)>,
+}
+
+impl RefusalState {
+    /// Returns true if a refusal of `actor` has been counted since the last batch.
+    fn has_actor(&self, actor: &Actor) -> bool {
+        let first = self.counts.range((actor.clone(), "", "", None)..).next();
+        first.is_some_and(|((of, ..), _)| of == actor)
+    }
+}
+
+impl Refusals {
+    /// Creates empty refusal counts. Refusals that overflow a batch are attributed to `node`.
+    pub fn new(node: Actor) -> Self {
+        Self { node, state: Mutex::default() }
+    }
+
+    /// Counts one refusal. Each further kind of refusal by the same actor becomes a separate
+    /// record, so it is charged to the rate limit through `has_capacity`. If the limit is
+    /// exhausted, it is counted under `MERGED_ACTION`.
+    pub fn count<'a>(
+        &self,
+        from: impl Into<Origin<'a>>,
+        (action, reason): (&'static str, &'static str),
+        device: Option<DeviceId>,
+        has_capacity: impl FnOnce() -> bool,
+    ) {
+        let Origin { actor, address, display_name } = from.into();
+        let mut state = self.state.lock();
+        let mut kind = (actor.clone(), action, reason, device);
+        let mut known = state.counts.contains_key(&kind);
+        if !known && state.has_actor(actor) && !has_capacity() {
+            kind = (actor.clone(), MERGED_ACTION, TOO_MANY_RECORDS, None);
+            known = state.counts.contains_key(&kind);
+        }
+        // One slot is reserved for the overflow entry.
+        let kind = if known || state.counts.len() < MAX_REFUSAL_KINDS.saturating_sub(1) {
+            kind
+        } else {
+            (self.node.clone(), "Other", "OVERFLOW", None)
+        };
+        let display_name = display_name.filter(|_| kind.0 == *actor);
+        let (count, last, name) = state.counts.entry(kind).or_default();
+        if let Some(display_name) = display_name {
+            name.clone_from(display_name);
+        }
+        *count = count.saturating_add(1);
+        *last = address;
+    }
+
+    /// Returns the batch of refusals to audit, with its request id: the previous batch if it is
+    /// still uncommitted, or else the refusals counted since. Returns `None` if there are none.
+    pub fn begin(&self) -> Option<(RequestId, Vec<RefusalCount>)> {
+        let mut state = self.state.lock();
+        if state.pending.is_none() && !state.counts.is_empty() {
+            let counts = std::mem::take(&mut state.counts);
+            let of_kind =
+                |((actor, action, reason, device), (count, address, actor_name))| RefusalCount {
+                    actor,
+                    actor_name,
+                    action: text(action),
+                    reason: text(reason),
+                    count,
+                    device,
+                    address,
+                };
+            let counts = counts.into_iter().map(of_kind);
+            state.pending = Some((new_request_id(), counts.collect()));
+        }
+        state.pending.clone()
+    }
+
+    /// Discards the batch of refusals from [`Refusals::begin`] once it has been committed or
+    /// rejected.
+    pub fn done(&self) {
+        self.state.lock().pending = None;
+    }
+}
+
+impl Context {
+    /// Counts a refused call, to be audited later.
+    pub(crate) fn count_denied<'a>(
+        &self,
+        from: impl Into<Origin<'a>>,
+        what: &'static str,
+        reason: &'static str,
+    ) {
+        self.count_denied_for_device(from, what, reason, None);
+    }
+
+    /// Counts a refused call, to be audited later with the `device` that it concerns, if any.
+    pub(crate) fn count_denied_for_device<'a>(
+        &self,
+        from: impl Into<Origin<'a>>,
+        what: &'static str,
+        reason: &'static str,
+        device: Option<DeviceId>,
+    ) {
+        self.counters().refused();
+        let from: Origin<'a> = from.into();
+        let source = RateLimitKey::for_refusals(from.actor);
+        let has_capacity =
+            || source.is_none_or(|source| self.record_limiter.reserve_uncounted(source).is_ok());
+        self.refusals.count(from, (what, reason), device, has_capacity);
+    }
+
+    /// Counts a refused call from an unauthenticated client, attributed to this node.
+    pub(crate) fn count_unauthenticated(
+        &self,
+        address: Option<IpAddr>,
+        what: &'static str,
+        reason: &'static str,
+    ) {
+        self.count_denied((&Actor::Node(self.node()), address), what, reason);
+    }
+
+    /// Writes the refusals counted since the last flush to the audit log, if there are any.
+    ///
+    /// # Errors
+    /// Fails if the proposal fails. The refusals are kept for the next flush, unless the state
+    /// machine rejected them.
+    pub async fn flush_refusals(&self) -> Result<(), ServiceError> {
+        let Some((request_id, counts)) = self.refusals.begin() else { return Ok(()) };
+        let proposed =
+            self.propose_as(self.node_proposer(), request_id, CommandBody::Refusals(counts)).await;
+        match proposed {
+            // The state machine rejected the batch, so a retry would not help.
+            Ok(_) | Err(ServiceError::Rejected(_)) => self.refusals.done(),
+            Err(_) => {}
+        }
+        proposed.map(drop)
+    }
+}
+
+/// Converts a constant to `Text`. The constants are short, so they always fit.
+fn text(constant: &'static str) -> Text {
+    Text::name("refusal", constant).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::domain::NodeId;
+
+    fn agent(n: u16) -> Actor {
+        let mut id = [0; 16];
+        id[..2].copy_from_slice(&n.to_be_bytes());
+        Actor::Agent(DeviceId::from_bytes(id))
+    }
+
+    fn refusals() -> Refusals {
+        Refusals::new(Actor::Node(NodeId::new(1)))
+    }
+
+    #[test]
+    fn equal_refusals_become_one_count() {
+        let refusals = refusals();
+        for _ in 0..5 {
+            refusals.count((&agent(1), None), ("DiscloseKey", "NOT_GRANTED"), None, || true);
+        }
+        refusals.count((&agent(1), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        let (_, counts) = refusals.begin().unwrap();
+        assert_eq!(counts.iter().map(|c| c.count).collect::<Vec<_>>(), [5, 1]);
+    }
+
+    #[test]
+    fn refusal_keeps_the_display_name_of_its_caller() {
+        let (refusals, actor, name) = (refusals(), "ad/S-1-5-7".parse().unwrap(), text("Hugo"));
+        let origin = Origin { actor: &actor, address: None, display_name: Some(&name) };
+        refusals.count(origin, ("Login", "WRONG_PASSWORD"), None, || true);
+        assert_eq!(refusals.begin().unwrap().1[0].actor_name, name);
+    }
+
+    #[test]
+    fn no_refusals_produce_no_batch() {
+        assert_eq!(refusals().begin(), None);
+    }
+
+    #[test]
+    fn a_batch_keeps_its_request_id_until_it_is_recorded() {
+        let refusals = refusals();
+        refusals.count((&agent(1), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        let first = refusals.begin().unwrap();
+        refusals.count((&agent(2), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        assert_eq!(refusals.begin().unwrap(), first);
+        refusals.done();
+        let (id, counts) = refusals.begin().unwrap();
+        assert_ne!(id, first.0);
+        assert_eq!(counts[0].actor, agent(2));
+    }
+
+    #[test]
+    fn refusals_beyond_a_thousand_kinds_are_counted_together() {
+        let refusals = refusals();
+        for n in 0..1100 {
+            refusals.count((&agent(n), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        }
+        refusals.count((&agent(0), None), ("FindKeys", "NOT_GRANTED"), None, || true);
+        let (_, counts) = refusals.begin().unwrap();
+        assert_eq!(counts.len(), MAX_REFUSAL_KINDS);
+        assert_eq!(counts.iter().map(|c| c.count).sum::<u64>(), 1101);
+        let rest = counts.iter().find(|c| c.reason.as_str() == "OVERFLOW").unwrap();
+        assert_eq!((rest.count, &rest.actor), (101, &Actor::Node(NodeId::new(1))));
+    }
+
+    #[test]
+    fn rate_limited_actors_refusals_are_merged_into_two_records() {
+        let refusals = refusals();
+        for action in ["FindKeys", "DiscloseKey", "ListGrants", "DiscloseKey", "FindKeys"] {
+            refusals.count((&agent(1), None), (action, "NOT_AN_OPERATOR"), None, || false);
+        }
+        refusals.count((&agent(2), None), ("FindKeys", "NOT_AN_OPERATOR"), None, || false);
+        let (_, counts) = refusals.begin().unwrap();
+        let actual =
+            counts.iter().map(|c| (&c.actor, c.action.as_str(), c.reason.as_str(), c.count));
+        assert!(actual.eq([
+            (&agent(1), "FindKeys", "NOT_AN_OPERATOR", 2),
+            (&agent(1), "Several", "TOO_MANY_RECORDS", 3),
+            (&agent(2), "FindKeys", "NOT_AN_OPERATOR", 1),
+        ]));
+    }
+}

@@ -1,0 +1,68 @@
+//! The rule for when the rehearsal of a restore counts.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{FieldError, RequestId, Text};
+use holdfast_state::{CommandBody, query};
+
+use crate::{Changed, Context, ServiceError};
+
+/// The result of a trial restore, as the administrator's command reports it.
+pub struct Rehearsal {
+    /// The file name of the backup.
+    pub backup: Text,
+    pub keys_restored: u64,
+    pub keys_decrypted: u64,
+}
+
+impl Rehearsal {
+    /// Checks that the rehearsal is evidence for a cluster with `stored` keys. A backup always lacks
+    /// the newest keys. The share counts restored keys, because a device can store keys that never
+    /// decrypt.
+    fn check(&self, stored: u64) -> Result<(), FieldError> {
+        let Self { keys_restored, keys_decrypted, .. } = *self;
+        if keys_decrypted > 0 && keys_restored >= stored.div_ceil(2) {
+            return Ok(());
+        }
+        let what = format!(
+            "has {keys_restored} keys, of which {keys_decrypted} were decrypted, and the cluster has \
+             {stored}. A rehearsal needs at least half of them. Store a new backup, with \"Back up \
+             now\" in the portal or with `holdfast backup create`, and rehearse again"
+        );
+        Err(FieldError::new("backup", what))
+    }
+}
+
+impl Context {
+    /// Records a rehearsal. Returns `None` and records nothing while the cluster has no key.
+    ///
+    /// # Errors
+    /// Fails if no key was decrypted, or if the backup has fewer than half of the cluster's keys.
+    pub async fn record_rehearsal(
+        &self,
+        permit: &Permit,
+        id: RequestId,
+        rehearsal: Rehearsal,
+    ) -> Result<Option<Changed>, ServiceError> {
+        let stored = self.read_linearizable(permit, query::count_keys).await?;
+        if stored == 0 {
+            return Ok(None);
+        }
+        rehearsal.check(stored)?;
+        self.change(permit, id, CommandBody::RecordRehearsal(rehearsal.backup)).await.map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rehearsal_needs_a_decrypted_key_and_half_of_the_keys() {
+        for (keys_restored, keys_decrypted, counts) in
+            [(0, 0, false), (301, 0, false), (150, 150, false), (151, 1, true), (400, 400, true)]
+        {
+            let rehearsal = Rehearsal { backup: Text::default(), keys_restored, keys_decrypted };
+            assert_eq!(rehearsal.check(301).is_ok(), counts, "{keys_restored}");
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Check-ins: reports that nothing has changed. No user waits for one, so a server collects them
+//! and proposes them together, which saves a Raft round and an fsync for each.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{DeviceId, limits};
+use holdfast_replication::raft::RaftError;
+use holdfast_state::{Accepted, CheckIn, CommandBody, query};
+use tokio::sync::oneshot;
+
+use super::may_start_encryption;
+use crate::context::{CheckInResult, WaitingCheckIn, new_request_id};
+use crate::proposing::ProposalResult;
+use crate::proposing::rate_limit::RateLimitKey;
+use crate::{Context, ReportResponse, ServiceError};
+
+/// Time for which the first check-in of a batch waits for further ones.
+pub(crate) const CHECK_IN_DELAY: Duration = Duration::from_millis(300);
+
+impl Context {
+    /// Stores that the last report of `device` is still accurate, and returns what the agent should
+    /// do next. `digest` is the one from the device's last response. Returns `None` if the device
+    /// has to send a full report instead, whose response then explains any refusal.
+    pub async fn check_in(
+        self: &Arc<Self>,
+        permit: &Permit,
+        device: DeviceId,
+        digest: u64,
+    ) -> Result<Option<ReportResponse>, ServiceError> {
+        // The state machine decides. This check only spares an outdated digest the wait, so that a
+        // rotation after a disclosure is not delayed.
+        let record = query::device(self.consensus().state_store(), device)?;
+        let Some(record) = record.filter(|record| record.digest() == digest) else {
+            return Ok(None);
+        };
+        let Ok(reservation) = self.report_limiter.reserve_uncounted(RateLimitKey::Device(device))
+        else {
+            return Ok(None);
+        };
+        let present = record.volumes.iter().filter(|volume| !volume.gone);
+        let mut reported = present.filter_map(|volume| volume.compliance.as_ref());
+        let may_encrypt = reported.any(|(volume, _)| may_start_encryption(volume));
+        let (certificate, address) = (permit.caller().certificate(), permit.caller().address());
+        let result = self.enqueue_check_in(CheckIn { device, digest, certificate, address }).await;
+        let result = result.unwrap_or(Err(RaftError::OutcomeUnknown));
+        if result.as_ref().is_err_and(|error| *error != RaftError::OutcomeUnknown) {
+            reservation.refund();
+        }
+        let Some(stored) = result? else { return Ok(None) };
+        self.report_response(permit, device, may_encrypt, stored).await.map(Some)
+    }
+
+    /// Adds a check-in to the next batch, and returns the channel for its result.
+    fn enqueue_check_in(self: &Arc<Self>, check_in: CheckIn) -> oneshot::Receiver<CheckInResult> {
+        let (sender, result) = oneshot::channel();
+        let mut waiting = self.check_ins.lock();
+        if waiting.is_empty() {
+            // A separate task, so that the batch does not depend on a call that may be cancelled.
+            tokio::spawn(propose_after_delay(Arc::downgrade(self)));
+        }
+        waiting.push((check_in, sender));
+        result
+    }
+
+    /// Proposes one log entry with these check-ins, and sends each of them its result.
+    async fn propose_check_ins(&self, batch: Vec<WaitingCheckIn>) {
+        let (check_ins, senders): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+        let body = CommandBody::CheckIns(check_ins);
+        let proposed = self.propose_as(self.node_proposer(), new_request_id(), body).await;
+        let mut results = match proposed {
+            Ok(ProposalResult { accepted: Accepted::CheckedIn(results), position, .. }) => {
+                Ok(results.into_iter().map(move |result| (result, position)))
+            }
+            Err(ServiceError::Raft(error)) => Err(Some(error)),
+            // The state machine has audited its rejection of this node's command.
+            Ok(_) | Err(_) => Err(None),
+        };
+        for sender in senders {
+            let result = match &mut results {
+                Ok(results) => Ok(results.next().filter(|(one, _)| *one != Accepted::Nothing)),
+                Err(Some(error)) => Err(error.clone()),
+                Err(None) => Ok(None),
+            };
+            // A cancelled call needs no result.
+            drop(sender.send(result));
+        }
+    }
+}
+
+/// Waits for [`CHECK_IN_DELAY`], and then proposes all check-ins that have arrived.
+async fn propose_after_delay(context: Weak<Context>) {
+    tokio::time::sleep(CHECK_IN_DELAY).await;
+    let Some(context) = context.upgrade() else { return };
+    let mut waiting = std::mem::take(&mut *context.check_ins.lock());
+    let mut proposals = Vec::new();
+    while !waiting.is_empty() {
+        let batch = waiting.split_off(waiting.len().saturating_sub(limits::MAX_CHECK_INS));
+        proposals.push(context.propose_check_ins(batch));
+    }
+    futures::future::join_all(proposals).await;
+}

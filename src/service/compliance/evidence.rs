@@ -1,0 +1,294 @@
+//! The signed evidence about a device: a text for a data protection officer.
+//!
+//! The signature covers the text itself, so the reader sees exactly what was verified.
+//! `docs/reference/formats-evidence.md` specifies the format.
+
+use bytes::Bytes;
+use holdfast_auth::Permit;
+use holdfast_core::crypto::EvidenceFields;
+use holdfast_core::domain::{
+    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, MatchKind, NodeId, ReasonCodes,
+    RequestId, Timestamp, limits,
+};
+use holdfast_state::query::{self, DeviceEvidence, SimilarRecord};
+use holdfast_state::{CommandBody, KeyRef, Mark, Volume};
+use sha2::{Digest as _, Sha256};
+
+use crate::audit::{AuditService, signing_time};
+use crate::error::ServiceError;
+
+/// The text about a device, signed by this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SignedEvidence {
+    /// The cluster that makes the statement.
+    pub cluster: ClusterId,
+    /// The statement, in lines that each end with a line feed.
+    pub text: String,
+    /// The fields that the signature covers, including the digest of `text`.
+    pub fields: EvidenceFields,
+    /// The node that signed.
+    pub node: NodeId,
+    /// The node's signature, of 64 bytes.
+    pub signature: Bytes,
+    /// The signing node's certificate chain in DER, leaf first.
+    pub signer_chain: Vec<Bytes>,
+}
+
+impl AuditService {
+    /// Audits the request, and returns the signed evidence about a device.
+    ///
+    /// # Errors
+    /// Fails if this node's audit log conflicts with one that was signed before.
+    pub async fn device_evidence(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        device: DeviceId,
+    ) -> Result<SignedEvidence, ServiceError> {
+        let context = &self.context;
+        context.check_chain()?;
+        let audited = context.propose(permit, request_id, CommandBody::AuditEvidence(device));
+        context.wait_applied(audited.await?.position).await?;
+        let facts = context.scan(move |view| query::device_evidence(view, device)).await?;
+        let facts = facts.ok_or(ServiceError::NoSuchDevice)?;
+        let time = signing_time(&context.state_meta()?, context.now());
+        let describe = |one: &Option<Mark>| {
+            let Some(mark @ Mark { at, by, .. }) = one else { return Ok("no".to_owned()) };
+            let reason = mark.shown_reason();
+            // The identity of a login is permanent, but tells a reader nothing.
+            let name = context.display_name(by, *at)?;
+            let separator = if name.is_empty() { "" } else { ", " };
+            Ok::<_, ServiceError>(format!("{} by {name}{separator}{by}: {reason}", date(*at)))
+        };
+        let marks =
+            [describe(&facts.lost)?, describe(&facts.device.retired)?, describe(&facts.hold)?];
+        let signer = self.signer.borrow();
+        let text = text_of(&facts, marks, signer.cluster(), time);
+        let text_sha256 = Sha256::digest(&text).into();
+        let fields = EvidenceFields { device, text_sha256, head: facts.head, time };
+        let signature = signer.sign_evidence(&fields);
+        Ok(SignedEvidence {
+            cluster: signer.cluster(),
+            text,
+            fields,
+            node: signer.node(),
+            signature: signature
+                .map_err(|_| ServiceError::Unexpected("the evidence can't be signed"))?,
+            signer_chain: signer.chain().to_vec(),
+        })
+    }
+}
+
+/// Returns the statement about a device. Every value that a device or a caller chose follows a
+/// label and has no control characters, so it cannot pass for a line of its own.
+fn text_of(
+    facts: &DeviceEvidence,
+    [lost, retired, hold]: [String; 3],
+    cluster: ClusterId,
+    now: Timestamp,
+) -> String {
+    let DeviceEvidence { device, head, .. } = facts;
+    let mut lines = vec![
+        "HOLDFAST DEVICE EVIDENCE".to_owned(),
+        field("Produced", date(now)),
+        field("Cluster", cluster),
+        field("Audit log head", format!("{}:{}", head.sequence, hex::encode(head.hash))),
+        "\nDEVICE".to_owned(),
+        field("Device id", device.id),
+        field("Host name", &device.host_name),
+        field("Serial number", &device.serial_number),
+        field("Firmware UUID", device.firmware().map(|uuid| uuid.to_string()).unwrap_or_default()),
+        field("Manufacturer", &device.manufacturer),
+        field("Model", &device.model),
+        field("Operating system", &device.operating_system),
+        field("First seen", date(device.first_seen)),
+        field("Last contact", date(device.last_contact)),
+        field("Marked as lost", lost),
+        field("Retired", retired),
+        field("Legal hold", hold),
+    ];
+    let merged = facts.merged.iter().map(|one| format!("{} ({})", one.id, one.host_name));
+    lines.extend(merged.map(|record| field("Merged with", record)));
+    if device.is_shared {
+        lines.push("  Several machines have used this id. A report may be another's.".to_owned());
+    }
+    lines.push("\nOTHER RECORDS WITH THIS FIRMWARE UUID, SERIAL NUMBER OR NAME".to_owned());
+    lines.extend(similar_lines(facts));
+    lines.push("\nCOMPLIANCE AT THE LAST REPORT".to_owned());
+    lines.push(field("Rule", "all fixed volumes are encrypted; no exemption applies"));
+    lines.push(field("Last report", date(device.last_report())));
+    lines.push(field("Status", facts.last_verdict.verdict.summary()));
+    lines.push("\nVOLUMES, AS THE DEVICE LAST REPORTED THEM".to_owned());
+    lines.extend(device.volumes.iter().flat_map(|volume| volume_lines(facts, volume)));
+    if device.volumes.is_empty() {
+        lines.push("  No volume was ever reported. The encryption state is unknown.".to_owned());
+    }
+    lines.push("\nDISCLOSURES OF RECOVERY KEYS".to_owned());
+    lines.extend(disclosure_lines(facts));
+    lines.push("\nThe next line is the signature of the text above.".to_owned());
+    lines.join("\n") + "\n"
+}
+
+fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
+    if facts.similar.is_empty() && !facts.has_more_similar {
+        return vec!["  There is none.".to_owned()];
+    }
+    let mut lines = vec![
+        "  WARNING: each may be the same machine, or another that claims to be. This".to_owned(),
+        "  statement does not cover their state. Obtain the evidence about them too.".to_owned(),
+    ];
+    for SimilarRecord { device, shared } in &facts.similar {
+        let shared = shared.iter().map(|kind| match kind {
+            MatchKind::HostName => "host name",
+            MatchKind::SerialNumber => "serial number",
+            MatchKind::FirmwareUuid => "firmware UUID",
+            MatchKind::VolumeId => "volume id",
+            MatchKind::FormerHostName => "former host name",
+        });
+        lines.push(format!("  Device {}", device.id));
+        let fields = [
+            field("Host name", &device.host_name),
+            field("In common", shared.collect::<Vec<_>>().join(", ")),
+            field("First seen", date(device.first_seen)),
+            field("Last contact", date(device.last_contact)),
+        ];
+        lines.extend(fields.map(|field| format!("  {field}")));
+    }
+    if facts.has_more_similar {
+        lines.push("  There are too many such records to list them all.".to_owned());
+    }
+    lines
+}
+
+fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
+    let mut lines =
+        vec![format!("  Volume {} ({})", volume.id, holdfast_report::kind(volume.kind))];
+    let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+    if let Some((reported, at)) = &volume.compliance {
+        let methods: Vec<_> = reported.unlocks.iter().map(|method| method.as_str()).collect();
+        let absent = if volume.gone { " (missing from the device's last report)" } else { "" };
+        add("Reported", format!("{}{absent}", date(*at)));
+        add("Mounted at", reported.mount_point.to_string());
+        add("Encryption", holdfast_report::encryption(reported.encryption).to_owned());
+        add("Protection", if reported.protection_on { "on" } else { "OFF" }.to_owned());
+        add("Cipher", holdfast_report::cipher(reported).to_owned());
+        add("Unlocked by", methods.join(", "));
+        if let Some(verdict) = facts.last_verdict.volumes.get(&volume.id) {
+            add("Status", verdict.summary());
+        }
+        for name in reported.findings.iter().map(|it| it.name.as_str()).filter(|it| !it.is_empty())
+        {
+            let policy = match facts.accepted.contains(name) {
+                true => "accepted by the policy for the device's present groups",
+                false => "not accepted at the time of the last report",
+            };
+            add("Not examined", format!("{name} ({policy})"));
+        }
+        for finding in volume.present_findings().iter().filter(|finding| finding.is_dismissed) {
+            add("Dismissed", ReasonCodes::from_iter([finding.code]).to_string());
+        }
+        if volume.gone && !volume.is_remembered && volume.has_lasting_finding() {
+            add("Not counted", "it had a finding, and was dismissed or replaced".to_owned());
+        }
+        if let Some(other) = volume.moved_to {
+            add("Later claimed by", format!("device {other}"));
+        }
+        if let Some(failure) = &reported.failure {
+            add("Agent's finding", failure.to_string());
+        }
+    } else {
+        add("Encryption", "never reported".to_owned());
+    }
+    match facts.newest_keys.get(&volume.id) {
+        Some(key) => {
+            let name = key_name(KeyRef { protector: key.protector, version: key.version });
+            add("Recovery key", format!("{name}, escrowed {}", date(key.escrowed_at)));
+            let since = key.status.verified_at().map(|at| format!(" on {}", date(at)));
+            let status = key.status.as_str().replace('-', " ");
+            add("Key status", status + &since.unwrap_or_default());
+        }
+        None => add("Recovery key", "none is escrowed".to_owned()),
+    }
+    let listed = volume.compliance.iter().flat_map(|(reported, _)| &reported.recovery_keys);
+    for id in listed.filter(|id| volume.key.is_none_or(|newest| newest.protector != **id)) {
+        let stored = facts.listed_keys.get(id).map(|key| key_name(*key));
+        add("Also unlocks it", stored.unwrap_or_else(|| format!("{id} (NOT escrowed)")));
+    }
+    lines
+}
+
+fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
+    let (all, most) = (facts.disclosures.len(), limits::MAX_EVIDENCE_DISCLOSURES);
+    let mut lines = vec![field("Audit records", all)];
+    if all == 0 && facts.disclosed_without_record.is_empty() {
+        lines.push("  No recovery key of this device has been disclosed.".to_owned());
+    }
+    if all > most {
+        lines.push(format!("  Only the newest {most} are listed. The audit log has all."));
+    }
+    let listed = facts.disclosures.values().skip(all.saturating_sub(most));
+    lines.extend(listed.flat_map(record_lines));
+    let unrecorded = &facts.disclosed_without_record;
+    if !unrecorded.is_empty() {
+        lines.push(format!(
+            "  Keys that were disclosed before their import or in archived audit records: {}",
+            unrecorded.len()
+        ));
+        lines.extend(unrecorded.iter().take(most).map(|key| format!("    {}", key_name(*key))));
+    }
+    if facts.archived_to > 0 {
+        let last = facts.archived_to;
+        lines.push(format!("  Audit records 1 to {last} were archived, and are not listed here."));
+    }
+    lines
+}
+
+fn record_lines(record: &AuditRecord) -> Vec<String> {
+    let retry = if record.outcome == AuditOutcome::Repeated { ", a retry" } else { "" };
+    let mut lines =
+        vec![format!("  {}, audit record {}{retry}", date(record.time), record.sequence)];
+    let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
+    let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
+    add("Recovery key", key.map(key_name).unwrap_or_default());
+    let actor = record.actor.as_ref().map_or_else(|| "(erased)".to_owned(), ToString::to_string);
+    add("Disclosed to", format!("{actor} ({})", record.caller_kind.as_str()));
+    if !record.actor_name.is_empty() {
+        add("Name", record.actor_name.to_string());
+    }
+    let reason = record.reason.as_ref().map(|it| format!("{} {}", it.code(), it.text()));
+    add("Reason", reason.unwrap_or_default().trim().to_owned());
+    if record.subject.is_erased() {
+        add("For user", "(erased, with the ticket, the remarks and the approver)".to_owned());
+    } else {
+        let user = record.user.as_ref().map(|it| format!("{}\\{}", it.domain(), it.name()));
+        add("For user", user.unwrap_or_default().trim_start_matches('\\').to_owned());
+        add("Ticket", record.ticket.to_string());
+    }
+    add("Details", record.details.to_string());
+    lines
+}
+
+fn field(label: &str, value: impl ToString) -> String {
+    let value = value.to_string();
+    format!("  {:18}{}", format!("{label}:"), if value.is_empty() { "-" } else { &value })
+}
+
+fn key_name(key: KeyRef) -> String {
+    match key.version {
+        KeyVersion::IMPORTED => format!("{} (imported)", key.protector),
+        version if version.is_foreign() => {
+            format!("{} (foreign: another tool added it, and may have a copy)", key.protector)
+        }
+        version => format!("{} (version {version})", key.protector),
+    }
+}
+
+/// Formats a time in UTC. The zero time means that the event has never happened.
+fn date(time: Timestamp) -> String {
+    let second = i64::try_from(time.as_millis() / 1000).ok();
+    match second.and_then(|second| jiff::Timestamp::from_second(second).ok()) {
+        _ if time == Timestamp::default() => "never".to_owned(),
+        Some(time) => time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
+        None => format!("{} ms after 1970", time.as_millis()),
+    }
+}

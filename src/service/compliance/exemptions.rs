@@ -1,0 +1,84 @@
+//! The list of exemptions from the compliance policy.
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{DeviceId, ExemptionSubject, Text, User, limits};
+use holdfast_state::{ExemptionRecord, Store, StoreError, query};
+
+use crate::{Context, ServiceError};
+
+/// The selection of a list of exemptions. All filters that are set must match.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct ExemptionFilter {
+    /// Whether only requests that wait for a decision are listed.
+    pub waiting: bool,
+    pub user: Option<User>,
+    /// The device that is exempted, as a whole or with a volume.
+    pub device: Option<DeviceId>,
+}
+
+/// An exemption with the names of its device and its volume, which are empty if there are none.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedExemption {
+    pub exemption: ExemptionRecord,
+    pub host_name: Text,
+    pub mount_point: Text,
+}
+
+impl ListedExemption {
+    fn of(view: &impl Store, exemption: ExemptionRecord) -> Result<Self, StoreError> {
+        let device = exemption.device.map(|id| query::device(view, id)).transpose()?.flatten();
+        let (host_name, volumes) =
+            device.map(|one| (one.host_name, one.volumes)).unwrap_or_default();
+        let volume = volumes.into_iter().find(|one| Some(one.id) == exemption.subject.volume());
+        let mount_point = volume.and_then(|one| Some(one.compliance?.0.mount_point));
+        Ok(Self { exemption, host_name, mount_point: mount_point.unwrap_or_default() })
+    }
+}
+
+impl Context {
+    /// Returns, from the local state, how many more exemptions fit without dropping a decision.
+    pub fn exemption_capacity(&self) -> Result<u64, ServiceError> {
+        Ok(limits::MAX_EXEMPTIONS.saturating_sub(self.state_meta()?.exemptions))
+    }
+
+    /// Lists exemptions in the order of [`query::exemptions`], with the sequence number of the
+    /// newest audit record before they were read. A caller whose scope is limited to groups sees
+    /// only those requested on a device in that scope.
+    pub async fn exemptions(
+        &self,
+        permit: &Permit,
+        filter: ExemptionFilter,
+        after: Option<(Option<DeviceId>, ExemptionSubject)>,
+        limit: usize,
+    ) -> Result<(Vec<ListedExemption>, u64), ServiceError> {
+        self.read_permitted(permit, false).await?;
+        let (scope, now) = (self.scope(permit)?, self.cluster_time());
+        let sequence = self.state_meta()?.audit.sequence;
+        let is_filtered = scope.is_limited() || filter != ExemptionFilter::default();
+        let all = usize::try_from(limits::MAX_EXEMPTIONS).unwrap_or(usize::MAX);
+        self.scan(move |view| {
+            let (domains, mut found) = (query::user_domains(view)?, Vec::new());
+            for one in
+                query::exemptions(view, after.as_ref(), if is_filtered { all } else { limit })?
+            {
+                let is_selected = found.len() < limit
+                    && (!filter.waiting || one.is_waiting(now))
+                    && filter.user.as_ref().is_none_or(|user| one.is_for(user, &domains))
+                    && filter
+                        .device
+                        .is_none_or(|id| one.device == Some(id) && one.subject.user().is_none());
+                let is_listed = match one.device {
+                    Some(id) if is_selected && scope.is_limited() => {
+                        scope.covers(&query::groups_of(view, id)?)
+                    }
+                    Some(_) | None => is_selected && !scope.is_limited(),
+                };
+                if is_listed {
+                    found.push(ListedExemption::of(view, one)?);
+                }
+            }
+            Ok((found, sequence))
+        })
+        .await
+    }
+}

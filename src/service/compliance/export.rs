@@ -1,0 +1,115 @@
+//! Exports all the data that reports are generated from, as of a single log index.
+
+use std::sync::Arc;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{AuditCode, AuditDetails, ClusterId, Detail, Right, Timestamp};
+use holdfast_replication::storage::state_store::{FrozenState, StateStore};
+use holdfast_report::{ExportLine, Exporter};
+use holdfast_state::{CommandBody, StoreError, Table, query};
+use tokio::sync::OwnedSemaphorePermit;
+
+use crate::context::new_request_id;
+use crate::{Context, ServiceError};
+
+/// Maximum number of state store records that an export reads per batch.
+const RECORDS_PER_BATCH: usize = 1000;
+
+pub struct Export {
+    context: Arc<Context>,
+    /// The frozen table ranges that the export has yet to read: devices and keys, then the audit
+    /// log if the caller may read it.
+    rest: Vec<FrozenState>,
+    exporter: Arc<Exporter>,
+    _slot: OwnedSemaphorePermit,
+    /// The export's header and rule lines, which are returned before the records in `rest`.
+    leading_lines: Vec<ExportLine>,
+}
+
+impl Export {
+    /// Starts an export of the data behind reports, which requires a grant for all devices. If the
+    /// caller may read the audit log, the export includes it, and that read is audited unless
+    /// `stale` is set.
+    ///
+    /// # Errors
+    /// Fails if no quorum is reachable and `stale` is not set, the caller's grants are limited to
+    /// groups, or too many exports are running.
+    pub async fn begin(
+        context: Arc<Context>,
+        permit: &Permit,
+        stale: bool,
+    ) -> Result<Self, ServiceError> {
+        let read = context.read_permitted(permit, stale).await?;
+        context.check_unlimited(permit)?;
+        let slot = Arc::clone(&context.exports).try_acquire_owned();
+        let slot = slot.map_err(|_| ServiceError::TooManyExports)?;
+        let roles = context.roles(permit.caller())?;
+        let with_audit = Right::ReadAudit.roles().iter().any(|role| roles.contains(role));
+        if with_audit && !stale {
+            let details = AuditDetails::of(Detail::Event, AuditCode::ReportExport);
+            let body = CommandBody::AuditRead { details };
+            context.propose(permit, new_request_id(), body).await?;
+        }
+        let (now, cluster) = (context.now(), context.cluster());
+        let begun = context.scan(move |view| begin(view, now, cluster, read.age));
+        let (mut rest, exporter, first) = begun.await?;
+        rest.truncate(if with_audit { 2 } else { 1 });
+        Ok(Self { context, rest, exporter: Arc::new(exporter), _slot: slot, leading_lines: first })
+    }
+
+    /// Returns the next lines of the export (possibly none), or `None` at the end.
+    ///
+    /// # Errors
+    /// Fails if so much has been written since the export began that its snapshot is no longer
+    /// retained.
+    pub async fn next_lines(&mut self) -> Result<Option<Vec<ExportLine>>, ServiceError> {
+        if !self.leading_lines.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.leading_lines)));
+        }
+        if self.rest.is_empty() {
+            return Ok(None);
+        }
+        let (mut rest, exporter) = (self.rest.remove(0), Arc::clone(&self.exporter));
+        let read = self.context.scan(move |view| {
+            let (mut lines, mut read) = (Vec::new(), 0);
+            for record in rest.by_ref().take(RECORDS_PER_BATCH) {
+                read += 1;
+                let (table, (key, value)) = record?;
+                if let Some(record) = query::exported(table, &key, &value)? {
+                    lines.extend(exporter.lines(view, &record)?);
+                }
+            }
+            Ok((lines, (read == RECORDS_PER_BATCH).then_some(rest)))
+        });
+        let (lines, rest) = read.await?;
+        self.rest.splice(0..0, rest);
+        Ok(Some(lines))
+    }
+}
+
+/// Freezes the state for an export, and returns the ranges to read, the exporter and the leading
+/// lines. The rules that devices are evaluated against are read first, because they are stored
+/// after the devices.
+fn begin(
+    view: &StateStore,
+    now: Timestamp,
+    cluster: ClusterId,
+    age: std::time::Duration,
+) -> Result<(Vec<FrozenState>, Exporter, Vec<ExportLine>), StoreError> {
+    let [all, audit, rules] = view.freeze_ranges([
+        (Table::Meta, Some(Table::Keys)),
+        (Table::Audit, Some(Table::Audit)),
+        (Table::DeviceGroups, None),
+    ])?;
+    let (mut exporter, mut lines) = (Exporter::new(now, query::user_domains(view)?), Vec::new());
+    for record in rules {
+        let (table, (key, value)) = record?;
+        if let Some(record) = query::exported(table, &key, &value)? {
+            lines.extend(exporter.load(record));
+        }
+    }
+    let position = all.state_meta().and_then(|meta| meta.position);
+    let index = position.map_or(0, |position| position.index);
+    lines.insert(0, exporter.begin(cluster, index, age)?);
+    Ok((vec![all, audit], exporter, lines))
+}

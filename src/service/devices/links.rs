@@ -1,0 +1,123 @@
+//! The links between a device and other devices, as a caller with a given scope may see them.
+
+use std::collections::BTreeSet;
+
+use holdfast_auth::Permit;
+use holdfast_core::domain::{DeviceId, DeviceScope, GroupName, SearchTerm, Text, VolumeId};
+use holdfast_replication::storage::state_store::StateStore;
+use holdfast_state::query::{self, Link};
+use holdfast_state::{Device, StoreError};
+
+use crate::{Context, ServiceError};
+
+/// A device at the other end of a link.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LinkedDevice {
+    /// A device in the caller's scope.
+    Visible {
+        id: DeviceId,
+        /// The host name that the device last reported.
+        host_name: Text,
+    },
+    /// A device that is outside the caller's scope or was deleted.
+    Hidden,
+}
+
+/// The restrictions that a device has from one other device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InheritedRestrictions {
+    /// The other device.
+    pub device: LinkedDevice,
+    /// How the other device is connected to this one.
+    pub link: Link,
+    /// The groups of the other device; empty if it is hidden.
+    pub groups: BTreeSet<GroupName>,
+    /// Whether the other device is in a group under dual control.
+    pub dual_control: bool,
+    /// Whether the other device is marked as lost.
+    pub lost: bool,
+    /// Whether the other device is under a legal hold.
+    pub hold: bool,
+}
+
+/// The links between a device and other devices.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceLinks {
+    /// The device into which the record was merged, if any.
+    pub merged_into: Option<LinkedDevice>,
+    /// The other devices whose restrictions apply, nearest first.
+    pub restricted_by: Vec<InheritedRestrictions>,
+    /// Whether too many devices are linked, so that every restriction in use applies.
+    pub truncated: bool,
+    /// The link behind which there are too many devices, if it is known.
+    pub truncated_at: Option<Link>,
+    /// The volumes that another device has claimed since this device last reported them.
+    pub moved: Vec<(VolumeId, LinkedDevice)>,
+}
+
+impl Context {
+    /// Returns the links of a device that [`Context::device`] has returned to the same caller.
+    pub async fn device_links(
+        &self,
+        permit: &Permit,
+        device: Device,
+    ) -> Result<DeviceLinks, ServiceError> {
+        let scope = self.scope(permit)?;
+        self.scan(move |view| links_of(view, &scope, &device)).await
+    }
+
+    /// Returns the announced change of the primary user of a device that the caller has just read.
+    pub async fn primary_user_change(
+        &self,
+        device: DeviceId,
+    ) -> Result<Option<query::PrimaryUserChange>, ServiceError> {
+        self.scan(move |view| query::primary_user_change(view, device)).await
+    }
+
+    /// Returns the devices with this host name or id, and the records that were merged into them,
+    /// from the local state. The caller must have been authorised to read about all devices.
+    pub async fn devices_named(&self, name: &str) -> Result<[BTreeSet<DeviceId>; 2], ServiceError> {
+        // A text that cannot be searched for, such as an empty filter, is no device's name.
+        let Ok(name) = SearchTerm::new("computer", name) else { return Ok(Default::default()) };
+        self.scan(move |view| query::devices_named(view, &name)).await
+    }
+}
+
+fn links_of(
+    view: &StateStore,
+    scope: &DeviceScope,
+    device: &Device,
+) -> Result<DeviceLinks, StoreError> {
+    let linked = |id| -> Result<LinkedDevice, StoreError> {
+        Ok(match query::device(view, id)? {
+            Some(other) if scope.covers(&query::groups_of(view, id)?) => {
+                LinkedDevice::Visible { id, host_name: other.host_name }
+            }
+            Some(_) | None => LinkedDevice::Hidden,
+        })
+    };
+    let sources = query::restriction_sources(view, device)?;
+    let mut restricted_by = Vec::new();
+    for source in sources.devices {
+        let other = linked(source.device.id)?;
+        restricted_by.push(InheritedRestrictions {
+            groups: if other == LinkedDevice::Hidden { BTreeSet::new() } else { source.groups },
+            device: other,
+            link: source.link,
+            dual_control: source.dual_control,
+            lost: source.device.lost.is_some(),
+            hold: source.device.hold.is_some(),
+        });
+    }
+    let mut moved = Vec::new();
+    for volume in &device.volumes {
+        moved.extend(volume.moved_to.map(linked).transpose()?.map(|to| (volume.id, to)));
+    }
+    Ok(DeviceLinks {
+        merged_into: device.merged_into.map(linked).transpose()?,
+        restricted_by,
+        truncated: sources.truncated,
+        truncated_at: sources.truncated_at,
+        moved,
+    })
+}

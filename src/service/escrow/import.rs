@@ -1,0 +1,354 @@
+//! Imports recovery keys from other systems.
+
+mod amend;
+
+use std::time::Duration;
+
+use holdfast_auth::Permit;
+use holdfast_core::crypto::{Binding, EscrowPublicKey, Part, seal_package};
+use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, Right, VolumeId};
+use holdfast_replication::storage::state_store::StateStore;
+use holdfast_state::query::{ImportDifference, ImportField};
+use holdfast_state::{CommandBody, ImportedKey, KeyRef, SealedKey, StoreError, query};
+use tokio::time::Instant;
+
+use crate::context::new_request_id;
+use crate::keyring::rotation::binding_of;
+use crate::recovery::decryption_error;
+use crate::{EscrowService, KeyDecryptor, ServiceError};
+use amend::Amendment;
+pub use amend::{ImportMode, Resolution};
+
+/// Maximum number of imported keys per log entry while other clients are writing. This is about as
+/// much work as an escrow has to wait for anyway.
+const MAX_THROTTLED_BATCH_KEYS: usize = 20;
+/// The pause after a throttled import entry, as a multiple of the time that the entry took.
+const THROTTLE_PAUSE_FACTOR: u32 = 6;
+/// How long an import stays throttled after it last detected another client's log entry.
+const CONTENTION_WINDOW: Duration = Duration::from_millis(100);
+
+/// Maximum number of a device's stored keys that are compared with an imported key because one of
+/// the two has no id of its own.
+const MAX_COMPARED_KEYS: usize = 32;
+
+/// Detects concurrent writers, so that imports through this server can be throttled.
+#[derive(Debug, Default)]
+pub(crate) struct ImportThrottle {
+    /// Raft log index of the last import entry proposed through this server; `None` before the
+    /// first.
+    index: Option<u64>,
+    /// When another client's log entry was last found between two import entries; `None` if never.
+    last_contention: Option<Instant>,
+}
+
+impl ImportThrottle {
+    /// Returns true if other clients have written so recently that imports should be throttled.
+    fn is_contended(&self, now: Instant) -> bool {
+        self.last_contention.is_some_and(|at| now - at < CONTENTION_WINDOW)
+    }
+
+    /// Records the log index of an import entry. A gap since the previous import entry counts as
+    /// contention from other clients.
+    fn record_entry(&mut self, index: u64, now: Instant) {
+        if self.index.replace(index).is_some_and(|last| index > last + 1) {
+            self.last_contention = Some(now);
+        }
+    }
+}
+
+/// The result of importing one key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ImportOutcome {
+    /// The imported key is new: it was stored, or would be in a dry run.
+    Stored,
+    /// The imported key was skipped because the same key is already stored.
+    Duplicate,
+    /// A different key was already imported under this id, and is kept.
+    Different,
+}
+
+/// The result of an import call.
+#[derive(Debug)]
+pub struct ImportReport {
+    /// One outcome for each key.
+    pub outcomes: Vec<ImportOutcome>,
+    /// The values that stored keys did not have, each with its key's position in the call.
+    pub differences: Vec<(usize, ImportDifference, Resolution)>,
+    /// Whether the caller may read the stored values in `differences`.
+    pub shows_stored: bool,
+}
+
+/// The outcome of a key, with the amendment of the imported key that has the same password.
+type Comparison = (ImportOutcome, Option<Amendment>);
+
+impl EscrowService {
+    /// Imports recovery keys: stores those that are new and amends the others, as far as `mode`
+    /// allows. The call is idempotent.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::Sealed`] if keys must be compared and this node cannot decrypt them.
+    pub async fn import(
+        &self,
+        permit: &Permit,
+        keys: Vec<ImportedKey>,
+        mode: ImportMode,
+    ) -> Result<ImportReport, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        self.context.check_unlimited(permit)?;
+        let roles = self.context.roles(permit.caller())?;
+        let shows_stored = Right::ManageDevices.roles().iter().any(|role| roles.contains(role));
+        if mode == ImportMode::Correct && !shows_stored {
+            // The state machine refuses and audits the attempt, before anything is stored.
+            let body = CommandBody::AmendImports { keys: Vec::new(), correct: true };
+            self.context.propose(permit, new_request_id(), body).await?;
+        }
+        let compares = self.record_comparison(permit, &keys).await?;
+        let keys: Vec<_> = keys.into_iter().enumerate().collect();
+        let mut compared = match compares {
+            true => self.compare_with_stored(permit, keys.clone()).await?,
+            false => keys.iter().map(|_| (ImportOutcome::Stored, None)).collect(),
+        };
+        let (mut positions, mut new) = (Vec::new(), Vec::new());
+        for ((index, mut key), (outcome, copy)) in keys.into_iter().zip(&compared) {
+            if *outcome == ImportOutcome::Stored && mode != ImportMode::DryRun {
+                key.disclosed |= copy.as_ref().is_some_and(|copy| copy.values.disclosed);
+                positions.push(index);
+                new.push(key);
+            }
+        }
+        self.store(permit, &new).await?;
+        // Another client may have imported one of these keys concurrently.
+        let lost = self.context.scan(move |view| {
+            let mut lost = Vec::new();
+            for (index, key) in positions.into_iter().zip(new) {
+                let stored = query::sealed_key(view, imported_key_ref(key.protector))?;
+                if stored.is_none_or(|stored| stored.sealed != key.key) {
+                    lost.push((index, key));
+                }
+            }
+            Ok(lost)
+        });
+        let lost = lost.await?;
+        let again = self.compare_with_stored(permit, lost.clone()).await?;
+        for ((index, _), comparison) in lost.into_iter().zip(again) {
+            if let Some(slot) = compared.get_mut(index) {
+                *slot = comparison;
+            }
+        }
+        let (outcomes, amendments): (Vec<_>, Vec<_>) = compared.into_iter().unzip();
+        let mut amendments: Vec<_> = amendments.into_iter().flatten().collect();
+        self.amend(permit, &mut amendments, mode).await?;
+        let mut differences = Vec::new();
+        for Amendment { index, resolved, .. } in amendments {
+            differences.extend(resolved.into_iter().map(|(what, how)| (index, what, how)));
+        }
+        Ok(ImportReport { outcomes, differences, shows_stored })
+    }
+
+    /// Returns those of `ids` that were neither imported nor deleted.
+    ///
+    /// # Errors
+    /// Fails if the caller's grant is limited to groups.
+    pub async fn missing_imports(
+        &self,
+        permit: &Permit,
+        ids: Vec<ProtectorId>,
+    ) -> Result<query::MissingImports, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        self.context.check_unlimited(permit)?;
+        self.context.scan(move |view| query::missing_imports(view, &ids)).await
+    }
+
+    /// Commits imported keys through Raft. Later log entries must wait until an import entry is
+    /// applied, so while other clients are writing, the entries are small and separated by pauses.
+    async fn store(&self, permit: &Permit, mut keys: &[ImportedKey]) -> Result<(), ServiceError> {
+        let mut throttle = self.import_throttle.lock().await;
+        while !keys.is_empty() {
+            let begun = Instant::now();
+            let is_contended = throttle.is_contended(begun);
+            let (now, later) = keys.split_at(if is_contended {
+                keys.len().min(MAX_THROTTLED_BATCH_KEYS)
+            } else {
+                keys.len()
+            });
+            let body = CommandBody::ImportKeys(now.to_vec());
+            let at = self.context.propose(permit, new_request_id(), body).await?.position;
+            self.context.wait_applied(at).await?;
+            throttle.record_entry(at.index, Instant::now());
+            if is_contended {
+                tokio::time::sleep(
+                    (begun.elapsed() * THROTTLE_PAUSE_FACTOR).min(CONTENTION_WINDOW / 4),
+                )
+                .await;
+            }
+            keys = later;
+        }
+        Ok(())
+    }
+
+    /// Audits in advance that imported keys will be compared with stored ones: learning whether a
+    /// key matches reveals something about the stored key. Returns false, and audits nothing, if
+    /// there is no stored key to compare with.
+    async fn record_comparison(
+        &self,
+        permit: &Permit,
+        keys: &[ImportedKey],
+    ) -> Result<bool, ServiceError> {
+        let ids: Vec<_> = keys.iter().map(|key| (key.device, key.protector)).collect();
+        let compares = self.context.scan(move |view| {
+            for id in ids {
+                if !candidates(view, id)?.is_empty() {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        });
+        let compares = compares.await?;
+        if compares {
+            let body = CommandBody::ImportKeys(Vec::new());
+            self.context.propose(permit, new_request_id(), body).await?;
+        }
+        Ok(compares)
+    }
+
+    /// Compares keys, which are given with their positions in the call, with the stored keys.
+    async fn compare_with_stored(
+        &self,
+        permit: &Permit,
+        keys: Vec<(usize, ImportedKey)>,
+    ) -> Result<Vec<Comparison>, ServiceError> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (decryptor, to) = (self.sealing.decryptor()?, self.escrow_key(permit)?.key);
+        let compared = self.context.scan(move |view| {
+            let all = keys.iter().map(|(at, key)| compare(view, decryptor.as_ref(), &to, *at, key));
+            Ok(all.collect::<Result<Vec<_>, ServiceError>>())
+        });
+        compared.await?
+    }
+}
+
+fn is_derived(id: ProtectorId) -> bool {
+    DeviceId::new(id.uuid()).is_name_derived()
+}
+
+fn imported_key_ref(protector: ProtectorId) -> KeyRef {
+    KeyRef { protector, version: KeyVersion::IMPORTED }
+}
+
+/// Returns the stored keys that an imported key may duplicate: those with the same id, and the
+/// device's other keys if an import has derived one of the two ids.
+fn candidates(
+    view: &StateStore,
+    (device, protector): (DeviceId, ProtectorId),
+) -> Result<Vec<SealedKey>, StoreError> {
+    let mut candidates = keys_by_id(view, protector)?;
+    if is_derived(protector) || candidates.is_empty() {
+        for at in query::keys_of_device(view, device, MAX_COMPARED_KEYS)? {
+            if at.protector != protector && (is_derived(protector) || is_derived(at.protector)) {
+                candidates.extend(query::sealed_key(view, at)?);
+            }
+        }
+    }
+    Ok(candidates)
+}
+
+/// Returns the newest stored version of the key `protector`, and its imported version if that is a
+/// different one.
+fn keys_by_id(view: &StateStore, protector: ProtectorId) -> Result<Vec<SealedKey>, StoreError> {
+    let newest = query::sealed_key(view, KeyRef { protector, version: KeyVersion::NONE })?;
+    let Some(newest) = newest else { return Ok(Vec::new()) };
+    let imported = match newest.at.version {
+        KeyVersion::IMPORTED => None,
+        _ => query::sealed_key(view, imported_key_ref(protector))?,
+    };
+    Ok([newest].into_iter().chain(imported).collect())
+}
+
+/// Decrypts an imported key and compares it with the stored keys that it may duplicate. A stored key
+/// that fails to decrypt counts as different.
+fn compare(
+    view: &StateStore,
+    decryptor: &dyn KeyDecryptor,
+    to: &EscrowPublicKey,
+    index: usize,
+    new: &ImportedKey,
+) -> Result<Comparison, ServiceError> {
+    let mut same = candidates(view, (new.device, new.protector))?;
+    if same.is_empty() {
+        return Ok((ImportOutcome::Stored, None));
+    }
+    // A retry sends the same ciphertext. That shows no knowledge of the password.
+    if same.iter().any(|stored| stored.sealed == new.key) {
+        return Ok((ImportOutcome::Duplicate, None));
+    }
+    let binding = Binding {
+        cluster: to.cluster,
+        device: new.device,
+        volume: VolumeId::new(new.protector.uuid()),
+        protector: new.protector,
+        protector_kind: new.protector_kind,
+        version: KeyVersion::IMPORTED,
+    };
+    let sent = decryptor.open(&binding, Part::Key, &new.key).map_err(decryption_error)?;
+    let is_taken = same.iter().any(|stored| stored.at == imported_key_ref(new.protector));
+    same.retain(|stored| {
+        let opened = decryptor.open(&binding_of(stored, to.cluster), Part::Key, &stored.sealed);
+        opened.is_ok_and(|opened| opened.is_same(&sent))
+    });
+    // The id is bound into the ciphertext, so a key that gains its id is stored a second time.
+    let gains_id = !is_derived(new.protector) && same.iter().all(|it| is_derived(it.at.protector));
+    let outcome = match same.is_empty() {
+        true if is_taken => ImportOutcome::Different,
+        false if !gains_id => ImportOutcome::Duplicate,
+        true | false => ImportOutcome::Stored,
+    };
+    let imported = same.iter().filter(|stored| stored.at.version == KeyVersion::IMPORTED);
+    let Some(stored) = imported.min_by_key(|stored| is_derived(stored.at.protector)) else {
+        return Ok((outcome, None));
+    };
+    let mut amendment = Amendment::new(index, new.amendment(stored.at.protector, stored.device));
+    if gains_id {
+        let copy = query::key(view, stored.at.protector, stored.at.version)?;
+        amendment.values.disclosed |= copy.is_some_and(|copy| copy.summary.disclosed_at.is_some());
+        amendment.values.real_id = Some(new.protector);
+    } else if let Some(package) = &new.package {
+        let sent = decryptor.open(&binding, Part::Package, package).map_err(decryption_error)?;
+        let binding = binding_of(stored, to.cluster);
+        match stored.package.as_ref().map(|own| decryptor.open(&binding, Part::Package, own)) {
+            None => {
+                let sealed = seal_package(to, &binding, &sent);
+                amendment.values.package = Some(sealed.map_err(decryption_error)?);
+            }
+            Some(Ok(own)) if own.is_same(&sent) => {}
+            Some(_) => {
+                let difference = ImportDifference {
+                    field: ImportField::Package,
+                    is_fillable: false,
+                    stored: "a key package, which no import replaces".to_owned(),
+                    imported: "another key package".to_owned(),
+                };
+                amendment.resolved.push((difference, Resolution::Kept));
+            }
+        }
+    }
+    Ok((outcome, Some(amendment)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn import_is_throttled_briefly_after_another_clients_entry() {
+        let (mut throttle, now) = (ImportThrottle::default(), Instant::now());
+        throttle.record_entry(7, now);
+        throttle.record_entry(8, now);
+        assert!(!throttle.is_contended(now));
+        throttle.record_entry(10, now);
+        throttle.record_entry(11, now + CONTENTION_WINDOW / 2);
+        assert!(throttle.is_contended(now + CONTENTION_WINDOW / 2));
+        assert!(!throttle.is_contended(now + CONTENTION_WINDOW));
+    }
+}

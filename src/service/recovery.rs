@@ -1,0 +1,383 @@
+//! Key disclosure: decrypts a recovery key for the help desk or for its own user.
+//!
+//! A disclosure covers the requested key and the other keys that the same boot needs. No key is
+//! decrypted until the audit records of all of them are committed and applied locally. This node
+//! verifies the records itself instead of trusting the leader. The plaintext is returned in the
+//! response and is not retained.
+
+use std::sync::Arc;
+
+use holdfast_auth::Permit;
+use holdfast_core::bug_injection::{self, InjectedBug};
+use holdfast_core::crypto::{CryptoError, Part, Secret};
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, AuditRecord, DeviceId, KeyIdPrefix, KeyVersion, ProtectorId,
+    ProtectorKind, Reason, RecoveryKey, RequestId, Text, VolumeId,
+};
+use holdfast_state::{
+    Accepted, AuditPosition, CommandBody, Disclose, DiscloseOwn, DisclosureFailed, FindQuery,
+    KeyRef, KeySummary, Position, query,
+};
+
+use super::audit::chain::not_recorded;
+use super::context::new_request_id;
+use super::keyring::rotation::binding_of;
+use super::{Context, KeyDecryptor, ProposalResult, Sealing, ServiceError};
+
+/// The result of a disclosure: the requested recovery key in plaintext, its metadata and audit
+/// position, and the other keys that the boot needs. It is never logged.
+pub struct Disclosure {
+    /// The recovery key as the user must type it. If it is not UTF-8, which only a faulty agent can
+    /// cause, this is `hex:` followed by the bytes in hexadecimal.
+    pub recovery_key: Secret,
+    /// The decrypted key package; `None` unless it was requested and had been escrowed.
+    pub package: Option<Secret>,
+    /// Metadata of the disclosed key version, in its state after the disclosure.
+    pub key: KeySummary,
+    /// Sequence number and hash of the disclosure's audit record.
+    pub audit: AuditPosition,
+    /// Position of the log entry that authorised the disclosure.
+    pub position: Position,
+    /// True if the decrypted recovery key is not a well-formed key of its kind.
+    pub malformed: bool,
+    /// True if this disclosure answers a retry of an earlier request.
+    pub repeated: bool,
+    /// The keys of the other volumes that the boot needs, in boot order.
+    pub other_keys: Vec<DisclosedKey>,
+    /// The mount points of the volumes that the boot needs and whose keys are not disclosed.
+    pub omitted: Vec<Text>,
+}
+
+/// One decrypted key of a disclosure. It is never logged.
+pub struct DisclosedKey {
+    /// The recovery key, in the form of [`Disclosure::recovery_key`].
+    pub recovery_key: Secret,
+    /// Metadata of the key version, in its state after the disclosure.
+    pub key: KeySummary,
+    /// Sequence number and hash of the key's audit record.
+    pub audit: AuditPosition,
+    /// True if the decrypted recovery key is not a well-formed key of its kind.
+    pub malformed: bool,
+}
+
+/// The service that discloses recovery keys to the help desk and through self-service, and lists
+/// key versions.
+pub struct KeyDisclosureService {
+    context: Arc<Context>,
+    sealing: Arc<Sealing>,
+}
+
+impl KeyDisclosureService {
+    pub fn new(context: Arc<Context>, sealing: Arc<Sealing>) -> Self {
+        Self { context, sealing }
+    }
+
+    /// Discloses a key and the other keys that its boot needs: commits the audit records, waits
+    /// until they are applied locally, and only then decrypts the keys.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::ChainConflict`] or [`ServiceError::Sealed`], before anything is
+    /// audited, if this node must not or cannot decrypt keys.
+    pub async fn disclose(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        disclose: Disclose,
+    ) -> Result<Disclosure, ServiceError> {
+        let with_package = disclose.with_package;
+        let requested = (disclose.protector, disclose.version);
+        let by_approval = disclose.approval.is_some();
+        let body = CommandBody::Disclose(disclose);
+        let disclosed =
+            self.commit_and_decrypt(permit, (request_id, body), requested, with_package).await?;
+        self.context.counters().disclosed(by_approval);
+        Ok(disclosed)
+    }
+
+    /// Discloses a key of the caller's own device (self-service). The key is decrypted only after
+    /// its audit record is committed and applied locally.
+    ///
+    /// # Errors
+    /// Another user's key is reported as unknown.
+    pub async fn disclose_own(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        (protector, reason): (ProtectorId, Reason),
+    ) -> Result<Disclosure, ServiceError> {
+        // An exclusion that has been acknowledged must be in the command.
+        self.context.read(false).await?;
+        let accounts = permit.caller().accounts().to_vec();
+        let (without, domains) = self.context.self_service_rules()?;
+        let body =
+            CommandBody::DiscloseOwn(DiscloseOwn { protector, reason, accounts, without, domains });
+        let requested = (protector, KeyVersion::NONE);
+        let disclosed =
+            self.commit_and_decrypt(permit, (request_id, body), requested, false).await?;
+        self.context.counters().disclosed(false);
+        Ok(disclosed)
+    }
+
+    /// Returns the keys that the caller may obtain through self-service. The read is linearizable.
+    pub async fn own_keys(&self, permit: &Permit) -> Result<Vec<KeySummary>, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        let accounts = permit.caller().accounts().to_vec();
+        let (without, domains) = self.context.self_service_rules()?;
+        self.context
+            .scan(move |view| query::self_service_keys(view, &accounts, &without, &domains))
+            .await
+    }
+
+    /// Returns at most `limit` key versions of a device that the caller's grants cover, in the
+    /// order of [`query::key_history`].
+    pub async fn key_history(
+        &self,
+        permit: &Permit,
+        (device, volume): (DeviceId, Option<VolumeId>),
+        after: Option<KeyRef>,
+        limit: usize,
+    ) -> Result<Vec<KeySummary>, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        self.context.check_scope(permit, device)?;
+        let scope = self.context.scope(permit)?;
+        let read = move |view: &_| query::key_history(view, device, volume, after, limit, &scope);
+        self.context.scan(read).await
+    }
+
+    /// Commits a disclosure command, verifies its audit records locally, and then decrypts the keys
+    /// that it authorises.
+    async fn commit_and_decrypt(
+        &self,
+        permit: &Permit,
+        (request_id, body): (RequestId, CommandBody),
+        requested: (ProtectorId, KeyVersion),
+        with_package: bool,
+    ) -> Result<Disclosure, ServiceError> {
+        // Check the seal first: it applies to the whole cluster, so trying another node would not
+        // help.
+        let meta = self.context.state_meta()?;
+        if meta.sealed {
+            return Err(self.reject_while_sealed(permit, request_id, body).await);
+        }
+        // The disclosure would be recorded in an audit log that cannot be trusted. Another node's
+        // log may be intact.
+        self.context.check_chain()?;
+        let decryptor = self.sealing.decryptor()?;
+        self.check_epoch(decryptor.as_ref(), requested)?;
+        let answer = self.context.propose(permit, request_id, body).await;
+        let answer = answer.inspect_err(|error| {
+            if let ServiceError::Rejected(why) = error {
+                self.context.counters().disclosure_refused(why);
+            }
+        })?;
+        let audits = self.audit_positions(permit, request_id, meta.audit.sequence, &answer).await?;
+        let Accepted::Disclosed { keys, mut omitted, repeated } = answer.accepted else {
+            return Err(wrong_result());
+        };
+        let (mut opened, mut package) = (Vec::new(), None);
+        for (key, audit) in keys.into_iter().zip(audits) {
+            let is_requested = opened.is_empty();
+            match self.decrypt(decryptor.as_ref(), &key, with_package && is_requested) {
+                Ok((plaintext, its_package)) => {
+                    package = package.or(its_package);
+                    let (recovery_key, malformed) = check_format(key.protector_kind, plaintext);
+                    opened.push(DisclosedKey { recovery_key, key, audit, malformed });
+                }
+                Err(error @ ServiceError::Integrity(_)) => {
+                    self.record_failure(permit, request_id, &key, audit.sequence).await;
+                    if is_requested {
+                        return Err(error);
+                    }
+                    // One damaged key must not make the other volumes unrecoverable.
+                    omitted.push(key.mount_point);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        let mut opened = opened.into_iter();
+        let DisclosedKey { recovery_key, key, audit, malformed } =
+            opened.next().ok_or_else(wrong_result)?;
+        Ok(Disclosure {
+            recovery_key,
+            package,
+            key,
+            audit,
+            position: answer.position,
+            malformed,
+            repeated,
+            other_keys: opened.collect(),
+            omitted,
+        })
+    }
+
+    /// Returns the position of the audit record of each key that the leader reports as disclosed,
+    /// once this node has applied the entry. The records follow sequence number `before`.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::Integrity`] if this node's own audit log lacks one of the records.
+    async fn audit_positions(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        before: u64,
+        answer: &ProposalResult,
+    ) -> Result<Vec<AuditPosition>, ServiceError> {
+        let Accepted::Disclosed { keys, repeated, .. } = &answer.accepted else {
+            return Err(wrong_result());
+        };
+        if bug_injection::is(InjectedBug::DiscloseBeforeAudit) {
+            return Ok(vec![answer.audit; keys.len()]);
+        }
+        self.context.wait_applied(answer.position).await?;
+        let records = self.context.records_of_entry(before, answer.audit)?;
+        let outcome = if *repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
+        // The record must belong to this request and to the key that is about to be decrypted.
+        let position = |key: &KeySummary| {
+            let found = records.iter().find(|record| {
+                record.action == AuditAction::Disclose
+                    && record.outcome == outcome
+                    && record.actor.as_ref() == Some(permit.actor())
+                    && record.request_id == Some(request_id)
+                    && record.protector == Some(key.protector)
+                    && record.version == key.version
+            });
+            found.map(AuditRecord::head).ok_or_else(not_recorded)
+        };
+        keys.iter().map(position).collect()
+    }
+
+    /// Returns existing key id prefixes that could have been misheard as `prefix`, which matches no
+    /// key. Only keys in the scope of the permitted search are considered.
+    pub async fn sound_alike(
+        &self,
+        permit: &Permit,
+        prefix: KeyIdPrefix,
+    ) -> Result<Vec<KeyIdPrefix>, ServiceError> {
+        let scope = self.context.scope(permit)?;
+        self.context.scan(move |view| query::similar_sounding_prefixes(view, prefix, &scope)).await
+    }
+
+    /// Returns the keys that devices in the caller's scope report under the id for which `search`
+    /// has found no stored key. The read is linearizable.
+    pub async fn missing_keys(
+        &self,
+        permit: &Permit,
+        search: FindQuery,
+    ) -> Result<Vec<query::ReportedKey>, ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        let scope = self.context.scope(permit)?;
+        self.context.scan(move |view| query::reported_keys(view, &search, &scope)).await
+    }
+
+    /// Refuses, before anything is audited, to disclose a key whose epoch this node lacks; another
+    /// node may have it. A key that is unknown locally is left for the state machine to decide.
+    fn check_epoch(
+        &self,
+        decryptor: &dyn KeyDecryptor,
+        (protector, version): (ProtectorId, KeyVersion),
+    ) -> Result<(), ServiceError> {
+        let view = self.context.consensus().state_store();
+        match query::sealed_key(view, KeyRef { protector, version })? {
+            Some(key) if !decryptor.has_epoch(key.sealed.epoch) => {
+                Err(decryption_error(CryptoError::UnknownEpoch(key.sealed.epoch)))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Lets the state machine reject a disclosure, so that the audit log shows who tried while the
+    /// cluster was sealed.
+    async fn reject_while_sealed(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+        body: CommandBody,
+    ) -> ServiceError {
+        match self.context.propose(permit, request_id, body).await {
+            Err(error) => {
+                if let ServiceError::Rejected(why) = &error {
+                    self.context.counters().disclosure_refused(why);
+                }
+                error
+            }
+            // The disclosure was audited, but this node has no keys yet to decrypt with. The
+            // client's retry gets the result, like any repeated request.
+            Ok(_) => ServiceError::Sealed("the cluster has only just been unsealed".to_owned()),
+        }
+    }
+
+    /// Records in the audit log that an audited disclosure did not deliver the key. If that is not
+    /// possible now, the failure is counted with the refusals, which are audited as soon as a
+    /// quorum is reachable.
+    async fn record_failure(
+        &self,
+        permit: &Permit,
+        request: RequestId,
+        key: &KeySummary,
+        record: u64,
+    ) {
+        let (requester, version) = (permit.actor().clone(), key.version);
+        let key = KeyRef { protector: key.protector, version };
+        let body =
+            CommandBody::DisclosureFailed(DisclosureFailed { requester, request, key, record });
+        let recorded =
+            self.context.propose_as(self.context.node_proposer(), new_request_id(), body).await;
+        if let Err(error) = recorded {
+            tracing::error!(%error, record, event = "disclosure.failure_not_audited", "could not audit a failed disclosure yet; the audit log shows the key as disclosed although it was not delivered");
+            let what = permit.operation().name();
+            self.context.count_denied(permit.caller().origin(), what, "INTEGRITY_CHECK_FAILED");
+        }
+    }
+
+    fn decrypt(
+        &self,
+        decryptor: &dyn KeyDecryptor,
+        key: &KeySummary,
+        with_package: bool,
+    ) -> Result<(Secret, Option<Secret>), ServiceError> {
+        let view = self.context.consensus().state_store();
+        let at = KeyRef { protector: key.protector, version: key.version };
+        let stored = query::sealed_key(view, at)?.ok_or_else(|| missing_from_state("the key"))?;
+        let binding = binding_of(&stored, self.context.cluster());
+        let recovery_key =
+            decryptor.open(&binding, Part::Key, &stored.sealed).map_err(decryption_error)?;
+        let package = stored.package.filter(|_| with_package);
+        let open =
+            |package| decryptor.open(&binding, Part::Package, &package).map_err(decryption_error);
+        Ok((recovery_key, package.map(open).transpose()?))
+    }
+}
+
+const fn wrong_result() -> ServiceError {
+    ServiceError::Unexpected("wrong result type for a disclosure command")
+}
+
+fn missing_from_state(what: &str) -> ServiceError {
+    ServiceError::Integrity(format!("{what} was disclosed and is not in the state"))
+}
+
+pub(super) fn decryption_error(error: CryptoError) -> ServiceError {
+    match error {
+        CryptoError::UnknownEpoch(epoch) => {
+            ServiceError::Sealed(format!("epoch {epoch} of the escrow key is not unlocked here"))
+        }
+        other => ServiceError::Integrity(format!(
+            "the key does not open ({other}), and was not disclosed: most likely the agent of its device encrypted it incorrectly. If it is the volume's newest, the device is asked for another one with its next report"
+        )),
+    }
+}
+
+/// Returns a decrypted recovery key in canonical form and `false`. If it is malformed, returns the
+/// raw plaintext (in hex if it is not UTF-8) and `true`.
+fn check_format(kind: ProtectorKind, opened: Secret) -> (Secret, bool) {
+    match std::str::from_utf8(opened.expose_secret()) {
+        Ok(text) => match RecoveryKey::parse(kind, text) {
+            Ok(key) => (Secret::new(key.expose_secret().as_bytes().to_vec()), false),
+            Err(_) => (opened, true),
+        },
+        Err(_) => {
+            let digits = format!("hex:{}", hex::encode(opened.expose_secret()));
+            (Secret::new(digits.into_bytes()), true)
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The deny-list. All commands of a denied actor are rejected, regardless of what the proposing
+//! node checked. An agent CA on the deny-list is withdrawn: every certificate that it issued is
+//! denied.
+
+use holdfast_core::domain::{
+    Actor, DenialSubject, NodeId, PresentedCertificate, Right, Text, limits,
+};
+
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{agent_ca_count, credentials_from, denied_by};
+use crate::records::{Denial, MarkKind, keys};
+use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+
+/// Minimum number of cluster members at which one of them may be put on the deny-list.
+const MIN_MEMBERS_FOR_DENIAL: usize = 3;
+
+impl<S: Store> Batch<'_, S> {
+    /// Returns the deny-list entry that blocks an actor or its certificate at the current log
+    /// position.
+    pub(in crate::apply) fn denial_of(
+        &self,
+        actor: &Actor,
+        certificate: Option<PresentedCertificate>,
+    ) -> Result<Option<DenialSubject>, StoreError> {
+        if self.meta.denials == 0 { Ok(None) } else { denied_by(&self.txn, actor, certificate) }
+    }
+
+    /// Returns true if the actor's identity is denied, regardless of the certificate.
+    pub(in crate::apply) fn is_denied(&self, actor: &Actor) -> Result<bool, StoreError> {
+        Ok(self.denial_of(actor, None)?.is_some())
+    }
+
+    /// Rejects the command of a denied actor. A repeated `Deny` command is still answered: a node
+    /// may have proposed it twice, and it may have denied its own actor.
+    pub(in crate::apply) fn refuse_denied(&mut self, context: &Context<'_>) -> RuleResult<()> {
+        let command = context.command;
+        // The servers have already gone back in time. A rejection would only omit the safeguards.
+        if self.is_rollback(context) {
+            return Ok(());
+        }
+        let Some(denied) = self.denial_of(&command.actor, command.certificate)? else {
+            return self.refuse_foreign_record(context);
+        };
+        if matches!(command.body, CommandBody::Deny { .. })
+            && matches!(self.earlier_request(context), Ok(Some(_)))
+        {
+            return Ok(());
+        }
+        Err(match denied {
+            DenialSubject::AgentCa(number) => Rejection::AgentCaWithdrawn(number),
+            DenialSubject::Identity(_) | DenialSubject::Certificate(_) => {
+                Rejection::CertificateDenied(command.actor.clone())
+            }
+        }
+        .into())
+    }
+
+    /// Puts an identity, a certificate or an agent CA on the deny-list. Denying a subject that an
+    /// administrator has already denied changes nothing, not even the reason.
+    pub(in crate::apply) fn deny(
+        &mut self,
+        context: &Context<'_>,
+        subject: &DenialSubject,
+        reason: &Text,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
+            return Ok(accepted);
+        }
+        let changed = self.add_denial(context, subject, reason, None)?;
+        self.finish_change(context, changed)
+    }
+
+    /// Puts a subject on the deny-list. Returns `false` if it is there already and its entry is
+    /// kept. An administrator's denial replaces the temporary denial of an invited server, which
+    /// one person could lift.
+    pub(in crate::apply) fn add_denial(
+        &mut self,
+        context: &Context<'_>,
+        subject: &DenialSubject,
+        reason: &Text,
+        joining_node: Option<NodeId>,
+    ) -> RuleResult<bool> {
+        let key = keys::denial(subject);
+        let old: Option<Denial> = self.txn.record(Table::Denials, &key)?;
+        let is_new = old.is_none();
+        let changed = old.is_none_or(|old| old.joining_node.is_some() && joining_node.is_none());
+        if changed {
+            if is_new {
+                self.check_denial(context, subject)?;
+            }
+            self.put_denial(context, subject, reason, joining_node)?;
+        }
+        Ok(changed)
+    }
+
+    /// Writes a deny-list entry without any check.
+    pub(in crate::apply) fn put_denial(
+        &mut self,
+        context: &Context<'_>,
+        subject: &DenialSubject,
+        reason: &Text,
+        joining_node: Option<NodeId>,
+    ) -> Result<(), StoreError> {
+        let key = keys::denial(subject);
+        let is_new = self.txn.get(Table::Denials, &key)?.is_none();
+        let denial = Denial {
+            subject: subject.clone(),
+            denied_by: context.command.actor.clone(),
+            denied_at: self.meta.time,
+            reason: reason.clone(),
+            joining_node,
+        };
+        self.txn.put(Table::Denials, &key, codec::encode(&denial))?;
+        self.end_denied_sessions(subject)?;
+        if let DenialSubject::Identity(Actor::Service(account)) = subject {
+            self.end_service_tokens(context, |token| token.account == *account)?;
+        }
+        self.meta.denials += u64::from(is_new);
+        self.meta.denial_changes += 1;
+        Ok(())
+    }
+
+    /// Removes a deny-list entry, which must exist, without any check.
+    pub(in crate::apply) fn remove_denial(
+        &mut self,
+        subject: &DenialSubject,
+    ) -> Result<(), StoreError> {
+        self.txn.remove(Table::Denials, &keys::denial(subject))?;
+        self.meta.denials = self.meta.denials.checked_sub(1).ok_or_else(|| {
+            let what = "there are more denials than it counts".to_owned();
+            StoreError::Corrupt { table: Table::Meta, what }
+        })?;
+        self.meta.denial_changes += 1;
+        Ok(())
+    }
+
+    /// Removes an entry from the deny-list.
+    pub(in crate::apply) fn allow(
+        &mut self,
+        context: &Context<'_>,
+        subject: &DenialSubject,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
+            return Ok(accepted);
+        }
+        let changed = self.txn.get(Table::Denials, &keys::denial(subject))?.is_some();
+        if changed {
+            self.refuse_if_lost(subject)?;
+            self.remove_denial(subject)?;
+        }
+        self.finish_change(context, changed)
+    }
+
+    /// Checks that a new deny-list entry is acceptable: the list must not be full, and an
+    /// administrator, a quorum and the newest agent CA must remain, so that the denial can be
+    /// lifted afterwards.
+    fn check_denial(&mut self, context: &Context<'_>, subject: &DenialSubject) -> RuleResult<()> {
+        if self.is_deny_list_full()? {
+            return Err(Rejection::TooManyDenials(self.meta.denials).into());
+        }
+        let command = context.command;
+        match subject {
+            // The denial blocks all credentials of the person. An administrator who has lost a
+            // private key denies the certificate instead.
+            DenialSubject::Identity(actor @ (Actor::Operator(_) | Actor::Oidc(_))) => {
+                self.check_lockout(context, &credentials_from(&self.txn, actor)?)?;
+            }
+            DenialSubject::Identity(Actor::Node(node)) => self.check_quorum_left(*node)?,
+            DenialSubject::Identity(Actor::Service(_)) => {}
+            // A denial that a restore has lost is repeated before its device returns.
+            DenialSubject::Identity(Actor::Agent(id)) => {
+                if self.meta.unconfirmed_restore().is_none() && self.device(*id)?.is_none() {
+                    return Err(Rejection::UnknownDevice.into());
+                }
+            }
+            // Only the owner of the certificate that came with this command is known. The operator
+            // CA can issue a new certificate, so the denial does not lock an administrator out
+            // permanently, but the last administrator must not do this by accident.
+            DenialSubject::Certificate(denied)
+                if command.certificate.is_some_and(|shown| shown.fingerprint == *denied) =>
+            {
+                if matches!(command.actor, Actor::Operator(_))
+                    && !self.has_other_administrator(&[command.actor.clone()].into())?
+                {
+                    return Err(Rejection::LastAdministrator.into());
+                }
+            }
+            DenialSubject::Certificate(_) => {}
+            // The newest CA signs certificates. Until the first CA is created, only the configured
+            // CAs exist.
+            DenialSubject::AgentCa(number) => {
+                let newest = agent_ca_count(&self.txn)?;
+                if *number > newest {
+                    return Err(Rejection::UnknownAgentCa(*number).into());
+                }
+                if *number == newest {
+                    return Err(Rejection::LastAgentCa(*number).into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the deny-list has no room. Up to [`limits::MAX_DENIALS`] lost devices do not
+    /// count, so that they do not use up the room that the denial of an operator needs.
+    fn is_deny_list_full(&self) -> Result<bool, StoreError> {
+        let Some(excess) = self.meta.denials.checked_sub(limits::MAX_DENIALS) else {
+            return Ok(false);
+        };
+        let limit = usize::try_from(limits::MAX_DENIALS).unwrap_or(usize::MAX);
+        let lost = self.count_marked(MarkKind::Lost, limit)?;
+        Ok(u64::try_from(lost).is_ok_and(|lost| lost <= excess))
+    }
+
+    /// Checks that denying `node` leaves a quorum: only one member may be denied at a time, and
+    /// only in a cluster of three or more. The proposing node has already checked that the
+    /// responding voters form a majority without `node`.
+    fn check_quorum_left(&self, node: NodeId) -> RuleResult<()> {
+        if !self.meta.members.contains(&node) {
+            return Ok(());
+        }
+        let mut denied = false;
+        for other in self.meta.members.iter().filter(|other| **other != node) {
+            denied |= self.is_denied(&Actor::Node(*other))?;
+        }
+        if denied || self.meta.members.len() < MIN_MEMBERS_FOR_DENIAL {
+            return Err(Rejection::TooManyNodesDenied.into());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,222 @@
+//! Portal login sessions. As for every command of a portal user, the node that received the request
+//! has verified the user's identity and groups.
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, DenialSubject, Detail, Grants,
+    Right, Text, Timestamp,
+};
+
+use crate::apply::audit::fields::AuditFields;
+use crate::apply::{Batch, Context, RuleResult, require_node};
+use crate::query::{
+    SCAN_RECORDS, Source as _, credentials_from, granted_from, key_successor, login_attempts_from,
+    session_from,
+};
+use crate::records::{LoginAttempts, Session, keys};
+use crate::{Accepted, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table, codec};
+
+/// Maximum number of expired sessions that each new session deletes. It is greater than one, so
+/// that the backlog shrinks.
+const MAX_SESSIONS_PER_SWEEP: usize = 2;
+/// How long an administrator's unlock gives the self-service port more attempts, in milliseconds.
+const UNLOCK_TTL_MS: u64 = 3_600_000;
+
+impl<S: Store> Batch<'_, S> {
+    /// Creates a portal session, or renews one with the current roles. `changed` in the response
+    /// reports whether the session now exists; it does not if it has expired or the user has logged
+    /// out in the meantime.
+    pub(in crate::apply) fn keep_session(
+        &mut self,
+        context: &Context<'_>,
+        keep: &KeepSession,
+    ) -> RuleResult<Accepted> {
+        let (person, claims) = (&context.command.actor, &context.command.claims);
+        if !matches!(person, Actor::Oidc(_)) {
+            let action = context.command.body.audit_action();
+            return Err(Rejection::NotGranted { actor: person.clone(), action }.into());
+        }
+        let (now, grants) = (self.meta.time, granted_from(&self.txn, person, claims)?);
+        let has_role = !grants.is_empty();
+        let (session, previous) = if keep.number == 0 {
+            self.sweep_sessions()?;
+            self.observe_domains(&keep.accounts, &Text::default())?;
+            let session = Session {
+                number: context.position.index,
+                digest: keep.digest,
+                person: person.clone(),
+                claims: claims.clone(),
+                accounts: keep.accounts.clone(),
+                has_role,
+                begun_at: now,
+                renewed_at: now,
+                certificate: None,
+                is_unused_link: false,
+                has_changed_login: false,
+            };
+            (session, None)
+        } else {
+            let found = session_from(&self.txn, keep.number)?.filter(|session| {
+                session.digest == keep.digest
+                    && session.person == *person
+                    && session.claims.is_self_service_only == claims.is_self_service_only
+                    && now < session.ends_at()
+            });
+            let Some(found) = found else { return Ok(Accepted::Done { changed: false }) };
+            let previous = Some((found.claims.groups.clone(), found.has_role));
+            let accounts = keep.accounts.clone();
+            let claims = claims.clone();
+            let found = Session { renewed_at: now, has_changed_login: false, ..found };
+            (Session { claims, accounts, has_role, ..found }, previous)
+        };
+        let key = keys::sequence(session.number);
+        self.txn.put(Table::Sessions, &key, codec::encode(&session))?;
+        if previous != Some((claims.groups.clone(), has_role)) {
+            let port = claims.is_self_service_only.then_some(AuditCode::SelfServicePort);
+            // The account links the login to the user, so that an erasure finds the login.
+            let audit_fields = AuditFields {
+                user: session.accounts.first().cloned(),
+                details: role_details(&grants).with_all(Detail::Event, port),
+                ..AuditFields::default()
+            };
+            self.record(context, AuditAction::Login, AuditOutcome::Ok, audit_fields);
+        }
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Ends the actor's portal session on logout.
+    pub(in crate::apply) fn end_session(
+        &mut self,
+        context: &Context<'_>,
+        number: u64,
+    ) -> RuleResult<Accepted> {
+        let found = session_from(&self.txn, number)?;
+        let changed = found.is_some_and(|session| session.person == context.command.actor);
+        if changed {
+            self.txn.remove(Table::Sessions, &keys::sequence(number))?;
+            self.record(context, AuditAction::Logout, AuditOutcome::Ok, AuditFields::default());
+        }
+        Ok(Accepted::Done { changed })
+    }
+
+    /// Counts a login attempt. `changed` in the response is false if the account has reached its
+    /// limit. Such an attempt reaches no domain controller, so it does not extend the window.
+    pub(in crate::apply) fn count_login_attempt(
+        &mut self,
+        context: &Context<'_>,
+        attempt: &LoginAttempt,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        let earlier = login_attempts_from(&self.txn, &attempt.login)?;
+        let counted = earlier.with(attempt, self.meta.time);
+        if let Some(attempts) = &counted {
+            let key = keys::login_attempts(&attempt.login);
+            self.txn.put(Table::Tallies, &key, codec::encode(attempts))?;
+        }
+        Ok(Accepted::Done { changed: counted.is_some() })
+    }
+
+    /// Resets an account's count of login attempts.
+    pub(in crate::apply) fn clear_login_attempts(
+        &mut self,
+        context: &Context<'_>,
+        login: &Actor,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        self.txn.remove(Table::Tallies, &keys::login_attempts(login))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Discards an account's count of login attempts at an administrator's request.
+    pub(in crate::apply) fn unlock_login(
+        &mut self,
+        context: &Context<'_>,
+        login: &Actor,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeDenials)? {
+            return Ok(accepted);
+        }
+        let until_ms = self.meta.time.as_millis().saturating_add(UNLOCK_TTL_MS);
+        let unlocked_until = Timestamp::from_millis(until_ms);
+        let attempts = LoginAttempts { unlocked_until, ..LoginAttempts::default() };
+        self.txn.put(Table::Tallies, &keys::login_attempts(login), codec::encode(&attempts))?;
+        self.finish_change(context, true)
+    }
+
+    /// Ends the sessions and the login links that depend on a denied identity or certificate. Their
+    /// user must log in again if the denial is lifted.
+    pub(super) fn end_denied_sessions(
+        &mut self,
+        subject: &DenialSubject,
+    ) -> Result<(), StoreError> {
+        match subject {
+            DenialSubject::Identity(actor) => {
+                let credentials = credentials_from(&self.txn, actor)?;
+                self.end_sessions(|session| credentials.contains(&session.person))
+            }
+            DenialSubject::Certificate(denied) => self.end_sessions(|session| {
+                session
+                    .certificate
+                    .is_some_and(|own| own.first == *denied || own.renewal == Some(*denied))
+            }),
+            DenialSubject::AgentCa(_) => Ok(()),
+        }
+    }
+
+    /// Ends all sessions and login links of a user.
+    pub(in crate::apply) fn end_sessions_of(&mut self, person: &Actor) -> Result<(), StoreError> {
+        self.end_sessions(|session| session.person == *person)
+    }
+
+    /// Ends the sessions that `is_affected` selects.
+    pub(in crate::apply) fn end_sessions(
+        &mut self,
+        is_affected: impl Fn(&Session) -> bool,
+    ) -> Result<(), StoreError> {
+        self.update_sessions(|session| (!is_affected(&session)).then_some(session))
+    }
+
+    /// Replaces each session with the result of `update`, and ends it if there is none.
+    pub(in crate::apply) fn update_sessions(
+        &mut self,
+        update: impl Fn(Session) -> Option<Session>,
+    ) -> Result<(), StoreError> {
+        let mut from = Vec::new();
+        loop {
+            let records = self.txn.range(Table::Sessions, &[], &from, SCAN_RECORDS)?;
+            for (key, _) in &records {
+                let session: Option<Session> = self.txn.record(Table::Sessions, key)?;
+                match session.clone().and_then(&update) {
+                    unchanged if unchanged == session => {}
+                    Some(new) => self.txn.put(Table::Sessions, key, codec::encode(&new))?,
+                    None => self.txn.remove(Table::Sessions, key)?,
+                }
+            }
+            match records.last() {
+                Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
+                _ => return Ok(()),
+            }
+        }
+    }
+
+    /// Deletes the expired sessions among the few oldest portal sessions, which have the lowest
+    /// numbers.
+    pub(super) fn sweep_sessions(&mut self) -> Result<(), StoreError> {
+        for (key, _) in self.txn.range(Table::Sessions, &[], &[], MAX_SESSIONS_PER_SWEEP)? {
+            let session: Option<Session> = self.txn.record(Table::Sessions, &key)?;
+            if session.is_some_and(|session| self.meta.time >= session.ends_at()) {
+                self.txn.remove(Table::Sessions, &key)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the roles of a login. A role that is limited to groups has one value for each group.
+fn role_details(grants: &Grants) -> AuditDetails {
+    grants.iter().fold(AuditDetails::default(), |details, (role, scope)| match scope.is_limited() {
+        true => {
+            details.with_all(Detail::Roles, scope.groups().map(|group| format!("{role}:{group}")))
+        }
+        false => details.with(Detail::Roles, role),
+    })
+}

@@ -1,0 +1,286 @@
+//! The fields that a rule gives to an audit record, and the functions that derive them from the
+//! larger commands of `command_table.rs`.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    AuditCode, AuditDetails, DenialSubject, Detail, DeviceId, DisclosurePolicy, ErasedParts,
+    ExemptionSubject, Grantee, KeyVersion, ProtectorId, ProtectorKind, Reason, Role, SettingEdit,
+    Text, TokenBinding, User, VolumeId, VolumeKind,
+};
+use sha2::{Digest as _, Sha256};
+
+use crate::{
+    Disclose, DiscloseOwn, DisclosureFailed, EraseUser, Escrow, FindQuery, IssueToken,
+    Registration, Rekey, RequestApproval, RetentionStep, SetCompliancePolicy, UnlockChange,
+    UnsealedBy, UserChange, UserRemoval,
+};
+
+/// The command-specific fields of an audit record: the device, volume and key concerned, and the
+/// reason, user, ticket and details.
+#[derive(Debug, Clone, Default)]
+pub(in crate::apply) struct AuditFields {
+    pub(in crate::apply) device: Option<DeviceId>,
+    pub(in crate::apply) volume: Option<VolumeId>,
+    pub(in crate::apply) protector: Option<ProtectorId>,
+    pub(in crate::apply) version: KeyVersion,
+    pub(in crate::apply) reason: Option<Reason>,
+    pub(in crate::apply) user: Option<User>,
+    pub(in crate::apply) ticket: Text,
+    pub(in crate::apply) details: AuditDetails,
+    /// The host name that the command itself gives the device; `None` for the stored one.
+    pub(in crate::apply) host_name: Option<Text>,
+    pub(in crate::apply) erased: ErasedParts,
+}
+
+pub(in crate::apply) fn registration(registration: &Registration) -> AuditFields {
+    let details = AuditDetails::default()
+        .with_all(Detail::Group, registration.group.as_ref())
+        .with_all(Detail::Certificate, registration.certificate)
+        .with_all(Detail::FirmwareUuid, registration.firmware_uuid);
+    (registration.device, details).into()
+}
+
+impl From<AuditDetails> for AuditFields {
+    fn from(details: AuditDetails) -> Self {
+        Self { details, ..Self::default() }
+    }
+}
+
+impl From<DeviceId> for AuditFields {
+    fn from(device: DeviceId) -> Self {
+        Self { device: Some(device), ..Self::default() }
+    }
+}
+
+impl From<(DeviceId, AuditDetails)> for AuditFields {
+    fn from((device, details): (DeviceId, AuditDetails)) -> Self {
+        Self { details, ..device.into() }
+    }
+}
+
+pub(in crate::apply) fn event(code: AuditCode) -> AuditDetails {
+    AuditDetails::of(Detail::Event, code)
+}
+
+pub(in crate::apply) fn cause(code: AuditCode) -> AuditDetails {
+    AuditDetails::of(Detail::Cause, code)
+}
+
+pub(in crate::apply) fn period(milliseconds: u64) -> AuditDetails {
+    AuditDetails::of(Detail::Seconds, milliseconds.div_ceil(1000))
+}
+
+pub(in crate::apply) fn grant(grantee: &Grantee, role: Role) -> AuditDetails {
+    let details = match grantee {
+        Grantee::Operator(name) => AuditDetails::of(Detail::Grantee, name),
+        Grantee::Login(_) | Grantee::Service(_) => AuditDetails::of(Detail::GranteeLogin, grantee),
+        Grantee::Group(group) => AuditDetails::of(Detail::GranteeGroup, group),
+    };
+    details.with(Detail::Role, role)
+}
+
+pub(in crate::apply) fn appointment(appointment: &crate::Appointment) -> AuditDetails {
+    let grantee = Grantee::of(&appointment.administrator);
+    let details = grantee.map(|grantee| grant(&grantee, Role::Administrator));
+    details
+        .unwrap_or_default()
+        .with_all(Detail::Credentials, &appointment.link)
+        .with_flag(Detail::RootKey, true)
+}
+
+pub(in crate::apply) fn denial(subject: &DenialSubject) -> AuditDetails {
+    match subject {
+        DenialSubject::Identity(actor) => AuditDetails::of(Detail::Identity, actor),
+        DenialSubject::Certificate(hash) => AuditDetails::of(Detail::Certificate, hash),
+        DenialSubject::AgentCa(number) => AuditDetails::of(Detail::AgentCa, number),
+    }
+}
+
+/// Returns the fields of a refused escrow.
+pub(in crate::apply) fn escrow(escrow: &Escrow) -> AuditFields {
+    AuditFields {
+        volume: Some(escrow.volume),
+        protector: Some(escrow.protector),
+        details: AuditDetails::of(Detail::ExpectedVersion, escrow.expected_version),
+        ..escrow.device.into()
+    }
+}
+
+/// Returns the kinds of an escrowed key and of its volume.
+pub(in crate::apply) fn kinds(escrow: &Escrow) -> AuditDetails {
+    let key = match escrow.protector_kind {
+        ProtectorKind::BitLockerRecoveryPassword => "bitlocker",
+        ProtectorKind::Luks2RecoveryKey => "luks2",
+        ProtectorKind::SnapdRecoveryKey => "snapd",
+        ProtectorKind::FleetPassphrase => "fleet",
+    };
+    let volume = match escrow.volume_kind {
+        VolumeKind::OperatingSystem => "operating-system",
+        VolumeKind::FixedData => "fixed-data",
+        VolumeKind::RemovableData => "removable-data",
+    };
+    AuditDetails::of(Detail::KeyKind, key).with(Detail::VolumeKind, volume)
+}
+
+pub(in crate::apply) fn unlock_change(change: &UnlockChange) -> AuditFields {
+    let (added, removed) = (change.added.iter(), change.removed.iter());
+    let details = AuditDetails::of(Detail::DetectedMs, change.detected_at.as_millis())
+        .with_all(Detail::AddedMethods, added.clone().map(|slot| slot.method.code()))
+        .with_all(Detail::AddedSlots, added.filter_map(|slot| slot.number))
+        .with_all(Detail::RemovedMethods, removed.clone().map(|slot| slot.method.code()))
+        .with_all(Detail::RemovedSlots, removed.filter_map(|slot| slot.number))
+        .with_flag(Detail::Automatic, change.is_automatic);
+    let (volume, user) = (Some(change.volume), change.account.clone());
+    AuditFields { volume, user, details, ..change.device.into() }
+}
+
+pub(in crate::apply) fn query(find: &FindQuery) -> AuditFields {
+    match find {
+        FindQuery::Prefix(prefix) => AuditDetails::of(Detail::KeyIdPrefix, prefix).into(),
+        FindQuery::Protector(id) => AuditFields { protector: Some(*id), ..AuditFields::default() },
+        FindQuery::Term(term) => match find.key_id_query() {
+            Some(by_id) => query(&by_id),
+            None => AuditDetails::of(Detail::SearchTerm, term).into(),
+        },
+        FindQuery::Device(device) => (*device).into(),
+        FindQuery::Volume(device, volume) => {
+            AuditFields { volume: Some(*volume), ..(*device).into() }
+        }
+    }
+}
+
+pub(in crate::apply) fn disclosure(disclose: &Disclose) -> AuditFields {
+    AuditFields {
+        protector: Some(disclose.protector),
+        version: disclose.version,
+        reason: Some(disclose.reason.clone()),
+        user: disclose.user.clone(),
+        ticket: disclose.ticket.clone(),
+        ..AuditDetails::default().with_all(Detail::Approval, disclose.approval).into()
+    }
+}
+
+pub(in crate::apply) fn self_service(own: &DiscloseOwn) -> AuditFields {
+    let (protector, reason) = (Some(own.protector), Some(own.reason.clone()));
+    AuditFields { protector, reason, ..AuditFields::default() }
+}
+
+pub(in crate::apply) fn failure(failed: &DisclosureFailed) -> AuditFields {
+    AuditFields {
+        protector: Some(failed.key.protector),
+        version: failed.key.version,
+        ..AuditDetails::of(Detail::FailedRecord, failed.record).into()
+    }
+}
+
+pub(in crate::apply) fn approval_request(request: &RequestApproval) -> AuditFields {
+    AuditFields {
+        protector: Some(request.protector),
+        version: request.version,
+        reason: Some(request.reason.clone()),
+        user: request.user.clone(),
+        ticket: request.ticket.clone(),
+        ..AuditFields::default()
+    }
+}
+
+pub(in crate::apply) fn disclosure_policy(policy: &DisclosurePolicy) -> AuditDetails {
+    let parts = policy.parts();
+    AuditDetails::of(Detail::RequesterPerHour, parts.requester_hour)
+        .with(Detail::RequesterPerDay, parts.requester_day)
+        .with(Detail::ClusterPerHour, parts.cluster_hour)
+        .with(Detail::ApprovalSeconds, parts.approval_ms.div_ceil(1000))
+        .with_all(Detail::DualControl, parts.dual_control)
+}
+
+pub(in crate::apply) fn erasure(erase: &EraseUser) -> AuditFields {
+    let logins = AuditDetails::default().with_all(Detail::Logins, &erase.person.logins);
+    AuditFields {
+        user: Some(erase.person.user.clone()),
+        ..logins.with_reason(&erase.reason).into()
+    }
+}
+
+pub(in crate::apply) fn retention(step: &RetentionStep) -> AuditFields {
+    match step {
+        RetentionStep::ScheduleDeletion(device) | RetentionStep::AdvanceDeletion(device) => {
+            (*device).into()
+        }
+        RetentionStep::CountDay => AuditFields::default(),
+        RetentionStep::DropAudit(archive) => AuditDetails::of(Detail::FirstRecord, archive.first)
+            .with(Detail::LastRecord, archive.last.sequence)
+            .with(Detail::File, &archive.file.name)
+            .into(),
+    }
+}
+
+/// Returns the names of the edited settings and tables. Their values have records of their own.
+pub(in crate::apply) fn settings(edits: &[SettingEdit]) -> AuditDetails {
+    let names: BTreeSet<_> = edits.iter().map(|edit| edit.definition().name).collect();
+    AuditDetails::default().with_all(Detail::Settings, names)
+}
+
+pub(in crate::apply) fn unseal(by: &UnsealedBy) -> AuditDetails {
+    match by {
+        UnsealedBy::Order => event(AuditCode::AutoUnseal),
+        UnsealedBy::Shares { node, numbers } => {
+            AuditDetails::of(Detail::Node, node).with_all(Detail::Shares, numbers)
+        }
+        UnsealedBy::Peer { node, giver } => {
+            AuditDetails::of(Detail::Node, node).with(Detail::FromNode, giver)
+        }
+    }
+}
+
+pub(in crate::apply) fn rekey(rekey: &Rekey) -> AuditDetails {
+    let Some(set) = rekey.shares else { return event(AuditCode::RootKeyInFile) };
+    AuditDetails::of(Detail::KeyThreshold, set.threshold())
+        .with(Detail::KeyShares, set.shares())
+        .with(Detail::ShareSet, set.id())
+}
+
+pub(in crate::apply) fn token(issue: &IssueToken) -> AuditFields {
+    let details = period(issue.ttl_ms).with(Detail::Token, issue.id);
+    let TokenBinding { group, count } = &issue.binding;
+    details.with(Detail::Group, group).with(Detail::Devices, count).into()
+}
+
+pub(in crate::apply) fn user_change(change: &UserChange) -> AuditFields {
+    AuditFields { user: Some(change.user.clone()), ..change.device.into() }
+}
+
+pub(in crate::apply) fn user_removal(removal: &UserRemoval) -> AuditFields {
+    AuditFields { user: Some(removal.user.clone()), ..removal.device.into() }
+}
+
+pub(in crate::apply) fn compliance_policy(set: &SetCompliancePolicy) -> AuditDetails {
+    let digest = hex::encode(Sha256::digest(set.text.as_str()));
+    AuditDetails::of(Detail::ReplacedVersion, set.replaces).with(Detail::PolicyDigest, digest)
+}
+
+pub(in crate::apply) fn exemption(
+    subject: &ExemptionSubject,
+    device: Option<DeviceId>,
+    reason: &Text,
+    days: Option<u32>,
+) -> AuditFields {
+    let details = AuditDetails::default().with_all(Detail::Days, days).with_reason(reason);
+    AuditFields {
+        device,
+        volume: subject.volume(),
+        user: subject.user().cloned(),
+        ..details.into()
+    }
+}
+
+pub(in crate::apply) fn fence(step: &crate::FenceStep) -> AuditDetails {
+    use crate::FenceStep::{Discover, Order, Response, Supersede};
+    let (code, node) = match step {
+        Supersede { .. } | Discover { .. } => return AuditDetails::default(),
+        Order(order) => (AuditCode::FenceOrdered, order.fields().node),
+        Response { node, is_fenced: true, .. } => (AuditCode::Fenced, *node),
+        Response { node, is_fenced: false, .. } => (AuditCode::FenceUndone, *node),
+    };
+    event(code).with(Detail::Node, node)
+}

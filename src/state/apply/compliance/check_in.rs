@@ -1,0 +1,77 @@
+//! Check-ins: devices confirm that their last reports are still accurate.
+//!
+//! A check-in has the effect of the repeated report, because the report is rebuilt from the
+//! device's record and stored by the same rule. A check-in is never rejected. If anything is
+//! unusual, the device is told to send a full report, which is then accepted or rejected and
+//! audited like any other.
+
+use holdfast_core::domain::Actor;
+
+use super::report::ReportSource;
+use crate::apply::{Batch, Context, RuleError, RuleResult, require_node};
+use crate::records::Device;
+use crate::{Accepted, CheckIn, Command, CommandBody, ReportCompliance, Store};
+
+impl<S: Store> Batch<'_, S> {
+    /// Stores a node's batch of check-ins. The batch is not remembered for deduplication, because
+    /// a stored check-in outdates its own digest.
+    pub(in crate::apply) fn check_ins(
+        &mut self,
+        context: &Context<'_>,
+        check_ins: &[CheckIn],
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        let results = check_ins.iter().map(|check_in| match self.check_in(context, check_in) {
+            Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => Ok(Accepted::Nothing),
+            result @ (Ok(_) | Err(RuleError::Fault(_))) => result,
+        });
+        results.collect::<RuleResult<_>>().map(Accepted::CheckedIn)
+    }
+
+    /// Stores one check-in as a report of its device. Returns `Nothing`, and changes nothing, unless
+    /// the digest is current.
+    fn check_in(&mut self, batch: &Context<'_>, check_in: &CheckIn) -> RuleResult<Accepted> {
+        let device = self.device(check_in.device)?;
+        let Some(device) = device.filter(|device| device.digest() == check_in.digest) else {
+            return Ok(Accepted::Nothing);
+        };
+        let report = last_report(&device);
+        let command = Command {
+            actor: Actor::Agent(device.id),
+            certificate: check_in.certificate,
+            address: check_in.address,
+            claims: Default::default(),
+            request_id: batch.command.request_id,
+            time: batch.command.time,
+            salt: batch.command.salt,
+            body: CommandBody::ReportCompliance(report.clone()),
+        };
+        let context = Context { command: &command, ..*batch };
+        self.refuse_denied(&context)?;
+        let response =
+            self.store_report(&context, Device::clone(&device), &report, ReportSource::Record)?;
+        self.cancel_interrupted_deletions(&context, &response)?;
+        Ok(response)
+    }
+}
+
+/// Rebuilds the last report of a device from its record, without the users and the logins.
+fn last_report(device: &Device) -> ReportCompliance {
+    let present = device.volumes.iter().filter(|volume| !volume.gone);
+    let run = device.runs.first().filter(|run| run.reported_at == device.last_contact);
+    ReportCompliance {
+        device: device.id,
+        host_name: device.host_name.clone(),
+        operating_system: device.operating_system.clone(),
+        manufacturer: device.manufacturer.clone(),
+        agent_version: device.agent_version.clone(),
+        model: device.model.clone(),
+        serial_number: device.serial_number.clone(),
+        run: run.map(|run| run.id),
+        users: Vec::new(),
+        logins: Vec::new(),
+        volumes: present.filter_map(|volume| Some(volume.compliance.clone()?.0)).collect(),
+        has_tpm: device.has_tpm,
+        is_portable: device.is_portable,
+    }
+}

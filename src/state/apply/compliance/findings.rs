@@ -1,0 +1,177 @@
+//! Findings that no single report shows: a volume key that several machines share, and the finding
+//! of a volume that is no longer reported. Both affect only the verdict and the evidence.
+//!
+//! A disk that has moved to another machine brings its volume key along, so a key is shared only if
+//! the earlier machine reports it again afterwards. The index of volume keys is read when a device
+//! reports a new key, and at the next report of the devices that had the key before.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_core::domain::{DeviceId, Right, VolumeCompliance, VolumeId, VolumeKind};
+
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::Source as _;
+use crate::records::{Device, Volume};
+use crate::{Accepted, Rejection, Store, StoreError, Table};
+
+/// Maximum number of devices with the same volume key that one report examines.
+const MAX_KEY_HOLDERS: usize = 16;
+
+fn index_key(hash: u64, device: DeviceId) -> Bytes {
+    [&hash.to_be_bytes()[..], device.as_bytes()].concat().into()
+}
+
+/// Returns the hashes under which a device is in the index.
+fn key_hashes(device: &Device) -> BTreeSet<u64> {
+    device.volumes.iter().map(|volume| volume.volume_key_hash).filter(|hash| *hash != 0).collect()
+}
+
+/// Decides which volumes still count although the new report omits them. A volume that another one
+/// has replaced at its mount point does not.
+pub(in crate::apply) fn remember_missing_volumes(
+    device: &mut Device,
+    reports: &[VolumeCompliance],
+) {
+    for volume in &mut device.volumes {
+        let Some((last, _)) = &volume.compliance else { continue };
+        let is_its =
+            |it: &VolumeCompliance| it.volume == last.volume || it.mount_point == last.mount_point;
+        volume.is_remembered = !reports.iter().any(is_its)
+            && volume.moved_to.is_none()
+            && if volume.gone { volume.is_remembered } else { volume.has_lasting_finding() };
+    }
+}
+
+impl<S: Store> Batch<'_, S> {
+    /// Records the volume keys of a report whose volumes are already in `device`.
+    pub(in crate::apply) fn track_volume_keys(
+        &mut self,
+        device: &mut Device,
+        reports: &[VolumeCompliance],
+    ) -> Result<(), StoreError> {
+        let systems = reports.iter().filter(|it| it.kind == VolumeKind::OperatingSystem);
+        // A header that cannot be read now has no hash, which repairs nothing.
+        for report in systems.filter(|report| report.volume_key_hash != 0) {
+            let hash = report.volume_key_hash;
+            let Some(volume) = device.volume(report.volume) else { continue };
+            let is_new = volume.volume_key_hash != hash;
+            if !is_new && !volume.is_key_contested {
+                continue;
+            }
+            if is_new {
+                self.replace_volume_key(device, report.volume, hash)?;
+            }
+            let is_shared = self.compare_volume_key(device, hash, is_new)?;
+            let Some(volume) = device.volume_mut(report.volume) else { continue };
+            volume.is_key_contested = false;
+            if is_shared {
+                volume.note_shared_key(self.meta.audit.sequence);
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a volume a new hash, and takes those of the gone volumes out of the index. The finding
+    /// belongs to the key, so a new volume id keeps it and a re-encryption ends it.
+    fn replace_volume_key(
+        &mut self,
+        device: &mut Device,
+        id: VolumeId,
+        hash: u64,
+    ) -> Result<(), StoreError> {
+        self.release_volume_keys(device)?;
+        let mut same_key = device.volumes.iter().filter(|volume| volume.volume_key_hash == hash);
+        let known = same_key.find_map(Volume::shared_key).copied();
+        for volume in device.volumes.iter_mut().filter(|volume| volume.gone || volume.id == id) {
+            volume.findings.retain(|record| !record.is_shared_key());
+            volume.findings.extend(known.filter(|_| volume.id == id));
+            volume.volume_key_hash = if volume.id == id { hash } else { 0 };
+        }
+        let mut keys = key_hashes(device).into_iter().map(|hash| index_key(hash, device.id));
+        keys.try_for_each(|key| self.txn.put(Table::VolumeKeys, &key, Bytes::new()))
+    }
+
+    /// Returns true if a volume key of `device` is shared, and marks the other machines that have it.
+    fn compare_volume_key(
+        &mut self,
+        device: &Device,
+        hash: u64,
+        is_new: bool,
+    ) -> Result<bool, StoreError> {
+        let has_key = |volume: &Volume| volume.volume_key_hash == hash;
+        let others = self.other_machines(device, hash)?;
+        let mut theirs = others.iter().flat_map(|other| &other.volumes).filter(|it| has_key(it));
+        // No disk moves through that many machines, and not all of them could be marked.
+        let is_shared = others.len() + 1 >= MAX_KEY_HOLDERS
+            || theirs.any(|it| !is_new || it.shared_key().is_some_and(|it| !it.is_dismissed));
+        for other in others {
+            let mut marked = Device::clone(&other);
+            for volume in marked.volumes.iter_mut().filter(|it| has_key(it)) {
+                match is_shared {
+                    true => volume.note_shared_key(self.meta.audit.sequence),
+                    false => volume.is_key_contested = true,
+                }
+            }
+            if marked != *other {
+                self.put_device(marked);
+            }
+        }
+        Ok(is_shared)
+    }
+
+    /// Returns the devices that have reported a volume key, except those of the same machine.
+    fn other_machines(
+        &mut self,
+        device: &Device,
+        hash: u64,
+    ) -> Result<Vec<Arc<Device>>, StoreError> {
+        let (prefix, mut found) = (hash.to_be_bytes(), Vec::new());
+        for (key, _) in self.txn.range(Table::VolumeKeys, &prefix, &[], MAX_KEY_HOLDERS)? {
+            let id = DeviceId::from_slice(key.get(prefix.len()..).unwrap_or_default());
+            let id = id.map_err(|error| StoreError::Corrupt {
+                table: Table::VolumeKeys,
+                what: error.to_string(),
+            })?;
+            if id != device.id {
+                found.extend(self.device(id)?);
+            }
+        }
+        found.retain(|other| other.firmware().is_none() || other.firmware() != device.firmware());
+        Ok(found)
+    }
+
+    /// Removes a device from the index of volume keys.
+    pub(in crate::apply) fn release_volume_keys(
+        &mut self,
+        device: &Device,
+    ) -> Result<(), StoreError> {
+        let mut keys = key_hashes(device).into_iter().map(|hash| index_key(hash, device.id));
+        keys.try_for_each(|key| self.txn.remove(Table::VolumeKeys, &key))
+    }
+
+    /// Dismisses the findings of a device, or of one of its volumes, that no report can end.
+    pub(in crate::apply) fn dismiss_findings(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        volume: Option<VolumeId>,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCompliance)? {
+            return Ok(accepted);
+        }
+        let known = self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        if volume.is_some_and(|id| known.volume(id).is_none()) {
+            return Err(Rejection::UnknownVolume.into());
+        }
+        let mut dismissed = Device::clone(&known);
+        let named = dismissed.volumes.iter_mut().filter(|one| volume.is_none_or(|id| id == one.id));
+        named.for_each(Volume::dismiss_findings);
+        let changed = dismissed != *known;
+        if changed {
+            self.put_device(dismissed);
+        }
+        self.finish_change(context, changed)
+    }
+}

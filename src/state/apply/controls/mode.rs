@@ -1,0 +1,187 @@
+//! The two modes: what a command needs in each, the switch, and the way out with the root key.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Mode,
+    Right, Role, SettingClass, SettingGroup,
+};
+
+use crate::apply::command_table::Class;
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{
+    backups_from, credentials_from, grants_from, has_two_administrators_from,
+    is_still_administrator, restriction_kinds, settings_from,
+};
+use crate::{Accepted, Appointment, CommandBody, Rejection, Store, StoreError};
+
+impl<S: Store> Batch<'_, S> {
+    /// Applies a command, or stores it as a pending change if it lacks the second administrator or
+    /// the waiting time that its class requires. No rule takes part in this decision.
+    pub(in crate::apply) fn apply_or_hold(
+        &mut self,
+        context: &Context<'_>,
+    ) -> RuleResult<Accepted> {
+        let (body, class) = (&context.command.body, self.resolved_class(context)?);
+        self.auditing.needs_two = class != Class::Alone;
+        let is_two_person =
+            self.meta.mode.is_two_person() || matches!(body, CommandBody::SetMode(_));
+        let lacks_approval = class != Class::Alone && is_two_person && context.approver.is_none();
+        // A deletion waits in the schedule of deletions, which retention uses too.
+        let lacks_time = class == Class::Destructive
+            && !context.has_waited
+            && !matches!(body, CommandBody::DeleteDevice { .. });
+        if !lacks_approval && !lacks_time {
+            return self.dispatch(context);
+        }
+        let response = self.dry_run(context)?;
+        if !context.is_released && self.is_remembered(context) {
+            Ok(response)
+        } else if matches!(response, Accepted::Done { changed: false }) {
+            self.dispatch(context)
+        } else if !context.is_released {
+            Ok(Accepted::Held(self.hold(context, lacks_approval)?))
+        } else if lacks_approval {
+            Err(Rejection::SecondPersonRequired.into())
+        } else {
+            Ok(Accepted::Held(self.begin_waiting(context)?))
+        }
+    }
+
+    /// Returns the response of a command's rule, and discards all that the rule has written.
+    fn dry_run(&mut self, context: &Context<'_>) -> RuleResult<Accepted> {
+        let saved = (self.txn.fork(), self.devices.clone(), self.meta.clone());
+        let response = self.dispatch(&Context { is_dry_run: true, ..*context });
+        (self.txn, self.devices, self.meta) = saved;
+        self.auditing.taken.clear();
+        response
+    }
+
+    /// Returns the class of a command in the current state: `Alone`, `Two` or `Destructive`.
+    fn resolved_class<'a>(&self, context: &Context<'a>) -> Result<Class<'a>, StoreError> {
+        Ok(match context.command.body.class() {
+            fixed @ (Class::Alone | Class::Two | Class::Destructive) => fixed,
+            Class::TwoUnlessInvited(subject) => match self.completes_admission(context, subject)? {
+                true => Class::Alone,
+                false => Class::Two,
+            },
+            Class::TwoIfRestricted(devices) => {
+                for device in devices {
+                    if !restriction_kinds(&self.txn, device)?.is_empty() {
+                        return Ok(Class::Two);
+                    }
+                }
+                Class::Alone
+            }
+            Class::OfSettings(edits) => {
+                let old = settings_from(&self.txn, &SettingGroup::ALL)?;
+                let has_backups =
+                    backups_from(&self.txn)?.is_some_and(|all| !all.stored.is_empty());
+                match old.class_of_change(&old.clone().with(edits), has_backups) {
+                    SettingClass::Alone => Class::Alone,
+                    SettingClass::Two => Class::Two,
+                    SettingClass::Destructive => Class::Destructive,
+                }
+            }
+        })
+    }
+
+    /// Switches the mode, and ends everything that was begun under the rules of the other mode.
+    pub(in crate::apply) fn set_mode(
+        &mut self,
+        context: &Context<'_>,
+        mode: Mode,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) =
+            self.replay_or_authorize(context, Right::ChangeDisclosureControls)?
+        {
+            return Ok(accepted);
+        }
+        if mode == self.meta.mode {
+            return self.finish_change(context, false);
+        }
+        match mode {
+            Mode::Standard if self.policy()?.policy.has_dual_control() => {
+                return Err(Rejection::DualControlInUse.into());
+            }
+            Mode::TwoPerson if !has_two_administrators_from(&self.txn, &BTreeSet::new())? => {
+                return Err(Rejection::TooFewAdministrators.into());
+            }
+            Mode::Standard | Mode::TwoPerson => {}
+        }
+        self.meta.mode = mode;
+        if mode.is_two_person() {
+            // A session may have its claims from a provider that one administrator had set for a
+            // moment. The approver sees only the settings in force.
+            self.end_sessions(|session| session.certificate.is_none())?;
+        }
+        self.end_approvals(context, AuditCode::ModeChanged)?;
+        self.end_any_mass_recovery(context, AuditCode::ModeChanged)?;
+        self.void_changes(context, AuditCode::ModeChanged, |_| true)?;
+        self.cancel_all_deletions(context, AuditCode::ModeChanged)?;
+        self.finish_change(context, true)
+    }
+
+    /// Returns the credentials of the last administrator with a certificate, unless that is the
+    /// caller. This person cannot be denied after leaving, and so must not block an appointment.
+    fn irremovable_colleague(&self, caller: &Actor) -> Result<BTreeSet<Actor>, StoreError> {
+        for grant in grants_from(&self.txn, &[])? {
+            if let (Grantee::Operator(name), Role::Administrator) = (grant.grantee, grant.role) {
+                let person = credentials_from(&self.txn, &Actor::Operator(name))?;
+                if !person.contains(caller) && !self.has_other_administrator(&person)? {
+                    return Ok(person);
+                }
+            }
+        }
+        Ok(BTreeSet::new())
+    }
+
+    /// Grants the administrator role to one new person, with the root key in place of the second
+    /// administrator. The check value needs no decrypted key, so this works while sealed.
+    pub(in crate::apply) fn appoint(
+        &mut self,
+        context: &Context<'_>,
+        Appointment { administrator, link, root_check }: &Appointment,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
+            return Ok(accepted);
+        }
+        if !self.meta.mode.is_two_person() {
+            return Err(Rejection::TwoPersonModeRequired.into());
+        }
+        // Only a successor with a certificate makes that colleague removable.
+        let irremovable = match matches!(administrator, Actor::Operator(_)) {
+            true => self.irremovable_colleague(&context.command.actor)?,
+            false => BTreeSet::new(),
+        };
+        if has_two_administrators_from(&self.txn, &irremovable)? {
+            return Err(Rejection::AdministratorsRemain.into());
+        }
+        if self.root_check()? != Some(*root_check) {
+            return Err(Rejection::WrongRootKey.into());
+        }
+        let grantee = Grantee::of(administrator)
+            .ok_or_else(|| Rejection::NotAppointable(administrator.clone()))?;
+        for credential in link.iter().chain([administrator]) {
+            if self.is_denied(credential)?
+                || is_still_administrator(&self.txn, credential)?
+                || !link.is_empty() && !credentials_from(&self.txn, credential)?.is_subset(link)
+            {
+                return Err(Rejection::NotAppointable(credential.clone()).into());
+            }
+        }
+        // The two must be able to approve each other's changes, which a linked certificate can.
+        if !link.iter().any(|one| matches!(one, Actor::Operator(_))) {
+            self.check_two_people(&context.command.actor, administrator)?;
+        }
+        if !link.is_empty() {
+            self.put_link(link)?;
+            let details = AuditDetails::default()
+                .with_all(Detail::Credentials, link)
+                .with_flag(Detail::RootKey, true);
+            self.record(context, AuditAction::UserLink, AuditOutcome::Ok, details.into());
+        }
+        self.put_grant(context, &grantee, Role::Administrator, &DeviceScope::ALL)?;
+        self.finish_change(context, true)
+    }
+}

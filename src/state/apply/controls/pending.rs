@@ -1,0 +1,337 @@
+//! Pending changes: proposals, and destructive changes during their waiting time.
+//!
+//! A pending change stores the command as it was proposed. Releasing it runs the command's
+//! ordinary rule again in the proposer's name, with all checks and with the usual audit record.
+
+use std::borrow::Cow;
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, Mode, Right, Salt,
+    SettingEdit, limits,
+};
+
+use crate::apply::audit::fields::AuditFields;
+use crate::apply::{Batch, Context, RuleError, RuleResult, require_node};
+use crate::query::{is_still_administrator, pending_changes_from, two_people_refusal};
+use crate::records::{PendingChange, RememberedResponse, keys};
+use crate::{Accepted, Command, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Stores the command as a proposal if it `needs_approval`, and else begins its waiting time.
+    pub(in crate::apply) fn hold(
+        &mut self,
+        context: &Context<'_>,
+        needs_approval: bool,
+    ) -> RuleResult<Held> {
+        let (body, pending) = (&context.command.body, self.pending_changes()?);
+        // A script that repeats its command must neither restart the time nor fill the table.
+        let (held, outcome) = if let Some(same) =
+            pending.iter().find(|one| one.command.body == *body)
+        {
+            (same.response(Vec::new()), AuditOutcome::Repeated)
+        } else {
+            let staying = pending.iter().filter(|old| !replaces(body, &old.command.body)).count();
+            if staying >= limits::MAX_PENDING_CHANGES {
+                return Err(Rejection::TooManyChanges(staying).into());
+            }
+            let replaced = self.void_replaced_changes(context)?;
+            self.meta.changes_proposed += 1;
+            let change = PendingChange {
+                id: self.meta.changes_proposed,
+                // The salt would outlast the erasure of the command's audit record.
+                command: Command { salt: Salt::default(), ..context.command.clone() },
+                proposed_at: self.meta.time,
+                waiting_since: (!needs_approval).then_some(self.meta.time),
+                approver: None,
+            };
+            self.put_change(&change)?;
+            (change.response(replaced), AuditOutcome::Ok)
+        };
+        let (proposed, is_new) = (body.audit_fields(), outcome == AuditOutcome::Ok);
+        let details = proposed
+            .details
+            .with(Detail::Change, held.id)
+            .with(Detail::ProposedAction, body.audit_action())
+            .with_flag(Detail::Sensitive, !needs_approval);
+        self.record(
+            context,
+            AuditAction::ChangePropose,
+            outcome,
+            AuditFields { details, ..proposed },
+        );
+        if is_new && let CommandBody::EditSettings(edits) = body {
+            self.record_proposed_settings(context, edits, held.id)?;
+        }
+        self.remember(context, RememberedResponse::Held(held.clone()))?;
+        Ok(held)
+    }
+
+    /// Begins the waiting time of the destructive proposal that is being approved.
+    pub(super) fn begin_waiting(&mut self, context: &Context<'_>) -> Result<Held, StoreError> {
+        let own = self.pending_changes()?.into_iter().find(|one| one.command == *context.command);
+        let what = "an approved proposal is missing".to_owned();
+        let mut change = own.ok_or(StoreError::Corrupt { table: Table::Controls, what })?;
+        (change.waiting_since, change.approver) = (Some(self.meta.time), context.approver.cloned());
+        self.put_change(&change)?;
+        Ok(change.response(Vec::new()))
+    }
+
+    /// Approves a proposal as its second administrator. The response is [`Accepted::Held`] if the
+    /// change is destructive and now waits.
+    pub(in crate::apply) fn approve_change(
+        &mut self,
+        context: &Context<'_>,
+        id: u64,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::DecidePendingChanges)? {
+            return Ok(accepted);
+        }
+        let (change, approver) = (self.pending_change(id)?, &context.command.actor);
+        if !change.needs_approval() {
+            return Err(Rejection::ChangeWaiting(change.effective_at()).into());
+        }
+        if change.is_due(&self.meta) {
+            return Err(Rejection::UnknownChange(id).into());
+        }
+        self.check_two_people(&change.command.actor, approver)?;
+        let released = Context { approver: Some(approver), ..released_context(context, &change) };
+        let approved = (AuditAction::ChangeApprove, AuditOutcome::Ok);
+        if let Accepted::Held(held) = self.run_rule(&released)? {
+            self.record_step(context, &change, approved, None);
+            self.remember(context, RememberedResponse::Held(held.clone()))?;
+            return Ok(Accepted::Held(held));
+        }
+        self.end_change(context, &change, approved, None)?;
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Checks that two credentials are known to belong to different people.
+    pub(in crate::apply) fn check_two_people(
+        &self,
+        first: &Actor,
+        second: &Actor,
+    ) -> RuleResult<()> {
+        two_people_refusal(&self.txn, first, second)?.map_or(Ok(()), |why| Err(why.into()))
+    }
+
+    /// Discards a pending change. Any administrator may do this, including the proposer.
+    pub(in crate::apply) fn cancel_change(
+        &mut self,
+        context: &Context<'_>,
+        id: u64,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::DecidePendingChanges)? {
+            return Ok(accepted);
+        }
+        let change = self.pending_change(id)?;
+        self.end_change(context, &change, (AuditAction::ChangeCancel, AuditOutcome::Ok), None)?;
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Applies every change whose waiting time has passed. An expired proposal, or a change that
+    /// its rule now refuses, is discarded, and the audit record has the reason.
+    pub(in crate::apply) fn apply_due_changes(
+        &mut self,
+        context: &Context<'_>,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        let mut due = self.pending_changes()?;
+        due.retain(|change| change.is_due(&self.meta));
+        for change in &due {
+            // An earlier change of the same pass may have made this one void.
+            if self.txn.get(Table::Controls, &keys::pending_change(change.id))?.is_none() {
+                continue;
+            }
+            let refused = |why: Rejection| AuditOutcome::Refused(Cow::Borrowed(why.reason()));
+            let applied = match change.needs_approval() {
+                true => Err(Rejection::SecondPersonRequired.into()),
+                false => self.run_rule(&released_context(context, change)).map(drop),
+            };
+            let outcome = match applied {
+                Ok(()) => AuditOutcome::Ok,
+                Err(RuleError::Refused(rejection)) => refused(rejection),
+                Err(RuleError::OutOfScope(_)) => refused(Rejection::OutsideGroups),
+                Err(fault @ RuleError::Fault(_)) => return Err(fault),
+            };
+            self.end_change(context, change, (AuditAction::ChangeDue, outcome), None)?;
+        }
+        Ok(Accepted::Done { changed: !due.is_empty() })
+    }
+
+    /// Discards the pending changes that an applied command makes void, and returns its response.
+    pub(in crate::apply) fn void_outdated_changes(
+        &mut self,
+        context: &Context<'_>,
+        changed: bool,
+    ) -> Result<Accepted, StoreError> {
+        use CommandBody::*;
+        let body = &context.command.body;
+        let removes_rights = matches!(body, Revoke { .. } | Deny { .. });
+        if removes_rights {
+            for change in self.pending_changes()? {
+                if !self.has_its_administrators(&released_context(context, &change))? {
+                    self.void_change(context, &change, AuditCode::AdministratorRevoked)?;
+                }
+            }
+        }
+        // The approver of the switch vouches for what one administrator has set up until then.
+        let is_reviewed = removes_rights
+            || matches!(
+                body,
+                Grant { .. }
+                    | LinkCredentials { .. }
+                    | Allow { .. }
+                    | EditSettings(_)
+                    | AssignUser(_)
+                    | IssueServiceToken { .. }
+                    | SetDisclosurePolicy(_)
+            ) && self.auditing.needs_two;
+        if changed && is_reviewed {
+            self.void_changes(context, AuditCode::ReviewOutdated, |old| {
+                old.body == SetMode(Mode::TwoPerson)
+            })?;
+        }
+        if matches!(body, Revoke { .. } | EditSettings(_)) {
+            let changes = self.void_replaced_changes(context)?;
+            if !changes.is_empty() {
+                return Ok(Accepted::Replaced { changed, changes });
+            }
+        }
+        Ok(Accepted::Done { changed })
+    }
+
+    fn void_replaced_changes(&mut self, context: &Context<'_>) -> Result<Vec<u64>, StoreError> {
+        let new = &context.command.body;
+        if let CommandBody::Grant { grantee, role, .. } | CommandBody::Revoke { grantee, role } =
+            new
+        {
+            let person = self.grantees_of_person(grantee)?;
+            return self.void_changes(context, AuditCode::Superseded, |old| {
+                matches!(&old.body, CommandBody::Grant { grantee, role: proposed, .. }
+                    if proposed == role && person.contains(grantee))
+            });
+        }
+        self.void_changes(context, AuditCode::Superseded, |old| replaces(new, &old.body))
+    }
+
+    /// Discards the pending changes whose command `is_void` selects, except the one that is being
+    /// applied, and returns their numbers.
+    pub(in crate::apply) fn void_changes(
+        &mut self,
+        context: &Context<'_>,
+        cause: AuditCode,
+        is_void: impl Fn(&Command) -> bool,
+    ) -> Result<Vec<u64>, StoreError> {
+        let mut voided = Vec::new();
+        for change in self.pending_changes()? {
+            if is_void(&change.command) && change.command != *context.command {
+                self.void_change(context, &change, cause)?;
+                voided.push(change.id);
+            }
+        }
+        Ok(voided)
+    }
+
+    /// Returns whether the proposer of a pending change and its approver, if any, are still
+    /// administrators and are not denied.
+    fn has_its_administrators(&self, context: &Context<'_>) -> Result<bool, StoreError> {
+        if let Some(approver) = context.approver
+            && !is_still_administrator(&self.txn, approver)?
+        {
+            return Ok(false);
+        }
+        if self.denial_of(&context.command.actor, context.command.certificate)?.is_some() {
+            return Ok(false);
+        }
+        match self.authorize(context, Right::DecidePendingChanges) {
+            Ok(_) => Ok(true),
+            Err(RuleError::Refused(_) | RuleError::OutOfScope(_)) => Ok(false),
+            Err(RuleError::Fault(fault)) => Err(fault),
+        }
+    }
+
+    pub(in crate::apply) fn pending_changes(&self) -> Result<Vec<PendingChange>, StoreError> {
+        pending_changes_from(&self.txn, 0, limits::MAX_PENDING_CHANGES)
+    }
+
+    fn pending_change(&mut self, id: u64) -> RuleResult<PendingChange> {
+        let change = self.txn.record(Table::Controls, &keys::pending_change(id))?;
+        Ok(change.ok_or(Rejection::UnknownChange(id))?)
+    }
+
+    fn put_change(&mut self, change: &PendingChange) -> Result<(), StoreError> {
+        self.txn.put(Table::Controls, &keys::pending_change(change.id), codec::encode(change))
+    }
+
+    pub(in crate::apply) fn void_change(
+        &mut self,
+        context: &Context<'_>,
+        change: &PendingChange,
+        cause: AuditCode,
+    ) -> Result<(), StoreError> {
+        self.end_change(context, change, (AuditAction::ChangeCancel, AuditOutcome::Ok), Some(cause))
+    }
+
+    /// Removes a pending change and writes the audit record of how it ended.
+    fn end_change(
+        &mut self,
+        context: &Context<'_>,
+        change: &PendingChange,
+        step: (AuditAction, AuditOutcome),
+        cause: Option<AuditCode>,
+    ) -> Result<(), StoreError> {
+        self.record_step(context, change, step, cause);
+        self.txn.remove(Table::Controls, &keys::pending_change(change.id))
+    }
+
+    fn record_step(
+        &mut self,
+        context: &Context<'_>,
+        change: &PendingChange,
+        (action, outcome): (AuditAction, AuditOutcome),
+        cause: Option<AuditCode>,
+    ) {
+        let details = AuditDetails::of(Detail::Change, change.id)
+            .with(Detail::Proposer, &change.command.actor)
+            .with_all(Detail::Cause, cause);
+        // The change's user is left out, because the end of a change may follow the last record
+        // that the user's erasure covers.
+        let fields =
+            AuditFields { device: change.command.body.audit_fields().device, ..details.into() };
+        self.record(context, action, outcome, fields);
+    }
+}
+
+/// Returns the context in which a pending change's command runs within the current log entry.
+const fn released_context<'a>(context: &Context<'a>, change: &'a PendingChange) -> Context<'a> {
+    Context {
+        command: &change.command,
+        is_released: true,
+        has_waited: !change.needs_approval(),
+        approver: change.approver.as_ref(),
+        ..*context
+    }
+}
+
+/// Returns whether `new` decides the same matter as the pending command `old`. Any other two
+/// commands can be pending together, because each is checked again when it is applied.
+fn replaces(new: &CommandBody, old: &CommandBody) -> bool {
+    use CommandBody::*;
+    match (new, old) {
+        (EditSettings(new), EditSettings(old)) => SettingEdit::overlap(new, old),
+        (LinkCredentials { credentials: new }, LinkCredentials { credentials: old }) => {
+            !new.is_disjoint(old)
+        }
+        (ChangeDeviceState(new), ChangeDeviceState(old)) => {
+            (new.device, new.transition) == (old.device, old.transition)
+        }
+        (DeleteDevice { device: new, .. }, DeleteDevice { device: old, .. })
+        | (MergeDevice { old: new, .. }, MergeDevice { old, .. }) => new == old,
+        (EraseUser(new), EraseUser(old)) => new.person == old.person,
+        (SetDisclosurePolicy(_), SetDisclosurePolicy(_))
+        | (StartMassRecovery(_), StartMassRecovery(_)) => true,
+        _ => false,
+    }
+}

@@ -1,0 +1,92 @@
+//! Disclosure quotas, measured with the state's clock. A node clock that is behind has no effect,
+//! and the leader rejects commands from a node whose clock is far ahead (`raft/time.rs`), so no
+//! single node can open a new quota window.
+
+use bytes::Bytes;
+use holdfast_core::domain::{Actor, QuotaScope, limits};
+
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::credentials_from;
+use crate::records::{QuotaWindow, Tallies, keys};
+use crate::{Rejection, Store, StoreError, Table, codec};
+
+/// The quota counters after counting one permitted disclosure, not yet written to the state.
+pub(in crate::apply) struct QuotaCharge {
+    /// The requester's disclosure counters, including this disclosure.
+    own: Tallies,
+    /// The cluster-wide disclosure counters, including this disclosure.
+    all: Tallies,
+    /// The record keys of the requester's and the cluster-wide counters.
+    keys: [Bytes; 2],
+}
+
+impl<S: Store> Batch<'_, S> {
+    /// Returns the quota counters with one more help-desk disclosure, without storing them, or
+    /// rejects the disclosure if a quota is exhausted.
+    pub(in crate::apply) fn charge(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {
+        let policy = self.policy()?.policy;
+        let keys =
+            [keys::quota(&self.quota_holder(context)?), Bytes::from_static(keys::CLUSTER_TALLIES)];
+        self.counted(keys, |scope| policy.quota(scope))
+    }
+
+    /// Returns the quota counters with one more self-service disclosure, without storing them, or
+    /// rejects the disclosure if a quota is exhausted. Self-service has separate counters, so that
+    /// it cannot use up the help desk's quota.
+    pub(in crate::apply) fn charge_self_service(
+        &mut self,
+        context: &Context<'_>,
+    ) -> RuleResult<QuotaCharge> {
+        let keys = [
+            keys::self_service_quota(&self.quota_holder(context)?),
+            Bytes::from_static(keys::SELF_SERVICE_TALLIES),
+        ];
+        self.counted(keys, |scope| match scope {
+            QuotaScope::RequesterHour => limits::MAX_SELF_SERVICE_PER_HOUR,
+            QuotaScope::RequesterDay => limits::MAX_SELF_SERVICE_PER_DAY,
+            QuotaScope::ClusterHour => limits::MAX_CLUSTER_PER_HOUR,
+        })
+    }
+
+    /// Returns the credential under which all disclosures of the command's person are counted.
+    fn quota_holder(&self, context: &Context<'_>) -> Result<Actor, StoreError> {
+        let actor = &context.command.actor;
+        Ok(credentials_from(&self.txn, actor)?.pop_first().unwrap_or_else(|| actor.clone()))
+    }
+
+    fn counted(
+        &mut self,
+        keys: [Bytes; 2],
+        quota: impl Fn(QuotaScope) -> u32,
+    ) -> RuleResult<QuotaCharge> {
+        let [requester, cluster] = &keys;
+        let (mut own, mut all) = (self.tallies(requester)?, self.tallies(cluster)?);
+        let now = self.meta.time;
+        let counted = [
+            (QuotaScope::RequesterHour, &mut own.minutes, QuotaWindow::HOUR),
+            (QuotaScope::RequesterDay, &mut own.hours, QuotaWindow::DAY),
+            (QuotaScope::ClusterHour, &mut all.minutes, QuotaWindow::HOUR),
+        ];
+        for (scope, tally, window) in counted {
+            let limit = quota(scope);
+            if let Some(until) = tally.full_until(window, now, limit) {
+                return Err(Rejection::QuotaExceeded { scope, limit, until }.into());
+            }
+            tally.add(window, now);
+        }
+        Ok(QuotaCharge { own, all, keys })
+    }
+
+    pub(in crate::apply) fn write_charge(
+        &mut self,
+        charge: &QuotaCharge,
+    ) -> Result<(), StoreError> {
+        let [requester, cluster] = &charge.keys;
+        self.txn.put(Table::Tallies, requester, codec::encode(&charge.own))?;
+        self.txn.put(Table::Tallies, cluster, codec::encode(&charge.all))
+    }
+
+    fn tallies(&mut self, key: &Bytes) -> Result<Tallies, StoreError> {
+        Ok(self.txn.record(Table::Tallies, key)?.unwrap_or_default())
+    }
+}

@@ -1,0 +1,10 @@
+//! Devices: their states, groups, volumes and users, and the links between them.
+
+mod claims;
+pub(super) mod groups;
+mod id_conflict;
+mod inheritance;
+mod merge;
+mod state;
+mod users;
+mod volumes;

@@ -1,0 +1,177 @@
+//! Device groups. A device is added to a group by an administrator, or by enrolling with a group
+//! token.
+//!
+//! A device leaves a group only when an administrator removes it.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{AuditDetails, Detail, DeviceId, GroupName, Right, limits};
+
+use crate::apply::access::Authorization;
+use crate::apply::{Batch, Context, RuleError, RuleResult};
+use crate::query::{
+    created_groups_from, device_groups_from, groups_from, is_in_scope, is_unplaced,
+};
+use crate::records::{DeviceGroups, KeyRecord, keys};
+use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Rejects a command that names an unknown group. A mistyped name would otherwise escape the
+    /// restrictions of the intended group.
+    pub(in crate::apply) fn check_groups_exist(&mut self, body: &CommandBody) -> RuleResult<()> {
+        for group in body.named_groups() {
+            if self.txn.get(Table::Controls, &keys::group(&group))?.is_none() {
+                return Err(Rejection::UnknownGroup(group).into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a group, unless its name could be mistaken for that of another.
+    pub(in crate::apply) fn create_group(
+        &mut self,
+        context: &Context<'_>,
+        group: &GroupName,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
+            return Ok(accepted);
+        }
+        let created = created_groups_from(&self.txn)?;
+        let is_new = !created.contains(group);
+        if is_new {
+            let is_similar = |one: &&GroupName| one.as_str().eq_ignore_ascii_case(group.as_str());
+            if let Some(similar) = created.iter().find(is_similar) {
+                return Err(Rejection::SimilarGroup(similar.clone()).into());
+            }
+            if created.len() >= limits::MAX_CREATED_GROUPS {
+                return Err(Rejection::TooManyCreatedGroups(created.len()).into());
+            }
+            self.txn.put(Table::Controls, &keys::group(group), Default::default())?;
+        }
+        self.finish_change(context, is_new)
+    }
+
+    /// Removes the record of a group. The proposing node has checked that it is unused, because
+    /// only its table of devices can tell that without reading them all. A use that arrives in
+    /// between stays in force.
+    pub(in crate::apply) fn delete_group(
+        &mut self,
+        context: &Context<'_>,
+        group: &GroupName,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
+            return Ok(accepted);
+        }
+        let exists = self.txn.get(Table::Controls, &keys::group(group))?.is_some();
+        if exists {
+            self.txn.remove(Table::Controls, &keys::group(group))?;
+        }
+        self.finish_change(context, exists)
+    }
+
+    /// Adds a device to a group, which also places an unplaced device.
+    pub(in crate::apply) fn add_to_group(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        group: &GroupName,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
+            return Ok(accepted);
+        }
+        self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        let changed = self.check_addition(device, group)?;
+        let adopted = self.adopt_only_certificate(device)?;
+        self.place(device, group)?;
+        let details = AuditDetails::of(Detail::Group, group).with_all(Detail::Certificate, adopted);
+        self.finish_change_with(context, changed, (device, details).into())
+    }
+
+    /// Checks that a device can be added to a group, and returns whether that changes anything.
+    pub(in crate::apply) fn check_addition(
+        &self,
+        device: DeviceId,
+        group: &GroupName,
+    ) -> RuleResult<bool> {
+        let stored = device_groups_from(&self.txn, device)?;
+        check_group_limit(&stored.groups, group)?;
+        Ok(!stored.groups.contains(group)
+            || stored.without_imports.contains(group)
+            || is_unplaced(&self.txn, device)?)
+    }
+
+    /// Removes a device from a group, whether an administrator or a token added it.
+    pub(in crate::apply) fn remove_from_group(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        group: &GroupName,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
+            return Ok(accepted);
+        }
+        self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        let changed = self.edit_groups(device, |groups| groups.remove(group))?;
+        self.finish_change(context, changed)
+    }
+
+    /// Edits the groups of a device. Returns true if they changed.
+    pub(in crate::apply) fn edit_groups(
+        &mut self,
+        device: DeviceId,
+        edit: impl FnOnce(&mut DeviceGroups),
+    ) -> Result<bool, StoreError> {
+        let old = device_groups_from(&self.txn, device)?;
+        let mut new = old.clone();
+        edit(&mut new);
+        if new != old {
+            self.put_groups(device, &new)?;
+        }
+        Ok(new != old)
+    }
+
+    /// Rejects a command about a device outside the scope of the actor's grants. An actor who is
+    /// limited to groups gets the same error for devices and keys that do not exist.
+    pub(in crate::apply) fn check_device_scope(
+        &self,
+        permitted: &Authorization,
+        device: DeviceId,
+    ) -> RuleResult<()> {
+        let scope = &permitted.scope;
+        if scope.is_limited() && !scope.covers(&groups_from(&self.txn, device)?) {
+            return Err(RuleError::OutOfScope(device));
+        }
+        Ok(())
+    }
+
+    /// Rejects a key that is outside the groups that the actor's grants are limited to.
+    pub(in crate::apply) fn check_key_scope(
+        &self,
+        permitted: &Authorization,
+        key: &KeyRecord,
+    ) -> RuleResult<()> {
+        if !is_in_scope(&self.txn, key, &permitted.scope)? {
+            return Err(RuleError::OutOfScope(key.device));
+        }
+        Ok(())
+    }
+
+    fn put_groups(&mut self, device: DeviceId, groups: &DeviceGroups) -> Result<(), StoreError> {
+        let key = keys::device(device);
+        if *groups == DeviceGroups::default() {
+            return self.txn.remove(Table::DeviceGroups, &key);
+        }
+        self.txn.put(Table::DeviceGroups, &key, codec::encode(groups))
+    }
+}
+
+/// Checks that a device in `groups` can be added to one more group without exceeding the limit.
+pub(in crate::apply) fn check_group_limit(
+    groups: &BTreeSet<GroupName>,
+    more: &GroupName,
+) -> Result<(), Rejection> {
+    if !groups.contains(more) && groups.len() >= limits::MAX_DEVICE_GROUPS {
+        return Err(Rejection::TooManyGroups(groups.len()));
+    }
+    Ok(())
+}

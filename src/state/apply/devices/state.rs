@@ -1,0 +1,188 @@
+//! The states of a device: retired, lost and legal hold.
+//!
+//! A lost device is shut out through the deny-list, so that every check of that list applies to it.
+
+use std::sync::Arc;
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditCode, AuditOutcome, DAY_MS, DenialSubject, Detail, DeviceId, Right,
+    Text,
+};
+
+use crate::apply::audit::fields::cause;
+use crate::apply::{Batch, Context, RuleResult, require_node};
+use crate::query::{Source as _, merge_family, setting_days_from};
+use crate::records::{Device, DeviceState, Mark, MarkKind};
+use crate::{Accepted, Rejection, StateChange, Store, StoreError, Table, Transition};
+
+impl<S: Store> Batch<'_, S> {
+    /// Retires a device, or sets or removes its lost mark or its legal hold.
+    pub(in crate::apply) fn change_device_state(
+        &mut self,
+        context: &Context<'_>,
+        change: &StateChange,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        let known = self.real_device(change.device)?;
+        check_transition(&known, change.transition)?;
+        let mark = Some(self.new_mark(context, change.reason.clone()));
+        let mut device = self.take_device(known);
+        match change.transition {
+            Transition::Retire => device.retired = mark,
+            Transition::MarkLost => device.lost = mark,
+            Transition::MarkFound => device.lost = None,
+            Transition::PlaceHold => device.hold = mark,
+            Transition::LiftHold => device.hold = None,
+        }
+        self.index_marks(&device)?;
+        self.put_device(device);
+        // The next steps read the marks from the transaction.
+        self.flush_devices()?;
+        match change.transition {
+            Transition::MarkLost => self.deny_lost_device(context, change)?,
+            Transition::MarkFound => self.readmit_found_device(context, change.device)?,
+            Transition::Retire | Transition::PlaceHold | Transition::LiftHold => {}
+        }
+        self.finish_change(context, true)
+    }
+
+    /// Denies a lost device under each of its ids. The disk of a repaired machine can still hold a
+    /// valid certificate for the id of its former mainboard.
+    fn deny_lost_device(
+        &mut self,
+        context: &Context<'_>,
+        change: &StateChange,
+    ) -> Result<(), StoreError> {
+        for record in merge_family(&self.txn, change.device)? {
+            let agent = Actor::Agent(record.id);
+            if !record.id.is_name_derived() && !self.is_denied(&agent)? {
+                self.put_denial(context, &DenialSubject::Identity(agent), &change.reason, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Orders new keys for a device that was out of the organisation's control, and lifts its
+    /// denials unless a record that is merged with it is still lost.
+    fn readmit_found_device(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> Result<(), StoreError> {
+        let records = merge_family(&self.txn, id)?;
+        let is_still_lost = records.iter().any(|record| record.lost.is_some());
+        for mut record in records {
+            let agent = Actor::Agent(record.id);
+            if !is_still_lost && self.is_denied(&agent)? {
+                self.remove_denial(&DenialSubject::Identity(agent))?;
+            }
+            self.set_rotation_due(context, &mut record, None);
+            self.put_device(record);
+        }
+        Ok(())
+    }
+
+    /// Rejects lifting the denial of a lost device, which would bypass the second administrator.
+    pub(in crate::apply) fn refuse_if_lost(&self, subject: &DenialSubject) -> RuleResult<()> {
+        if let DenialSubject::Identity(Actor::Agent(id)) = subject
+            && merge_family(&self.txn, *id)?.iter().any(|record| record.lost.is_some())
+        {
+            return Err(Rejection::DeviceLost.into());
+        }
+        Ok(())
+    }
+
+    /// Retires those of the devices that are active and have been silent for the configured period.
+    /// The others are skipped, because a device may have checked in since the leader found it.
+    pub(in crate::apply) fn retire_silent_devices(
+        &mut self,
+        context: &Context<'_>,
+        devices: &[DeviceId],
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        let Some(days) = setting_days_from(&self.txn, "device.retire_after_days")? else {
+            return Ok(Accepted::Done { changed: false });
+        };
+        let now = self.meta.verified_days(self.meta.time, days);
+        let mut changed = false;
+        for id in devices.iter().filter(|id| **id != DeviceId::SETUP_CHECK) {
+            let Some(known) = self.device(*id)? else { continue };
+            let silent_ms = now.as_millis().saturating_sub(known.last_contact.as_millis());
+            if known.state() != DeviceState::Active || silent_ms / DAY_MS < u64::from(days) {
+                continue;
+            }
+            let retired = Some(self.new_mark(context, Text::default()));
+            let device = self.take_device(known);
+            self.put_device(Device { retired, ..device });
+            let audit_fields = (*id, cause(AuditCode::NoContact).with(Detail::Days, days)).into();
+            self.record(context, AuditAction::DeviceRetire, AuditOutcome::Ok, audit_fields);
+            changed = true;
+        }
+        Ok(Accepted::Done { changed })
+    }
+
+    /// Ends the retirement of a device that has checked in, and returns its record. A lost device
+    /// stays retired.
+    pub(in crate::apply) fn end_retirement(
+        &mut self,
+        context: &Context<'_>,
+        known: Arc<Device>,
+    ) -> Arc<Device> {
+        if known.retired.is_none() || known.lost.is_some() {
+            return known;
+        }
+        let device = self.take_device(known);
+        let device = self.put_device(Device { retired: None, ..device });
+        let audit_fields = device.id.into();
+        self.record(context, AuditAction::DeviceReturn, AuditOutcome::Ok, audit_fields);
+        device
+    }
+
+    /// Audits that a person obtains the signed evidence about a device. The evidence quotes audit
+    /// records, so an administrator obtains it only to report a loss.
+    pub(in crate::apply) fn audit_evidence(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> RuleResult<Accepted> {
+        self.authorize(context, Right::ReadEvidence)?;
+        let is_lost = self.real_device(device)?.lost.is_some();
+        let right = if is_lost { Right::ReadEvidence } else { Right::ReadAudit };
+        self.audit_external_action(context, right)
+    }
+
+    /// Returns how many devices have a mark of this kind, counting no further than `limit`.
+    pub(in crate::apply) fn count_marked(
+        &self,
+        kind: MarkKind,
+        limit: usize,
+    ) -> Result<usize, StoreError> {
+        Ok(self.txn.range(Table::MarkedDevices, &[kind as u8], &[], limit)?.len())
+    }
+
+    /// Returns the record of a device, which must exist and must not be that of `setup check`.
+    fn real_device(&mut self, id: DeviceId) -> RuleResult<Arc<Device>> {
+        let known = self.device(id)?.filter(|_| id != DeviceId::SETUP_CHECK);
+        Ok(known.ok_or(Rejection::UnknownDevice)?)
+    }
+
+    fn new_mark(&self, context: &Context<'_>, reason: Text) -> Mark {
+        Mark { by: context.command.actor.clone(), at: self.meta.time, reason }
+    }
+}
+
+/// Rejects setting a mark that the device has, or removing one that it lacks. A mark is never
+/// overwritten, because its date and reason are evidence.
+fn check_transition(device: &Device, transition: Transition) -> Result<(), Rejection> {
+    let since = |mark: &Option<Mark>| mark.as_ref().map(|mark| mark.at);
+    let rejection = match transition {
+        Transition::Retire => since(&device.retired).map(Rejection::AlreadyRetired),
+        Transition::MarkLost => since(&device.lost).map(Rejection::AlreadyLost),
+        Transition::PlaceHold => since(&device.hold).map(Rejection::AlreadyOnHold),
+        Transition::MarkFound => device.lost.is_none().then_some(Rejection::NotLost),
+        Transition::LiftHold => device.hold.is_none().then_some(Rejection::NotOnHold),
+    };
+    rejection.map_or(Ok(()), Err)
+}

@@ -1,0 +1,245 @@
+//! The users of devices: what reports change, and what administrators assign and remove.
+
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditOutcome, DeviceId, Right, Text, User, UserDomains, limits,
+};
+
+use crate::apply::audit::fields::{AuditFields, event};
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{
+    claims_from, device_restrictions, groups_without_self_service, heirs, merge_family,
+    observed_domains_from, removed_users_from, setting_from, user_domains_from, users_and_removals,
+};
+use crate::records::{Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys};
+use crate::{
+    Accepted, CommandBody, Escrow, Rejection, ReportCompliance, Store, StoreError, Table,
+    UserChange, UserRemoval, codec,
+};
+
+/// Maximum length of a computer's NetBIOS name, which Windows uses as the domain of local accounts.
+const NETBIOS_NAME_BYTES: usize = 15;
+/// Number of observed domains that is enough to show that the company has more than one.
+const MAX_OBSERVED_DOMAINS: usize = 3;
+
+impl<S: Store> Batch<'_, S> {
+    /// Assigns a user to a device, which gives that user its keys through self-service.
+    pub(in crate::apply) fn assign_user(
+        &mut self,
+        context: &Context<'_>,
+        change: &UserChange,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        self.device(change.device)?.ok_or(Rejection::UnknownDevice)?;
+        let domains = user_domains_from(&self.txn)?;
+        if change.user.domain().is_empty() && domains.is_bare_name_ambiguous() {
+            return Err(Rejection::AmbiguousUser.into());
+        }
+        let (mut claims, _) = users_and_removals(&self.txn, change.device)?;
+        let changed = claims.users.assign(&change.user, context.position.index);
+        if claims.users.assignments() > limits::MAX_DEVICE_USERS {
+            return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
+        }
+        self.put_claims(change.device, &claims)?;
+        self.refresh_shown_users(change.device)?;
+        self.finish_change(context, changed)
+    }
+
+    /// Removes a user at once from a device and from the devices that have its restrictions,
+    /// and cancels the user's pending assignments to them.
+    pub(in crate::apply) fn remove_user(
+        &mut self,
+        context: &Context<'_>,
+        removal: &UserRemoval,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
+        let ids = self.with_heirs(device.id)?;
+        let (user, domains): (_, UserDomains) =
+            (&removal.user, setting_from(&self.txn, "user.domains")?);
+        let mut pending = Vec::new();
+        for change in self.pending_changes()? {
+            if let CommandBody::AssignUser(one) = &change.command.body
+                && domains.may_be_same_person(user, &one.user)
+                && ids.contains(&one.device)
+            {
+                pending.push(change);
+            }
+        }
+        let mut changed = !pending.is_empty();
+        for id in &ids {
+            let entries = users_and_removals(&self.txn, *id)?.0.users.entries;
+            changed |= entries
+                .iter()
+                .any(|one| !one.is_removed && domains.may_be_same_person(user, &one.user));
+        }
+        let (claims, applying) = users_and_removals(&self.txn, device.id)?;
+        let knows_users =
+            claims.users.counted_until_day.is_some() && !self.may_lack_reports(&device);
+        let known = removed_users_from(&self.txn, device.id)?;
+        // A mistyped name must not appear to have been removed.
+        if knows_users && !changed && applying.index_of(user, &domains).is_none() {
+            return Err(Rejection::UnknownDeviceUser.into());
+        }
+        let is_new = known.entries.iter().all(|one| !one.user.is_same(user));
+        if is_new && known.entries.len() >= limits::MAX_REMOVED_USERS {
+            return Err(Rejection::TooManyRemovedUsers(limits::MAX_REMOVED_USERS).into());
+        }
+        let removed = [RemovedUser { user: user.clone(), index: context.position.index }];
+        self.add_removed_users(device.id, &removed)?;
+        for change in &pending {
+            self.void_change(context, change, AuditCode::Superseded)?;
+        }
+        let (changed, changes) = (changed || is_new, pending.iter().map(|one| one.id).collect());
+        let done = self.finish_change(context, changed)?;
+        Ok(if pending.is_empty() { done } else { Accepted::Replaced { changed, changes } })
+    }
+
+    /// Returns the ids of a device, of the records that are merged with it, and of the devices that
+    /// inherit directly from one of them. The list is bounded, so no decision on access may use it.
+    fn with_heirs(&self, id: DeviceId) -> Result<Vec<DeviceId>, StoreError> {
+        let records = merge_family(&self.txn, id)?;
+        let heirs = heirs(&self.txn, &records, &[Extent::Device])?.devices;
+        Ok(records.iter().map(|record| record.id).chain(heirs).collect())
+    }
+
+    /// Copies the removals, the need for an assignment and the exclusion from self-service of a
+    /// device that is about to be deleted to its heirs. Retention would otherwise end them.
+    pub(in crate::apply) fn bequeath_user_restrictions(
+        &mut self,
+        id: DeviceId,
+    ) -> Result<(), StoreError> {
+        let (own, removed) = users_and_removals(&self.txn, id)?;
+        let restricting = device_restrictions(&self.txn, id)?.groups;
+        let excluded =
+            &restricting & &groups_without_self_service(&self.txn)?.into_iter().collect();
+        for heir in heirs(&self.txn, &merge_family(&self.txn, id)?, &[Extent::Device])?.devices {
+            self.edit_groups(heir, |own| own.restricting.extend(&excluded - &own.groups))?;
+            let mut claims = claims_from(&self.txn, heir)?;
+            claims.users.requires_assignment |= own.users.needs_assignment();
+            self.put_claims(heir, &claims)?;
+            self.add_removed_users(heir, &removed.entries)?;
+        }
+        Ok(())
+    }
+
+    fn add_removed_users(&mut self, id: DeviceId, added: &[RemovedUser]) -> Result<(), StoreError> {
+        let mut removed = removed_users_from(&self.txn, id)?;
+        added.iter().for_each(|one| removed.add(one));
+        self.txn.put(Table::RemovedUsers, &keys::device(id), codec::encode(&removed))?;
+        self.refresh_shown_users(id)
+    }
+
+    /// Applies the users of a report to the users of the device that sent it. Audits a
+    /// change of the primary user, and orders the rotation of that device's keys if needed.
+    pub(super) fn update_users(
+        &mut self,
+        context: &Context<'_>,
+        device: &mut Device,
+        (users, removals): (&mut DeviceUsers, &RemovedUsers),
+        report: &ReportCompliance,
+    ) -> Result<(), StoreError> {
+        let update = users.update(&ReportInput {
+            configured: &report.users,
+            logins: &report.logins,
+            index: context.position.index,
+            now: self.meta.time,
+            verified_ms: self.meta.verified_ms(),
+            who: setting_from(&self.txn, "self_service.users")?,
+            removals,
+            domains: &setting_from(&self.txn, "user.domains")?,
+        });
+        for (code, user) in update.events {
+            let details = event(code);
+            let (user, host_name) = (Some(user), Some(report.host_name.clone()));
+            let fields = AuditFields { user, host_name, ..(device.id, details).into() };
+            self.record(context, AuditAction::PrimaryUser, AuditOutcome::Ok, fields);
+        }
+        for volume in device.volumes.iter_mut().filter(|_| update.needs_rotation) {
+            // A rotation that is due already keeps its deferral.
+            if !volume.rotation_due && volume.has_own_key() {
+                volume.set_rotation_due(true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Updates the users in the records of a device and its heirs, after a change that does not
+    /// come from a report.
+    pub(in crate::apply) fn refresh_shown_users(&mut self, id: DeviceId) -> Result<(), StoreError> {
+        for id in self.with_heirs(id)? {
+            let Some(device) = self.device(id)? else { continue };
+            let (claims, removed) = users_and_removals(&self.txn, id)?;
+            let mut device = self.take_device(device);
+            if claims.users.is_unset() {
+                let domains = setting_from(&self.txn, "user.domains")?;
+                device.users.retain(|user| removed.index_of(user, &domains).is_none());
+            } else {
+                self.show_users(&mut device, &claims.users)?;
+            }
+            self.put_device(device);
+        }
+        Ok(())
+    }
+
+    /// Copies a device's users to its record, from which reports read them.
+    pub(super) fn show_users(
+        &self,
+        device: &mut Device,
+        users: &DeviceUsers,
+    ) -> Result<(), StoreError> {
+        let domains = user_domains_from(&self.txn)?;
+        (device.users, device.occasional_users) = users.listed(&domains);
+        Ok(())
+    }
+
+    /// Shows the users that an escrow names, unless the device has reported. From then on,
+    /// its record decides, so that an escrow cannot bring back a removed or erased user.
+    pub(in crate::apply) fn update_users_before_first_report(
+        &self,
+        device: &mut Device,
+        escrow: &Escrow,
+        own: bool,
+    ) -> Result<(), StoreError> {
+        if escrow.users.is_empty() || !(own || device.users.is_empty()) {
+            return Ok(());
+        }
+        let (claims, removed) = users_and_removals(&self.txn, device.id)?;
+        if claims.users.is_unset() {
+            let domains = setting_from(&self.txn, "user.domains")?;
+            device.users.clone_from(&escrow.users);
+            device.users.retain(|user| removed.index_of(user, &domains).is_none());
+        }
+        Ok(())
+    }
+
+    /// Remembers the domains of these accounts, which decide whether a name without a domain is
+    /// ambiguous. An account whose domain is the name of `host_name` is a local account.
+    pub(in crate::apply) fn observe_domains<'u>(
+        &mut self,
+        users: impl IntoIterator<Item = &'u User>,
+        host_name: &Text,
+    ) -> Result<(), StoreError> {
+        let short = host_name.as_str().split('.').next().unwrap_or_default();
+        let computer = [".", short, short.get(..NETBIOS_NAME_BYTES).unwrap_or(short)];
+        let old = observed_domains_from(&self.txn)?;
+        let mut new = old.clone();
+        for domain in users.into_iter().map(User::domain_text).filter(|one| !one.is_empty()) {
+            let is_domain = |name: &str| name.eq_ignore_ascii_case(domain.as_str());
+            if computer.into_iter().any(is_domain) {
+                new.has_local_accounts = true;
+            } else if new.domains.len() < MAX_OBSERVED_DOMAINS
+                && !new.domains.iter().any(|known| is_domain(known.as_str()))
+            {
+                new.domains.push(domain.clone());
+            }
+        }
+        if new == old {
+            return Ok(());
+        }
+        self.txn.put(Table::Controls, &keys::OBSERVED_DOMAINS.into(), codec::encode(&new))
+    }
+}

@@ -1,0 +1,287 @@
+//! Keys imported from other systems. Each key is stored under the device that the import names, in
+//! a list separate from the keys that the device escrows, and supersedes none of them. When an
+//! imported device is merged into another device, its keys are not re-encrypted: the key record
+//! keeps the device id for which the key was encrypted.
+
+use std::sync::Arc;
+
+use holdfast_core::domain::{
+    DeviceId, Grantee, KeyVersion, ProtectorId, Right, Text, Timestamp, VolumeId, limits,
+    sealed_digest,
+};
+
+use super::rotation::rotate_disclosed_key;
+use crate::apply::devices::groups::check_group_limit;
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{
+    SCAN_RECORDS, groups_from, imports_from, key_record, referenced_key, setting_from,
+    users_and_removals,
+};
+use crate::records::{Device, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
+use crate::{Accepted, ImportedKey, Rejection, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Stores keys imported from another system. A key whose id was imported before is left
+    /// unchanged; the importer compares the two keys.
+    pub(in crate::apply) fn import(
+        &mut self,
+        context: &Context<'_>,
+        imported: &[ImportedKey],
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ImportKeys)? {
+            return Ok(accepted);
+        }
+        // A device that is known only by its host name belongs to no group.
+        if self.authorize(context, Right::ImportKeys)?.scope.is_limited() {
+            return Err(Rejection::OutsideGroups.into());
+        }
+        for key in imported {
+            for sealed in [Some(&key.key), key.package.as_ref()].into_iter().flatten() {
+                self.check_epoch(sealed)?;
+            }
+        }
+        let by = Grantee::of(&context.command.actor);
+        let mut changed = false;
+        for key in imported {
+            let known = key_record(&self.txn, key.protector, KeyVersion::IMPORTED)?;
+            if known.is_none() {
+                self.store_import(context, key, by.clone())?;
+                changed = true;
+            }
+        }
+        self.finish_change(context, changed)
+    }
+
+    fn store_import(
+        &mut self,
+        context: &Context<'_>,
+        imported: &ImportedKey,
+        by: Option<Grantee>,
+    ) -> RuleResult<()> {
+        let device =
+            self.device_for_import(imported.device, &imported.host_name, &imported.serial_number)?;
+        let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
+        let now = self.meta.time;
+        let created = Some(imported.created).filter(|created| *created != Timestamp::default());
+        let escrowed_at = created.map_or(now, |created| created.min(now));
+        let source_volume = |id| SourceVolume { id, created, superseded: false };
+        let mut key = KeyRecord {
+            at,
+            device: device.id,
+            volume: imported.source_volume.unwrap_or(VolumeId::new(at.protector.uuid())),
+            protector_kind: imported.protector_kind,
+            volume_kind: imported.volume_kind,
+            sealed: imported.key.clone(),
+            has_package: imported.package.is_some(),
+            sealed_digest: sealed_digest(&imported.key, imported.package.as_ref()),
+            position: context.position,
+            audit: self.meta.audit,
+            escrowed_at,
+            request_id: context.command.request_id,
+            first_disclosed_at: None,
+            disclosed_at: imported.disclosed.then_some(escrowed_at),
+            previous: None,
+            imported_by: by,
+            sealed_for: Some(imported.device),
+            corrected_to: None,
+            is_replaced: false,
+            is_undated: created.is_none(),
+            source_volume: imported.source_volume.map(source_volume),
+            certificate: None,
+            host_name: imported.host_name.clone(),
+            users: Vec::from_iter(imported.user.clone()),
+        };
+        self.supersede_older_imports(&mut key)?;
+        if let Some(package) = &imported.package {
+            self.txn.insert(Table::Packages, keys::key(at), codec::encode(package));
+        }
+        self.txn.insert(Table::Imports, keys::import(device.id, at.protector), Default::default());
+        self.assign_to_volume(device, &mut key);
+        self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
+        self.show_imported_users(&key)
+    }
+
+    /// Edits the record that a key was imported under, unless an agent reports for that record.
+    pub(super) fn edit_imported_record(
+        &mut self,
+        key: &KeyRecord,
+        edit: impl FnOnce(&mut Device),
+    ) -> RuleResult<()> {
+        let known = self.device(key.imported_as().unwrap_or(key.device))?;
+        if let Some(known) = known.filter(|one| one.last_contact == Timestamp::default()) {
+            let mut device = self.take_device(known);
+            edit(&mut device);
+            self.put_device(device);
+        }
+        Ok(())
+    }
+
+    /// Shows the users of an imported key on its record, unless an administrator has assigned or
+    /// removed them. Self-service does not read these users.
+    pub(super) fn show_imported_users(&mut self, key: &KeyRecord) -> RuleResult<()> {
+        for user in &key.users {
+            let id = key.imported_as().unwrap_or(key.device);
+            let (claims, removed) = users_and_removals(&self.txn, id)?;
+            let domains = setting_from(&self.txn, "user.domains")?;
+            if claims.users.is_unset() && removed.index_of(user, &domains).is_none() {
+                self.edit_imported_record(key, |device| {
+                    let is_new = device.users.iter().all(|known| !known.is_same(user));
+                    if is_new && device.users.len() < limits::MAX_DEVICE_USERS {
+                        device.users.push(user.clone());
+                    }
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares a new imported key with the imported keys of the same source volume, and marks the
+    /// older of each pair as superseded. Keys may arrive in any order.
+    fn supersede_older_imports(&mut self, new: &mut KeyRecord) -> Result<(), StoreError> {
+        if new.source_volume.is_none_or(|own| own.created.is_none()) {
+            return Ok(());
+        }
+        for protector in imports_from(&self.txn, new.device, None, limits::MAX_COMPARED_IMPORTS)? {
+            let at = KeyRef { protector, version: KeyVersion::IMPORTED };
+            let mut key = referenced_key(&self.txn, at)?;
+            let (is_older, is_newer) = (key.supersedes_import(new), new.supersedes_import(&key));
+            new.source_volume.iter_mut().for_each(|own| own.superseded |= is_older);
+            if let Some(other) = key.source_volume.as_mut().filter(|it| is_newer && !it.superseded)
+            {
+                other.superseded = true;
+                self.txn.put(Table::Keys, &keys::key(at), codec::encode(&key))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the device that an imported key is stored under, which is created if it is unknown.
+    pub(super) fn device_for_import(
+        &mut self,
+        id: DeviceId,
+        host_name: &Text,
+        serial_number: &Text,
+    ) -> RuleResult<Arc<Device>> {
+        if let Some(known) = self.device(id)? {
+            return Ok(match known.merged_into.filter(|new| moves_imports(known.id, *new)) {
+                Some(new) => self.device(new)?.unwrap_or(known),
+                None => known,
+            });
+        }
+        let new = Device::new(id, self.meta.time);
+        let (host_name, serial_number) = (host_name.clone(), serial_number.clone());
+        let new = Device { host_name, serial_number, ..new };
+        Ok(self.put_device(new))
+    }
+
+    /// Assigns an imported key to the volume that it unlocks, if the device has reported that
+    /// volume. A key that was disclosed is marked as exposed on that volume.
+    pub(super) fn assign_to_volume(&mut self, mut device: Arc<Device>, key: &mut KeyRecord) {
+        if key.disclosed_at.is_some() {
+            device = self.note_disclosed_import(device);
+        }
+        if let Some(volume) = device.volume_with(key.at.protector) {
+            key.volume = volume;
+            if key.disclosed_at.is_some() {
+                let mut changed = self.take_device(device);
+                rotate_disclosed_key(&mut changed, volume, key);
+                self.put_device(changed);
+            }
+        }
+    }
+
+    /// Assigns imported keys of this device to their volumes when the device first reports recovery
+    /// passwords with the same ids.
+    pub(in crate::apply) fn claim_imports(
+        &mut self,
+        device: &mut Device,
+        new: &[ProtectorId],
+    ) -> RuleResult<()> {
+        for protector in new {
+            let known = key_record(&self.txn, *protector, KeyVersion::IMPORTED)?;
+            let Some(mut key) = known.filter(|key| key.device == device.id) else { continue };
+            key.volume = device.volume_with(*protector).unwrap_or(key.volume);
+            if key.disclosed_at.is_some() {
+                rotate_disclosed_key(device, key.volume, &key);
+            }
+            self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+        }
+        Ok(())
+    }
+
+    /// Checks that `device` can be added to the groups that were assigned to an imported device.
+    pub(in crate::apply) fn check_groups_for_imports(
+        &self,
+        imported: DeviceId,
+        device: DeviceId,
+    ) -> RuleResult<()> {
+        let mut groups = groups_from(&self.txn, device)?;
+        for group in groups_from(&self.txn, imported)? {
+            check_group_limit(&groups, &group)?;
+            groups.insert(group);
+        }
+        Ok(())
+    }
+
+    /// Moves the keys of a device that an import knew only by its host name to `device`. Unless the
+    /// merge is `automatic`, the two devices share their groups from now on.
+    pub(in crate::apply) fn move_imports(
+        &mut self,
+        imported: DeviceId,
+        device: DeviceId,
+        automatic: bool,
+    ) -> RuleResult<()> {
+        let added = groups_from(&self.txn, imported)?;
+        self.edit_groups(device, |groups| match automatic {
+            true => groups.unconfirmed_merges.extend([imported]),
+            false => added.iter().for_each(|group| groups.add(group)),
+        })?;
+        for protector in self.imports_of(imported)? {
+            let key =
+                referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+            self.move_import(key, device)?;
+        }
+        Ok(())
+    }
+
+    /// Moves the keys that were imported under a host name from `device` back to that name's device.
+    pub(in crate::apply) fn return_imports(
+        &mut self,
+        imported: DeviceId,
+        device: DeviceId,
+    ) -> RuleResult<()> {
+        self.edit_groups(device, |groups| {
+            groups.unconfirmed_merges.retain(|one| *one != imported)
+        })?;
+        for protector in self.imports_of(device)? {
+            let key =
+                referenced_key(&self.txn, KeyRef { protector, version: KeyVersion::IMPORTED })?;
+            if key.imported_as() == Some(imported) {
+                let key = KeyRecord { volume: key.unreported_volume(), ..key };
+                self.move_import(key, imported)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves an imported key to another device. It is not encrypted again.
+    fn move_import(&mut self, key: KeyRecord, to: DeviceId) -> RuleResult<()> {
+        let target = self.device(to)?.ok_or(Rejection::UnknownDevice)?;
+        self.txn.remove(Table::Imports, &keys::import(key.device, key.at.protector))?;
+        self.txn.put(Table::Imports, &keys::import(to, key.at.protector), Default::default())?;
+        let mut key = KeyRecord { device: to, ..key };
+        self.assign_to_volume(target, &mut key);
+        Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?)
+    }
+
+    fn imports_of(&self, device: DeviceId) -> Result<Vec<ProtectorId>, StoreError> {
+        let mut found = Vec::new();
+        loop {
+            let page = imports_from(&self.txn, device, found.last().copied(), SCAN_RECORDS)?;
+            found.extend(&page);
+            if page.len() < SCAN_RECORDS {
+                return Ok(found);
+            }
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! Changes to the metadata of imported keys. None of them replaces or removes a ciphertext.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditOutcome, Detail, DeviceId, KeyVersion, ProtectorId, Right,
+    Timestamp, limits,
+};
+
+use crate::apply::audit::fields::{AuditFields, event};
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{
+    ImportDifference, ImportField, claims_from, deletion_from, device_restrictions,
+    differences_from, imports_from, key_record, kinds_of, merge_targets_from, possible_holders,
+    referenced_key,
+};
+use crate::records::{Claim, KeyRecord, KeyRef, SourceVolume, keys};
+use crate::{Accepted, ImportAmendment, Rejection, Store, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Fills in what imported keys lack. With `correct`, which has the right and the class of a
+    /// merge, it also replaces values and moves keys.
+    pub(in crate::apply) fn amend_imports(
+        &mut self,
+        context: &Context<'_>,
+        amendments: &[ImportAmendment],
+        correct: bool,
+    ) -> RuleResult<Accepted> {
+        let right = if correct { Right::ManageDevices } else { Right::ImportKeys };
+        if let Some(accepted) = self.replay_or_authorize(context, right)? {
+            return Ok(accepted);
+        }
+        if self.authorize(context, right)?.scope.is_limited() {
+            return Err(Rejection::OutsideGroups.into());
+        }
+        for package in amendments.iter().filter_map(|one| one.package.as_ref()) {
+            self.check_epoch(package)?;
+        }
+        // Only the command's own record is marked as sensitive, because each mark causes a mail.
+        let needs_two = std::mem::take(&mut self.auditing.needs_two);
+        let mut touched = BTreeSet::new();
+        for new in amendments {
+            let key = key_record(&self.txn, new.protector, KeyVersion::IMPORTED)?;
+            let Some(key) = key.filter(|key| key.device == new.holder) else { continue };
+            let mut differences = differences_from(&self.txn, &key, new, self.meta.time)?;
+            differences.retain(|one| correct || one.is_fillable);
+            if !differences.is_empty() {
+                touched.extend([key.device, self.amend_import(context, key, new, &differences)?]);
+            }
+        }
+        for device in &touched {
+            self.update_amended_device(context, *device)?;
+        }
+        self.auditing.needs_two = needs_two;
+        self.finish_change(context, !touched.is_empty())
+    }
+
+    /// Stores and audits the import's values of these fields. Returns the key's device.
+    fn amend_import(
+        &mut self,
+        context: &Context<'_>,
+        mut key: KeyRecord,
+        new: &ImportAmendment,
+        differences: &[ImportDifference],
+    ) -> RuleResult<DeviceId> {
+        let (old, mut time) = (key.clone(), key.source_time());
+        let mut volume = key.source_volume.map(|volume| volume.id);
+        for difference in differences {
+            match difference.field {
+                ImportField::Computer => {
+                    self.change_computer(context, &mut key, new)?;
+                    volume = new.source_volume.or(volume);
+                }
+                ImportField::HostName => {
+                    key.host_name = new.host_name.clone();
+                    // The importer chooses a key's name, so another name of the record stays.
+                    self.edit_imported_record(&key, |one| {
+                        let name = one.host_name.as_str();
+                        if name.is_empty() || name.eq_ignore_ascii_case(old.host_name.as_str()) {
+                            one.host_name = new.host_name.clone();
+                        }
+                    })?;
+                }
+                ImportField::Serial => self.edit_imported_record(&key, |one| {
+                    one.serial_number = new.serial_number.clone();
+                })?,
+                ImportField::Id => key.is_replaced = true,
+                ImportField::Kind => key.volume_kind = new.volume_kind,
+                ImportField::Volume => volume = new.source_volume,
+                ImportField::Time => {
+                    (time, key.escrowed_at) = (Some(new.created), new.created);
+                    key.is_undated = false;
+                }
+                ImportField::User => key.users = Vec::from_iter(new.user.clone()),
+                ImportField::Disclosed => key.disclosed_at = Some(key.escrowed_at),
+                ImportField::Package => {
+                    if let Some(package) = &new.package {
+                        self.txn.put(
+                            Table::Packages,
+                            &keys::key(key.at),
+                            codec::encode(package),
+                        )?;
+                        key.has_package = true;
+                    }
+                }
+            }
+        }
+        key.source_volume = volume.map(|id| SourceVolume { id, created: time, superseded: false });
+        if key.device != old.device || old.volume == old.unreported_volume() {
+            key.volume = key.unreported_volume();
+        }
+        let device = self.device(key.device)?.ok_or(Rejection::UnknownDevice)?;
+        self.assign_to_volume(device, &mut key);
+        self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+        self.withdraw_imported_users(&old)?;
+        self.show_imported_users(&key)?;
+        // The comparison of the next key reads the transaction, and not the cache.
+        self.flush_devices()?;
+        let fields = amendment_fields(&old, &key, differences);
+        self.record(context, AuditAction::Import, AuditOutcome::Ok, fields);
+        Ok(key.device)
+    }
+
+    /// Moves a key to the import's computer. As in a merge, the key keeps its restrictions: each
+    /// device from which it has one counts as having reported its id.
+    fn change_computer(
+        &mut self,
+        context: &Context<'_>,
+        key: &mut KeyRecord,
+        new: &ImportAmendment,
+    ) -> RuleResult<()> {
+        let holders = possible_holders(&self.txn, key)?;
+        // Among too many holders, the restricted one may not have been read.
+        let is_incomplete = holders.len() > limits::MAX_IMPORT_CLAIMANTS;
+        for id in holders.into_iter().chain([key.device]) {
+            let kinds = kinds_of(&self.txn, [device_restrictions(&self.txn, id)?])?;
+            if is_incomplete || !kinds.is_empty() {
+                let mut claims = claims_from(&self.txn, id)?;
+                claims.former_claims.insert(Claim::key(new.protector));
+                self.put_claims(id, &claims)?;
+            }
+        }
+        let target = self.device_for_import(new.device, &new.host_name, &new.serial_number)?;
+        let merged_into = merge_targets_from(&self.txn, &target)?;
+        for record in merged_into.iter().chain([&*target]) {
+            if record.retired.is_some() || record.id != target.id {
+                self.void_proposed_deletion(context, record.id)?;
+            }
+            // Otherwise one administrator could skip the period by moving a key to an old record.
+            if record.retired.is_some() {
+                self.restart_retention(record.id)?;
+            }
+        }
+        let entry = |device| keys::import(device, new.protector);
+        self.txn.remove(Table::Imports, &entry(key.device))?;
+        self.txn.put(Table::Imports, &entry(target.id), Default::default())?;
+        let stays = key.imported_as() == Some(new.device);
+        (key.device, key.corrected_to) = (target.id, Some(new.device));
+        key.host_name = new.host_name.clone();
+        // A firmware UUID identifies one record under any name.
+        self.edit_imported_record(key, |one| {
+            if stays || one.host_name.is_empty() {
+                one.host_name = new.host_name.clone();
+                one.serial_number = new.serial_number.clone();
+            }
+        })
+    }
+
+    /// Returns the first imported keys of a device.
+    fn compared_imports(&self, device: DeviceId) -> RuleResult<Vec<KeyRecord>> {
+        let ids = imports_from(&self.txn, device, None, limits::MAX_COMPARED_IMPORTS)?.into_iter();
+        let at = |protector| KeyRef { protector, version: KeyVersion::IMPORTED };
+        Ok(ids.map(|id| referenced_key(&self.txn, at(id))).collect::<Result<_, _>>()?)
+    }
+
+    /// Removes a key's former users from its former record, unless another key there has them.
+    fn withdraw_imported_users(&mut self, old: &KeyRecord) -> RuleResult<()> {
+        for user in &old.users {
+            if self.compared_imports(old.device)?.iter().all(|key| !key.users.contains(user)) {
+                self.edit_imported_record(old, |one| one.users.retain(|known| known != user))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Decides again which imported keys of a device are superseded. Deletes a record that an
+    /// import has created, once it has neither a key nor a restriction.
+    fn update_amended_device(&mut self, context: &Context<'_>, id: DeviceId) -> RuleResult<()> {
+        let all = self.compared_imports(id)?;
+        for key in &all {
+            let superseded = all.iter().any(|other| other.supersedes_import(key));
+            if let Some(volume) = key.source_volume.filter(|one| one.superseded != superseded) {
+                let source_volume = Some(SourceVolume { superseded, ..volume });
+                let key = KeyRecord { source_volume, ..key.clone() };
+                self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+            }
+        }
+        if let Some(device) = self.device(id)?.filter(|_| all.is_empty() && id.is_name_derived())
+            && device.last_contact == Timestamp::default()
+            && device.volumes.is_empty()
+            && device.merged_into.is_none()
+            && device.merged_from.is_empty()
+            && deletion_from(&self.txn, id)?.is_none()
+            && kinds_of(&self.txn, [device_restrictions(&self.txn, id)?])?.is_empty()
+        {
+            self.void_proposed_deletion(context, id)?;
+            self.delete_device_record(context, &device)?;
+        }
+        Ok(())
+    }
+
+    /// Records that a disclosed imported key was replaced on its device. Only its status changes.
+    pub(in crate::apply) fn mark_key_replaced(
+        &mut self,
+        context: &Context<'_>,
+        protector: ProtectorId,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        let key = key_record(&self.txn, protector, KeyVersion::IMPORTED)?;
+        let key = key.filter(|key| key.disclosed_at.is_some());
+        let mut key = key.ok_or(Rejection::NoDisclosedImport)?;
+        self.managed_device(context, key.device)?;
+        let changed = !std::mem::replace(&mut key.is_replaced, true);
+        self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+        let fields = self.audit_fields_for(&context.command.body)?;
+        self.finish_change_with(context, changed, fields)
+    }
+}
+
+fn amendment_fields(old: &KeyRecord, new: &KeyRecord, all: &[ImportDifference]) -> AuditFields {
+    let code = match all.iter().all(|one| one.is_fillable) {
+        true => AuditCode::ImportFilledIn,
+        false => AuditCode::ImportCorrected,
+    };
+    let details = event(code)
+        .with_all(Detail::Fields, all.iter().map(|one| one.field.as_str()))
+        .with_all(Detail::OtherDevice, Some(old.device).filter(|id| *id != new.device));
+    AuditFields {
+        volume: Some(new.volume),
+        protector: Some(new.at.protector),
+        version: new.at.version,
+        user: new.users.first().filter(|_| new.users != old.users).cloned(),
+        ..(new.device, details).into()
+    }
+}

@@ -1,0 +1,77 @@
+//! Decides whether another device relies on the keys that a report lists.
+//!
+//! The result only tells an agent which keys it must leave on a disk. It changes no record and
+//! gives no access. Silence is no evidence that a device has ended, because the second
+//! system of a computer may be started once a year.
+
+use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeKind};
+
+use crate::apply::Batch;
+use crate::query::{deleted_key_from, key_record};
+use crate::records::{Device, DeviceState};
+use crate::{ReportCompliance, Store, StoreError};
+
+/// The keys that a report lists on volumes without a verified key. A key that no device has
+/// escrowed for its volume is in neither list: it may belong to another cluster.
+#[derive(Debug, Default)]
+pub(in crate::apply) struct ListedKeys {
+    /// The keys on which another device relies.
+    pub(in crate::apply) in_use: Vec<ProtectorId>,
+    /// The keys of the sender, and of devices that have ended.
+    pub(in crate::apply) replaceable: Vec<ProtectorId>,
+}
+
+impl<S: Store> Batch<'_, S> {
+    /// Classifies the keys on those volumes of a report on which `sender` has verified no key.
+    pub(in crate::apply) fn classify_listed_keys(
+        &mut self,
+        sender: &Device,
+        report: &ReportCompliance,
+    ) -> Result<ListedKeys, StoreError> {
+        let (mut listed, mut keys, mut other_systems) =
+            (ListedKeys::default(), Vec::new(), Vec::new());
+        for volume in report.volumes.iter().filter(|volume| volume.verified_key.is_none()) {
+            for id in &volume.recovery_keys {
+                let Some(key) = key_record(&self.txn, *id, KeyVersion::NONE)? else {
+                    listed.replaceable.extend(deleted_key_from(&self.txn, *id)?.map(|_| *id));
+                    continue;
+                };
+                if key.volume != volume.volume || key.is_imported() {
+                    continue;
+                }
+                let system = VolumeKind::OperatingSystem;
+                if key.volume_kind == system && volume.kind != system {
+                    other_systems.push(key.device);
+                }
+                keys.push(key);
+            }
+        }
+        for key in keys {
+            if key.device == sender.id || self.has_ended(key.device, sender, &other_systems)? {
+                listed.replaceable.push(key.at.protector);
+            } else {
+                listed.in_use.push(key.at.protector);
+            }
+        }
+        Ok(listed)
+    }
+
+    /// Returns true if the device `owner` is out of use, or `sender` is its reinstallation.
+    /// `other_systems` are the devices whose system volumes are attached to the sender.
+    fn has_ended(
+        &mut self,
+        owner: DeviceId,
+        sender: &Device,
+        other_systems: &[DeviceId],
+    ) -> Result<bool, StoreError> {
+        // The machines of a shared record cannot report that they are still in use.
+        let Some(owner) = self.device(owner)?.filter(|owner| !owner.is_shared) else {
+            return Ok(false);
+        };
+        let is_reinstalled = owner.firmware().is_some()
+            && owner.firmware() == sender.firmware()
+            && owner.last_contact <= sender.first_seen
+            && !other_systems.contains(&owner.id);
+        Ok(is_reinstalled || matches!(owner.state(), DeviceState::Retired | DeviceState::Merged))
+    }
+}

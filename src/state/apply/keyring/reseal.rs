@@ -1,0 +1,71 @@
+//! Re-encryption of stored keys. A re-encrypted key is stored only if the stored ciphertext is
+//! still exactly the one from which it was derived.
+
+use holdfast_core::domain::{AuditOutcome, KeyVersion, Right, sealed_digest};
+
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::key_record;
+use crate::records::{RememberedResponse, keys};
+use crate::{Accepted, Rejection, Reseal, ResealedKey, Store, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Stores keys that an administrator had re-encrypted to a newer epoch. Keys that were written
+    /// in the meantime are left unchanged. Only the ciphertext is replaced: the key keeps its
+    /// receipt and the digest of the ciphertext as first received, which identifies a repeated
+    /// escrow.
+    pub(in crate::apply) fn reseal(
+        &mut self,
+        context: &Context<'_>,
+        reseal: &Reseal,
+    ) -> RuleResult<Accepted> {
+        let recalled = self.earlier_request(context);
+        if !matches!(recalled, Ok(Some(_))) {
+            self.authorize(context, Right::ChangeKeyring)?;
+        }
+        if let Some(request) = recalled? {
+            let RememberedResponse::Resealed(count) = request.answer else {
+                return Err(Rejection::RequestIdReused.into());
+            };
+            return Ok(Accepted::Resealed { count });
+        }
+        for key in &reseal.keys {
+            for sealed in [Some(&key.sealed), key.package.as_ref()].into_iter().flatten() {
+                if sealed.epoch != reseal.epoch {
+                    return Err(Rejection::UnknownEpoch(sealed.epoch).into());
+                }
+                self.check_epoch(sealed)?;
+            }
+        }
+        let mut count = 0;
+        for key in &reseal.keys {
+            count += u32::from(self.replace_ciphertext(key)?);
+        }
+        let body = &context.command.body;
+        self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
+        self.remember(context, RememberedResponse::Resealed(count))?;
+        Ok(Accepted::Resealed { count })
+    }
+
+    /// Replaces a stored key's ciphertext with the re-encrypted one, unless it has changed in the
+    /// meantime. Returns true if it was replaced.
+    fn replace_ciphertext(&mut self, new: &ResealedKey) -> RuleResult<bool> {
+        if new.at.version == KeyVersion::NONE {
+            return Ok(false);
+        }
+        let found = key_record(&self.txn, new.at.protector, new.at.version)?;
+        let Some(mut key) = found else { return Ok(false) };
+        let at = keys::key(new.at);
+        let package = if key.has_package { self.txn.record(Table::Packages, &at)? } else { None };
+        if sealed_digest(&key.sealed, package.as_ref()) != new.replaces
+            || package.is_some() != new.package.is_some()
+        {
+            return Ok(false);
+        }
+        key.sealed = new.sealed.clone();
+        self.txn.put(Table::Keys, &at, codec::encode(&key))?;
+        if let Some(package) = &new.package {
+            self.txn.put(Table::Packages, &at, codec::encode(package))?;
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,6 @@
+//! Recovery: finding and disclosing keys.
+
+pub(super) mod disclosure;
+mod find;
+pub(super) mod search;
+mod self_service;

@@ -1,0 +1,100 @@
+//! Key searches by the help desk. Searches are read-only, but each one writes an audit record.
+
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, VolumeId, limits::MAX_REPLY_KEYS};
+
+use crate::apply::access::Authorization;
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{
+    matching_devices, summaries_by_prefix, summaries_of_records, volume_from, with_merged,
+};
+use crate::records::{Device, RememberedResponse};
+use crate::{Accepted, DeviceMatch, FindQuery, KeySummary, Rejection, Store, StoreError};
+
+impl<S: Store> Batch<'_, S> {
+    /// Searches for keys. A repeated request searches again and gets its own audit record. A search
+    /// by key id returns only keys within the scope of the actor's grants; a search for a device
+    /// outside that scope is rejected.
+    pub(in crate::apply) fn find(
+        &mut self,
+        context: &Context<'_>,
+        query: &FindQuery,
+    ) -> RuleResult<Accepted> {
+        let permitted = self.authorize(context, Right::FindKeys)?;
+        let repeated = self.earlier_request(context)?.is_some();
+        let records = self.searched_records(&permitted, query)?;
+        // Every node finds the devices, because the audit record names a single match.
+        let (matches, more_devices) = match query {
+            FindQuery::Term(term) => matching_devices(&self.txn, term, &permitted.scope)?,
+            FindQuery::Prefix(_)
+            | FindQuery::Protector(_)
+            | FindQuery::Device(_)
+            | FindQuery::Volume(..) => Default::default(),
+        };
+        // The keys do not affect the state and may require disk reads, so skip the search if no
+        // caller is waiting.
+        let (mut keys, mut truncated) = match self.is_awaited {
+            true => self.search(&permitted, query, &records)?,
+            false => Default::default(),
+        };
+        if self.is_awaited {
+            truncated |= self.add_keys_of_matches(&mut keys, &matches, &permitted.scope)?;
+            truncated |= more_devices;
+        }
+        let devices: Vec<_> = matches.iter().map(DeviceMatch::of).collect();
+        let outcome = if repeated { AuditOutcome::Repeated } else { AuditOutcome::Ok };
+        let mut audit_fields = self.audit_fields_for(&context.command.body)?;
+        if let [only] = devices.as_slice() {
+            audit_fields.device.get_or_insert(only.device);
+        }
+        self.record(context, AuditAction::Find, outcome, audit_fields);
+        if !repeated {
+            self.remember(context, RememberedResponse::Body)?;
+        }
+        Ok(Accepted::Found { keys, devices, truncated })
+    }
+
+    /// Returns the device that a key search names and the records that were merged into it, or
+    /// nothing for a search by key id. Every check that can reject a search is here.
+    fn searched_records(
+        &mut self,
+        permitted: &Authorization,
+        query: &FindQuery,
+    ) -> RuleResult<Vec<Device>> {
+        let (FindQuery::Device(id) | FindQuery::Volume(id, _)) = query else {
+            return Ok(Vec::new());
+        };
+        self.check_device_scope(permitted, *id)?;
+        let device = self.device(*id)?.ok_or(Rejection::UnknownDevice)?;
+        let records = with_merged(&self.txn, Device::clone(&device))?;
+        let FindQuery::Volume(_, volume) = query else { return Ok(records) };
+        for record in &records {
+            if volume_from(&self.txn, record, *volume)?.is_some() {
+                return Ok(records);
+            }
+        }
+        Err(Rejection::UnknownVolume.into())
+    }
+
+    fn search(
+        &self,
+        permitted: &Authorization,
+        query: &FindQuery,
+        records: &[Device],
+    ) -> Result<(Vec<KeySummary>, bool), StoreError> {
+        let by_prefix =
+            |bytes| summaries_by_prefix(&self.txn, bytes, MAX_REPLY_KEYS, &permitted.scope);
+        let of_device = |volume: Option<VolumeId>| {
+            summaries_of_records(&self.txn, records, volume, MAX_REPLY_KEYS, &permitted.scope)
+        };
+        match query {
+            FindQuery::Prefix(prefix) => by_prefix(&prefix.as_bytes()[..]),
+            FindQuery::Protector(protector) => by_prefix(&protector.as_bytes()[..]),
+            FindQuery::Term(_) => match query.key_id_query() {
+                Some(by_id) => self.search(permitted, &by_id, &[]),
+                None => Ok(Default::default()),
+            },
+            FindQuery::Device(_) => of_device(None),
+            FindQuery::Volume(_, volume) => of_device(Some(*volume)),
+        }
+    }
+}

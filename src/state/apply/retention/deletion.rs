@@ -1,0 +1,238 @@
+//! The schedule of deletions: who may schedule one, its waiting period, and what cancels it.
+//!
+//! A clock that jumps forward advances the state's clock permanently, so the waiting period is also
+//! counted in days, one command for each.
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Right, Text,
+    limits,
+};
+
+use crate::apply::audit::fields::cause;
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{
+    cancellation_cause_from, deletion_blocker, deletion_from, deletions_from, device_from,
+    is_deletion_wanted_from, setting_days_from,
+};
+use crate::records::{CancelledDeletion, Deletion, RememberedResponse, keys};
+use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+
+impl<S: Store> Batch<'_, S> {
+    /// Schedules the deletion of a device.
+    pub(in crate::apply) fn delete_device(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        reason: &Text,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        if let Some(blocker) = deletion_blocker(&self.txn, device)? {
+            return Err(blocker.into());
+        }
+        if deletion_from(&self.txn, device)?.is_some() {
+            return Err(Rejection::DeletionScheduled.into());
+        }
+        if self.meta.deletions >= limits::MAX_SCHEDULED_DELETIONS {
+            return Err(Rejection::TooManyDeletions(self.meta.deletions).into());
+        }
+        let administrators =
+            [&context.command.actor].into_iter().chain(context.approver).cloned().collect();
+        let details = AuditDetails::default()
+            .with_all(Detail::Approver, context.approver)
+            .with_reason(reason);
+        self.schedule(context, device, administrators, reason.clone(), details)?;
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Schedules the deletion of a device if its retention period has ended. Returns true if so.
+    pub(super) fn schedule_by_retention(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> Result<bool, StoreError> {
+        let Some(device) = device_from(&self.txn, id)? else { return Ok(false) };
+        let Some(days) = setting_days_from(&self.txn, "retention.retired_device_days")? else {
+            return Ok(false);
+        };
+        let now = self.meta.verified_days(context.command.time, days);
+        let is_wanted = self.meta.deletions < limits::MAX_SCHEDULED_DELETIONS
+            && is_deletion_wanted_from(&self.txn, self.meta.mode, days, &device, now)?;
+        if is_wanted {
+            let details = cause(AuditCode::RetentionEnded).with(Detail::Days, days);
+            self.schedule(context, id, Vec::new(), Text::default(), details)?;
+        }
+        Ok(is_wanted)
+    }
+
+    fn schedule(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        administrators: Vec<Actor>,
+        reason: Text,
+        details: AuditDetails,
+    ) -> Result<(), StoreError> {
+        if self.meta.deletions == 0 {
+            self.meta.waiting_day_began = self.meta.time;
+        }
+        self.meta.deletions += 1;
+        let audit_fields = (device, details).into();
+        self.record(context, AuditAction::DeletionSchedule, AuditOutcome::Ok, audit_fields);
+        let (scheduled_at, due_day) =
+            (self.meta.time, self.meta.waiting_days + u64::from(limits::DELETION_WAIT_DAYS));
+        let certificate = context.command.certificate.map(|shown| shown.fingerprint);
+        let deletion =
+            Deletion { device, administrators, certificate, reason, scheduled_at, due_day };
+        self.txn.put(Table::Deletions, &keys::deletion(device), codec::encode(&deletion))
+    }
+
+    /// Counts one day of the waiting periods if at least a day has passed. Returns true if so. No
+    /// audit record is written, because nothing is decided.
+    pub(super) fn count_waiting_day(&mut self) -> bool {
+        let has_passed = self.meta.time >= self.meta.waiting_day_began.plus_days(1);
+        if has_passed {
+            self.meta.waiting_days += 1;
+            self.meta.waiting_day_began = self.meta.time;
+        }
+        has_passed
+    }
+
+    /// Cancels a deletion that is no longer permitted, or continues one that is due. Returns false
+    /// if neither applies.
+    pub(super) fn advance_deletion(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> RuleResult<bool> {
+        let Some(deletion) = deletion_from(&self.txn, device)? else { return Ok(false) };
+        let now = context.command.time;
+        if let Some(cause) = cancellation_cause_from(&self.txn, &self.meta, &deletion)? {
+            self.cancel(context, device, cause)?;
+        } else if !deletion.is_due(&self.meta, now) {
+            return Ok(false);
+        } else if self.delete_next_records(context, device)? {
+            self.unschedule(device)?;
+        }
+        Ok(true)
+    }
+
+    /// Cancels a scheduled deletion. Any administrator may do this alone.
+    pub(in crate::apply) fn cancel_deletion(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        deletion_from(&self.txn, device)?.ok_or(Rejection::NoDeletion)?;
+        self.cancel(context, device, cause(AuditCode::Cancelled))?;
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Cancels the deletions that an accepted command interrupts: any sign that a device or one of
+    /// its keys is in use, and any change to what the administrators decided on.
+    pub(in crate::apply) fn cancel_interrupted_deletions(
+        &mut self,
+        context: &Context<'_>,
+        accepted: &Accepted,
+    ) -> Result<(), StoreError> {
+        if self.meta.deletions == 0 {
+            return Ok(());
+        }
+        let body = &context.command.body;
+        let named = || body.audit_fields().device.into_iter().collect();
+        let (devices, code): (Vec<DeviceId>, _) = match (body, accepted) {
+            (_, Accepted::Held(_)) => return Ok(()),
+            (_, Accepted::Disclosed { keys, .. }) => {
+                (keys.iter().map(|key| key.device).collect(), AuditCode::KeyDisclosed)
+            }
+            (_, Accepted::Escrowed(_)) => (named(), AuditCode::KeyEscrowed),
+            (_, Accepted::Reported { .. } | Accepted::Enrolled(_)) => {
+                (named(), AuditCode::CheckedIn)
+            }
+            (CommandBody::ImportKeys(keys), _) => {
+                (keys.iter().map(|key| key.device).collect(), AuditCode::KeyImported)
+            }
+            (CommandBody::AmendImports { keys, .. }, _) => {
+                (crate::ImportAmendment::devices(keys), AuditCode::KeyImported)
+            }
+            (CommandBody::ChangeDeviceState(_), _) => (named(), AuditCode::StateChanged),
+            (CommandBody::MergeDevice { old, new, .. }, _) => {
+                (vec![*old, *new], AuditCode::DeviceMerged)
+            }
+            _ => return Ok(()),
+        };
+        for id in devices {
+            // The merges are read from the cache, because the transaction may lack an earlier
+            // change of the same batch.
+            let mut next = Some(id);
+            for _ in 0..limits::MAX_MERGED_DEVICES {
+                let Some(device) = next else { break };
+                if deletion_from(&self.txn, device)?.is_some() {
+                    self.cancel(context, device, cause(code))?;
+                }
+                next = self.device(device)?.and_then(|record| record.merged_into);
+            }
+        }
+        Ok(())
+    }
+
+    /// Discards the proposal to delete a device into which a record was merged. Its approval would
+    /// otherwise delete keys that the proposal did not describe.
+    pub(in crate::apply) fn void_proposed_deletion(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+    ) -> Result<(), StoreError> {
+        self.void_changes(
+            context,
+            AuditCode::DeviceMerged,
+            |old| matches!(old.body, CommandBody::DeleteDevice { device, .. } if device == id),
+        )?;
+        Ok(())
+    }
+
+    pub(in crate::apply) fn cancel_all_deletions(
+        &mut self,
+        context: &Context<'_>,
+        code: AuditCode,
+    ) -> Result<(), StoreError> {
+        let limit = usize::try_from(limits::MAX_SCHEDULED_DELETIONS).unwrap_or(usize::MAX);
+        let all = deletions_from(&self.txn, None, limit)?;
+        all.iter().try_for_each(|one| self.cancel(context, one.device, cause(code)))
+    }
+
+    /// Cancels a scheduled deletion and restarts the device's retention period, so that the leader
+    /// does not schedule the deletion again at once.
+    fn cancel(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        cause: AuditDetails,
+    ) -> Result<(), StoreError> {
+        self.unschedule(device)?;
+        self.restart_retention(device)?;
+        let audit_fields = (device, cause).into();
+        self.record(context, AuditAction::DeletionCancel, AuditOutcome::Ok, audit_fields);
+        Ok(())
+    }
+
+    /// Lets the retention period of a retired device begin again now.
+    pub(in crate::apply) fn restart_retention(
+        &mut self,
+        device: DeviceId,
+    ) -> Result<(), StoreError> {
+        let cancelled = codec::encode(&CancelledDeletion { at: self.meta.time });
+        self.txn.put(Table::Deletions, &keys::cancelled_deletion(device), cancelled)
+    }
+
+    fn unschedule(&mut self, device: DeviceId) -> Result<(), StoreError> {
+        self.meta.deletions = self.meta.deletions.saturating_sub(1);
+        self.txn.remove(Table::Deletions, &keys::deletion(device))
+    }
+}

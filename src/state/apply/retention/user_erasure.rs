@@ -1,0 +1,154 @@
+//! Removes an erased user from the tables other than the audit log.
+//!
+//! The tables are read in full, in bounded steps. An index would miss the names in key records,
+//! which outlive the entries of their device.
+
+use bytes::Bytes;
+use holdfast_core::domain::{DeviceId, Text, User, UserDomains};
+
+use crate::apply::Batch;
+use crate::codec::{self, TableValue};
+use crate::query::{
+    SCAN_RECORDS, Source as _, TABLES_WITH_USERS, corruption_error, device_restrictions,
+    key_successor, names_user, restrictions, user_domains_from,
+};
+use crate::records::{
+    Approval, Device, DeviceClaims, ExemptionRecord, KeyRecord, RemovedUsers, keys,
+};
+use crate::{Record, Store, StoreError, Table};
+
+impl<S: Store> Batch<'_, S> {
+    /// Removes the user from the next [`SCAN_RECORDS`] records that can hold user names, except
+    /// under a legal hold. Returns true when all of them have been read.
+    ///
+    /// The cursor is stored as a table's tag and a record key. Only one erasure runs at a time.
+    pub(super) fn erase_user_outside_audit_log(&mut self, user: &User) -> Result<bool, StoreError> {
+        let cursor_key = Bytes::from_static(keys::USER_ERASURE_CURSOR);
+        let cursor = self.txn.get(Table::Controls, &cursor_key)?.unwrap_or_default();
+        let (tag, mut from) = cursor.split_first().map_or((None, &[][..]), |(a, b)| (Some(*a), b));
+        let domains = user_domains_from(&self.txn)?;
+        let mut budget = SCAN_RECORDS;
+        let is_done = |table: &Table| tag.is_some_and(|tag| tag != table.tag());
+        for table in TABLES_WITH_USERS.into_iter().skip_while(is_done) {
+            self.flush_devices()?;
+            let records = self.txn.range(table, &[], std::mem::take(&mut from), budget)?;
+            for record in &records {
+                if names_user(table, record, user, &domains)? {
+                    self.erase_from_record(table, record, user, &domains)?;
+                }
+            }
+            budget = budget.saturating_sub(records.len());
+            if let Some((last, _)) = records.last().filter(|_| budget == 0) {
+                let cursor = [&[table.tag()][..], &key_successor(last)].concat();
+                self.txn.put(Table::Controls, &cursor_key, cursor.into())?;
+                return Ok(false);
+            }
+        }
+        self.txn.remove(Table::Controls, &cursor_key)?;
+        Ok(true)
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the other tables hold no user names")]
+    fn erase_from_record(
+        &mut self,
+        table: Table,
+        record: &Record,
+        user: &User,
+        domains: &UserDomains,
+    ) -> Result<(), StoreError> {
+        let is_other = |other: &User| !domains.is_same_person(user, other);
+        match table {
+            Table::DeviceClaims => self.erase_from_claims(record, user, domains)?,
+            // These users came from an escrow or an import, before any report.
+            Table::Devices => {
+                let mut device: Device = decode(table, record)?;
+                if !self.is_held(device.id)? {
+                    let main = device.main_users().iter().filter(|one| is_other(one)).count();
+                    device.users.retain(is_other);
+                    let occasional = device.users.len().saturating_sub(main);
+                    device.occasional_users = u32::try_from(occasional).unwrap_or(u32::MAX);
+                    self.put_device(device);
+                }
+            }
+            Table::Keys => {
+                let mut key: KeyRecord = decode(table, record)?;
+                if restrictions(&self.txn, &key)?.hold.is_none() {
+                    key.users.retain(is_other);
+                    self.txn.put(table, &record.0, codec::encode(&key))?;
+                }
+            }
+            Table::RemovedUsers => self.erase_from_removed_users(record, is_other)?,
+            Table::Exemptions => {
+                let exemption: ExemptionRecord = decode(table, record)?;
+                if exemption.device.map(|id| self.is_held(id)).transpose()? != Some(true) {
+                    self.remove_exemption(&exemption)?;
+                }
+            }
+            Table::Approvals => self.erase_from_approval(decode(table, record)?)?,
+            Table::Sessions => self.txn.remove(table, &record.0)?,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn erase_from_claims(
+        &mut self,
+        record: &Record,
+        user: &User,
+        domains: &UserDomains,
+    ) -> Result<(), StoreError> {
+        let device = device_of(Table::DeviceClaims, record)?;
+        if self.is_held(device)? {
+            return Ok(());
+        }
+        let mut new: DeviceClaims = decode(Table::DeviceClaims, record)?;
+        new.users.erase(user, domains, self.meta.time);
+        // A retired device sends no more reports, so its hashes would never expire.
+        if self.device(device)?.is_none_or(|device| device.retired.is_some() || device.is_shared) {
+            new.users.erased_names.clear();
+        }
+        self.put_claims(device, &new)?;
+        self.refresh_shown_users(device)
+    }
+
+    fn erase_from_removed_users(
+        &mut self,
+        record: &Record,
+        is_other: impl Fn(&User) -> bool,
+    ) -> Result<(), StoreError> {
+        let table = Table::RemovedUsers;
+        let device = device_of(table, record)?;
+        if self.is_held(device)? {
+            return Ok(());
+        }
+        let mut removed: RemovedUsers = decode(table, record)?;
+        removed.entries.retain(|one| is_other(&one.user));
+        self.txn.put(table, &record.0, codec::encode(&removed))
+    }
+
+    /// Removes the user from an approval request, and the free text that may describe the user.
+    fn erase_from_approval(&mut self, mut approval: Approval) -> Result<(), StoreError> {
+        if self.is_held(approval.device)? {
+            return Ok(());
+        }
+        (approval.user, approval.ticket) = (None, Text::default());
+        approval.reason = approval.reason.with_erased_text();
+        if let Some(decision) = &mut approval.decision {
+            decision.reason = Text::default();
+        }
+        self.put_approval(&approval)
+    }
+
+    fn is_held(&self, device: DeviceId) -> Result<bool, StoreError> {
+        Ok(device_restrictions(&self.txn, device)?.hold.is_some())
+    }
+}
+
+fn device_of(table: Table, (key, _): &Record) -> Result<DeviceId, StoreError> {
+    DeviceId::from_slice(key)
+        .map_err(|error| StoreError::Corrupt { table, what: error.to_string() })
+}
+
+fn decode<T: TableValue>(table: Table, (key, value): &Record) -> Result<T, StoreError> {
+    codec::decode(key, value).map_err(corruption_error(table))
+}

@@ -1,0 +1,122 @@
+//! Queries of role grants.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    Actor, Grantee, Grants, LoginClaims, OperatorName, ProviderGroup, Role,
+};
+
+use super::denials::denied_by;
+use super::people::{credentials_from, known_login_from};
+use super::service_tokens::service_token_from;
+use crate::query::{SCAN_RECORDS, Source, codec, decode_records, key_successor, keys};
+use crate::records::Grant;
+use crate::{Store, StoreError, Table};
+
+/// Returns the roles of the holder of a certificate.
+pub fn roles_of(store: &impl Store, operator: &OperatorName) -> Result<BTreeSet<Role>, StoreError> {
+    let certificate = Actor::Operator(operator.clone());
+    granted(store, &certificate, &LoginClaims::default()).map(|grants| grants.roles())
+}
+
+/// Returns a caller's roles with their scopes: those of all credentials of the person and, for a
+/// login, those of the groups in `claims`.
+pub fn granted(
+    store: &impl Store,
+    actor: &Actor,
+    claims: &LoginClaims,
+) -> Result<Grants, StoreError> {
+    granted_from(store, actor, claims)
+}
+
+pub(crate) fn granted_from(
+    source: &impl Source,
+    actor: &Actor,
+    claims: &LoginClaims,
+) -> Result<Grants, StoreError> {
+    let grants = applicable_grants(source, actor, claims)?;
+    Ok(grants.into_iter().map(|grant| (grant.role, grant.reach)).collect())
+}
+
+/// Returns the grants from which a caller has their roles.
+pub(crate) fn applicable_grants(
+    source: &impl Source,
+    actor: &Actor,
+    claims: &LoginClaims,
+) -> Result<Vec<Grant>, StoreError> {
+    let is_revoked = match claims.service_token {
+        Some(id) => service_token_from(source, id)?.is_none(),
+        None => false,
+    };
+    if matches!(actor, Actor::Agent(_) | Actor::Node(_))
+        || claims.is_self_service_only
+        || is_revoked
+    {
+        return Ok(Vec::new());
+    }
+    let is_login = matches!(actor, Actor::Oidc(_));
+    let credentials = credentials_from(source, actor)?;
+    let groups = claims.groups.iter().filter(|_| is_login).cloned().map(Grantee::Group);
+    let mut found = Vec::new();
+    for grantee in credentials.iter().filter_map(Grantee::of).chain(groups) {
+        found.extend(grants_from(source, &keys::grants_of(&grantee))?);
+    }
+    found.retain(|grant| !(is_login && grant.role == Role::DataMigration));
+    Ok(found)
+}
+
+/// Returns the grants of a credential that is not the caller. A login has the groups with which it
+/// was last used, because only the identity provider knows the current ones.
+pub(crate) fn last_known_grants(
+    source: &impl Source,
+    actor: &Actor,
+) -> Result<Vec<Grant>, StoreError> {
+    let groups = known_login_from(source, actor)?.unwrap_or_default().groups;
+    applicable_grants(source, actor, &LoginClaims { groups, ..LoginClaims::default() })
+}
+
+/// Returns whether a person who acted earlier is still an administrator, and is not denied.
+pub(crate) fn is_still_administrator(
+    source: &impl Source,
+    actor: &Actor,
+) -> Result<bool, StoreError> {
+    let grants = last_known_grants(source, actor)?;
+    Ok(grants.iter().any(|grant| grant.role == Role::Administrator)
+        && denied_by(source, actor, None)?.is_none())
+}
+
+/// Returns the groups of the identity provider that have a grant.
+pub fn granted_groups(store: &impl Store) -> Result<BTreeSet<ProviderGroup>, StoreError> {
+    let group = |grant: Grant| match grant.grantee {
+        Grantee::Group(group) => Some(group),
+        Grantee::Operator(_) | Grantee::Login(_) | Grantee::Service(_) => None,
+    };
+    let grants = grants_from(store, Grantee::GROUP_PREFIX.as_bytes())?;
+    Ok(grants.into_iter().filter_map(group).collect())
+}
+
+/// Returns at most `limit` grants, ordered by grantee and then by role, starting after
+/// `after_grant` if given.
+pub fn grants(
+    store: &impl Store,
+    after_grant: Option<(Grantee, Role)>,
+    limit: usize,
+) -> Result<Vec<Grant>, StoreError> {
+    let start = after_grant.map(|(grantee, role)| key_successor(&codec::grant_key(&grantee, role)));
+    let records = store.scan(Table::Grants, &[], start.as_deref().unwrap_or_default(), limit)?;
+    decode_records(Table::Grants, &records)
+}
+
+/// Returns all grants whose record keys start with `prefix`.
+pub(crate) fn grants_from(source: &impl Source, prefix: &[u8]) -> Result<Vec<Grant>, StoreError> {
+    let mut found = Vec::new();
+    let mut from = Vec::new();
+    loop {
+        let records = source.range(Table::Grants, prefix, &from, SCAN_RECORDS)?;
+        found.extend(decode_records::<Grant>(Table::Grants, &records)?);
+        match records.last() {
+            Some((key, _)) if records.len() == SCAN_RECORDS => from = key_successor(key),
+            _ => return Ok(found),
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The people who have lost a role or their access, according to the audit log.
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, AuditRecord, DAY_MS, Detail, Grantee, Role, Timestamp,
+};
+
+use super::grants::last_known_grants;
+use super::people::{group_members, known_login_from};
+use crate::query::{SCAN_RECORDS, administrators, audit_records, audit_span};
+use crate::{Store, StoreError};
+
+/// How long a removed administrator counts as a recent one, in milliseconds.
+const RECENT_REMOVAL_MS: u64 = 90 * DAY_MS;
+
+/// Returns the person or the group whose role or access an audit record has ended, if any.
+pub fn removed_grantee(record: &AuditRecord) -> Option<Grantee> {
+    let details = &record.details;
+    let had_role = details.has(Detail::OldAllDevices) || details.has(Detail::OldGroups);
+    let is_removal =
+        record.action == AuditAction::Deny || record.action == AuditAction::Revoke && had_role;
+    if !is_removal || record.outcome != AuditOutcome::Ok {
+        return None;
+    }
+    if let Some(group) = details.get(Detail::GranteeGroup) {
+        return group.parse().ok().map(Grantee::Group);
+    }
+    let named = [Detail::Grantee, Detail::GranteeLogin, Detail::Identity];
+    named
+        .into_iter()
+        .find_map(|detail| details.get(detail))?
+        .parse()
+        .ok()
+        .filter(|grantee| !matches!(grantee, Grantee::Service(_)))
+}
+
+/// Returns the credentials whose role or access an audit record has ended. The members of a group
+/// are the logins that were last used with it.
+pub fn removed_people(store: &impl Store, record: &AuditRecord) -> Result<Vec<Actor>, StoreError> {
+    let grantee = removed_grantee(record);
+    let Some(Grantee::Group(group)) = &grantee else {
+        return Ok(grantee.and_then(|one| one.credential()).into_iter().collect());
+    };
+    let mut members = Vec::new();
+    for member in group_members(store)? {
+        let login = known_login_from(store, &member)?.unwrap_or_default();
+        members.extend(login.groups.contains(group).then_some(member));
+    }
+    Ok(members)
+}
+
+/// Returns the administrators, and those who were removed in the 90 days before the record `last`.
+/// This reads all audit records of those days.
+pub fn recent_administrators(
+    store: &impl Store,
+    last: &AuditRecord,
+) -> Result<Vec<Actor>, StoreError> {
+    let since = Timestamp::from_millis(last.time.as_millis().saturating_sub(RECENT_REMOVAL_MS));
+    let span = audit_span(store, since..Timestamp::from_millis(u64::MAX), last.sequence)?;
+    let (mut found, role) = (administrators(store)?, Role::Administrator);
+    for from in span.step_by(SCAN_RECORDS) {
+        for record in audit_records(store, from, last.sequence, SCAN_RECORDS)? {
+            // A login that is refused after the revocation loses its groups, so a former member of
+            // the administrators' group is known only by their earlier logins.
+            let roles = record.details.all(Detail::Roles);
+            if record.action == AuditAction::Login && roles.iter().any(|one| one == role.as_str()) {
+                found.extend(record.actor.clone());
+            }
+            for person in removed_people(store, &record)? {
+                // A denial keeps the grants.
+                if record.details.get(Detail::Role) == Some(role.as_str())
+                    || last_known_grants(store, &person)?.iter().any(|grant| grant.role == role)
+                {
+                    found.push(person);
+                }
+            }
+        }
+        found.sort();
+        found.dedup();
+    }
+    Ok(found)
+}

@@ -1,0 +1,53 @@
+//! Queries of the former servers of a restored cluster, and of the keys that only they may have.
+
+use holdfast_core::crypto::FenceFields;
+use holdfast_core::domain::{DeviceId, Text, Timestamp};
+
+use crate::query::{SCAN_RECORDS, Source, decode_records, key_successor, keys, read_record};
+use crate::records::{KeyRecord, KeyRef};
+use crate::{FormerServers, Store, StoreError, Table};
+
+/// A key that was stored after a backup.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewerKey {
+    pub at: KeyRef,
+    pub device: DeviceId,
+    /// The device's host name at the time when the key was stored.
+    pub host_name: Text,
+    pub escrowed_at: Timestamp,
+}
+
+/// Returns the cluster's generation, and the servers of earlier generations.
+pub fn former_servers(store: &impl Store) -> Result<FormerServers, StoreError> {
+    former_servers_from(store)
+}
+
+pub(crate) fn former_servers_from(source: &impl Source) -> Result<FormerServers, StoreError> {
+    Ok(read_record(source, Table::Controls, keys::FORMER_SERVERS)?.unwrap_or_default())
+}
+
+/// Returns the keys that are newer than the backup which a fence order names, oldest first.
+pub fn keys_after_backup(
+    store: &impl Store,
+    order: &FenceFields,
+) -> Result<Vec<NewerKey>, StoreError> {
+    // The index alone does not decide. A backup of one disk may end with entries that a later term
+    // has replaced, and another restore or a rollback uses the same positions again.
+    let is_newer = |key: &KeyRecord| {
+        key.position.index > order.backup_index
+            || key.position.term > order.backup_term
+            || key.escrowed_at > order.backup_time
+    };
+    let (mut found, mut from) = (Vec::new(), Vec::new());
+    loop {
+        let records = store.scan(Table::Keys, &[], &from, SCAN_RECORDS)?;
+        let Some((last, _)) = records.last() else { break };
+        from = key_successor(last);
+        for key in decode_records(Table::Keys, &records)?.into_iter().filter(is_newer) {
+            let KeyRecord { at, device, host_name, escrowed_at, .. } = key;
+            found.push(NewerKey { at, device, host_name, escrowed_at });
+        }
+    }
+    found.sort_by_key(|key| key.escrowed_at);
+    Ok(found)
+}

@@ -1,0 +1,106 @@
+//! Queries of the replicated settings.
+
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use holdfast_core::domain::{
+    AuditRecord, FieldError, SettingDefinition, SettingGroup, Settings, SettingsVersion,
+};
+
+use crate::query::{Source, audit_records, corruption_error, keys, read_record};
+use crate::records::{GroupSettings, SettingHistory};
+use crate::{CommandBody, Destination, PendingChange, Store, StoreError, Table};
+
+/// Returns the settings of these groups.
+pub fn settings(store: &impl Store, groups: &[SettingGroup]) -> Result<Settings, StoreError> {
+    settings_from(store, groups)
+}
+
+pub(crate) fn settings_from(
+    source: &impl Source,
+    groups: &[SettingGroup],
+) -> Result<Settings, StoreError> {
+    let mut settings = Settings::default();
+    for group in groups {
+        let stored: Option<GroupSettings> =
+            read_record(source, Table::Controls, &keys::settings(*group))?;
+        settings = settings.with(&stored.unwrap_or_default().values);
+    }
+    Ok(settings)
+}
+
+/// Returns the version of the settings, given all groups and all pending changes.
+pub fn settings_version(settings: &Settings, pending: &[PendingChange]) -> SettingsVersion {
+    let edits = pending.iter().filter_map(|change| {
+        let CommandBody::EditSettings(edits) = &change.command.body else { return None };
+        Some((change.id, &**edits))
+    });
+    SettingsVersion::of(settings, &edits.collect::<Vec<_>>())
+}
+
+/// Returns the period with this name in days, or `None` if it is `off`.
+pub fn setting_days(store: &impl Store, name: &'static str) -> Result<Option<u32>, StoreError> {
+    setting_days_from(store, name)
+}
+
+pub(crate) fn setting_days_from(
+    source: &impl Source,
+    name: &'static str,
+) -> Result<Option<u32>, StoreError> {
+    Ok(group_of(source, name)?.days(name))
+}
+
+/// Returns the parsed value of the setting with this name, or of its default.
+pub(crate) fn setting_from<T: FromStr<Err = FieldError>>(
+    source: &impl Source,
+    name: &'static str,
+) -> Result<T, StoreError> {
+    group_of(source, name)?.get_or_default(name).parse().map_err(invalid_setting)
+}
+
+/// Reads only the record of the setting's own group. Frequent commands therefore never decode the
+/// certificates of the other groups.
+fn group_of(source: &impl Source, name: &'static str) -> Result<Settings, StoreError> {
+    let unknown = || invalid_setting(FieldError::new(name, "is not in the catalogue of settings"));
+    settings_from(source, &[SettingDefinition::of(name).ok_or_else(unknown)?.group])
+}
+
+fn invalid_setting(error: FieldError) -> StoreError {
+    corruption_error(Table::Controls)(error.into())
+}
+
+/// Returns the configured destinations of audit records.
+pub fn feeds(store: &impl Store) -> Result<BTreeSet<Destination>, StoreError> {
+    let mut feeds = BTreeSet::new();
+    for (group, destination) in [
+        (SettingGroup::RecordsFile, Destination::File),
+        (SettingGroup::Syslog, Destination::Syslog),
+        (SettingGroup::Webhook, Destination::Webhook),
+        (SettingGroup::Mail, Destination::Mail),
+    ] {
+        if store.value(Table::Controls, &keys::settings(group))?.is_some() {
+            feeds.insert(destination);
+        }
+    }
+    Ok(feeds)
+}
+
+/// Returns the revision of the settings: the sequence number of the audit record of their last
+/// change, or 0 if they were never changed.
+pub fn settings_revision(store: &impl Store) -> Result<u64, StoreError> {
+    Ok(setting_history_from(store)?.sequences.last().copied().unwrap_or_default())
+}
+
+/// Returns the audit records of the most recent changes of settings, oldest first. Records that
+/// were archived are left out.
+pub fn setting_history(store: &impl Store) -> Result<Vec<AuditRecord>, StoreError> {
+    let mut records = Vec::new();
+    for sequence in setting_history_from(store)?.sequences {
+        records.extend(audit_records(store, sequence, sequence, 1)?);
+    }
+    Ok(records)
+}
+
+pub(crate) fn setting_history_from(source: &impl Source) -> Result<SettingHistory, StoreError> {
+    Ok(read_record(source, Table::Controls, keys::SETTING_HISTORY)?.unwrap_or_default())
+}

@@ -1,0 +1,95 @@
+//! The evidence in the state that the steps of the set-up of a new cluster are done.
+
+use holdfast_core::domain::{Actor, Role, SettingGroup, Timestamp};
+
+use super::backups::backups_from;
+use crate::query::access::credentials::{CredentialFilter, credentials};
+use crate::query::access::denials::denied_by;
+use crate::query::access::grants::grants_from;
+use crate::query::access::people::is_current_login;
+use crate::query::{SCAN_RECORDS, has_two_administrators, key_successor, settings_from};
+use crate::{Grant, StateMeta, Store, StoreError, Table};
+
+/// The progress of one step of the set-up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SetupStep {
+    /// Whether the step's settings or grants exist.
+    pub is_configured: bool,
+    /// Whether the state has evidence that the step works.
+    pub is_done: bool,
+}
+
+/// The progress of the set-up.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SetupProgress {
+    /// Never done, because only the servers know which certificate they present.
+    pub certificate: SetupStep,
+    /// Done once a person with a role has logged in with the provider that is configured now.
+    pub login: SetupStep,
+    /// Done once an auditor has logged in.
+    pub auditor: SetupStep,
+    /// Done while backups are scheduled and one is stored.
+    pub backups: SetupStep,
+    /// Done once the mail server that is configured now has accepted a test mail.
+    pub mail: SetupStep,
+    pub has_two_administrators: bool,
+    pub has_stored_key: bool,
+    pub is_rehearsed: bool,
+}
+
+/// Returns the progress of the set-up. A grant alone is no evidence, because its certificate may
+/// never have been issued, and its group may be misspelt or empty. Only a backup at the location
+/// with the id `location` counts.
+pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress, StoreError> {
+    let (settings, meta) = (settings_from(store, &SettingGroup::ALL)?, StateMeta::load(store)?);
+    let mut active = Vec::new();
+    for one in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
+        let can_log_in = is_current_login(&settings, &one.identity)
+            .is_none_or(|is_current| is_current && settings.has_login());
+        let is_staff = one.login.is_some() && !one.grants.is_empty();
+        if can_log_in && is_staff && denied_by(store, &one.identity, None)?.is_none() {
+            active.push(one);
+        }
+    }
+    let grants = grants_from(store, &[])?;
+    let has_auditor = |grants: &[Grant]| grants.iter().any(|grant| grant.role == Role::Auditor);
+    let is_scheduled = settings.get("backup.to").is_some();
+    Ok(SetupProgress {
+        certificate: SetupStep {
+            is_configured: settings.get("portal.certificate").is_some(),
+            is_done: false,
+        },
+        login: SetupStep {
+            is_configured: settings.has_login(),
+            is_done: active.iter().any(|one| matches!(one.identity, Actor::Oidc(_))),
+        },
+        auditor: SetupStep {
+            is_configured: has_auditor(&grants),
+            is_done: active.iter().any(|one| has_auditor(&one.grants)),
+        },
+        backups: SetupStep {
+            is_configured: is_scheduled,
+            is_done: is_scheduled
+                && backups_from(store)?
+                    .is_some_and(|all| all.stored.iter().any(|file| file.location == location)),
+        },
+        mail: SetupStep {
+            is_configured: settings.get("mail.server").is_some(),
+            is_done: meta.mail_tests.contains(&settings.mail_digest()),
+        },
+        has_two_administrators: has_two_administrators(store)?,
+        has_stored_key: meta.keys_deleted > 0 || !store.scan(Table::Keys, &[], &[], 1)?.is_empty(),
+        is_rehearsed: meta.rehearsed_at != Timestamp::default(),
+    })
+}
+
+/// Counts the stored keys. This reads all of them, so it is not for the state machine.
+pub fn count_keys(store: &impl Store) -> Result<u64, StoreError> {
+    let (mut count, mut from) = (0, Vec::new());
+    loop {
+        let records = store.scan(Table::Keys, &[], &from, SCAN_RECORDS)?;
+        let Some((last, _)) = records.last() else { return Ok(count) };
+        count += records.len() as u64;
+        from = key_successor(last);
+    }
+}

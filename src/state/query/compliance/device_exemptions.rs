@@ -1,0 +1,66 @@
+//! Queries of the exemptions of a device itself and of its volumes, as opposed to its users'.
+
+use holdfast_core::domain::{
+    DeviceId, Exemption, ExemptionSubject, ReasonCodes, Timestamp, VolumeId,
+};
+
+use crate::query::{exemptions_from, keys};
+use crate::records::{ExemptionRecord, FindingRecord};
+use crate::{Store, StoreError};
+
+/// The exemptions of one device and of its volumes, including refused and expired ones.
+#[derive(Debug, Clone, Default)]
+pub struct DeviceExemptions(pub Vec<ExemptionRecord>);
+
+/// Returns the exemptions of a device and of its volumes.
+pub fn device_exemptions(
+    store: &impl Store,
+    device: DeviceId,
+) -> Result<DeviceExemptions, StoreError> {
+    exemptions_from(store, &keys::exemptions_of_hardware(device)).map(DeviceExemptions)
+}
+
+impl DeviceExemptions {
+    /// Returns the exemption that the whole device, or one volume individually, has at `now`.
+    pub fn of(&self, subject: &ExemptionSubject, now: Timestamp) -> Exemption {
+        let record = self.0.iter().find(|record| record.subject == *subject);
+        record.map(|record| record.grants(now)).unwrap_or_default()
+    }
+
+    /// Returns the codes of which an exemption covers all of a volume's `findings` at `now`, because
+    /// it was given after they had appeared.
+    pub fn covered(
+        &self,
+        volume: VolumeId,
+        findings: &[FindingRecord],
+        now: Timestamp,
+    ) -> ReasonCodes {
+        let covers = |record: &ExemptionRecord, code: u32| {
+            let mut open = findings.iter().filter(|it| it.code == code && !it.is_dismissed);
+            // Missing evidence needs an exemption of the volume itself.
+            record
+                .subject
+                .volume()
+                .map_or(code != ReasonCodes::METHOD_UNEXAMINED, |id| id == volume)
+                && record.grants(now) != Exemption::None
+                && open.all(|finding| finding.since < record.sequence)
+        };
+        let codes = ReasonCodes::FINDINGS.iter();
+        codes.filter(|code| self.0.iter().any(|record| covers(record, *code))).collect()
+    }
+
+    /// Returns the volumes that are individually exempt at `now`.
+    pub fn volumes(&self, now: Timestamp) -> Vec<VolumeId> {
+        let exempt = self.0.iter().filter(|record| record.grants(now) != Exemption::None);
+        exempt.filter_map(|record| record.subject.volume()).collect()
+    }
+
+    /// Returns the exemption that each of these volumes has individually at `now`.
+    pub fn of_volumes(
+        &self,
+        ids: impl Iterator<Item = VolumeId>,
+        now: Timestamp,
+    ) -> Vec<Exemption> {
+        ids.map(|id| self.of(&ExemptionSubject::Volume(id), now)).collect()
+    }
+}

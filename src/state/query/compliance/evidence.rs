@@ -1,0 +1,181 @@
+//! The facts about a device that its signed evidence states.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::{
+    AuditAction, AuditOutcome, AuditPosition, AuditRecord, CompliancePolicy, DeviceId, DeviceScope,
+    KeyVersion, ProtectorId, Timestamp, VolumeId, limits,
+};
+
+use crate::query::devices::names::{SimilarRecord, similar_records};
+use crate::query::{
+    DeviceEvaluation, SCAN_RECORDS, audit_records, audit_span, device_from, device_restrictions,
+    foreign_copies, key_history, key_record, merge_family, referenced_key, summary_of,
+};
+use crate::records::{Device, KeyRecord, KeyRef, Mark};
+use crate::{KeySummary, StateMeta, Store, StoreError};
+
+/// The last reported state of a device, and the disclosures of its keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceEvidence {
+    /// The device, with the last report of each volume.
+    pub device: Device,
+    /// The verdict on the last report at its own time, under the default policy. It is not affected
+    /// by a later policy, by exemptions, by the lost mark or by other devices' claims to a volume.
+    pub last_verdict: DeviceEvaluation,
+    /// The names of the unexamined methods that the policy accepted at the time of the last report.
+    /// The device's groups are the present ones. They count for `last_verdict`.
+    pub accepted: BTreeSet<String>,
+    /// The other records of the same machine.
+    pub merged: Vec<Device>,
+    /// The other records with the device's firmware UUID, serial number or name.
+    pub similar: Vec<SimilarRecord>,
+    /// Whether there may be more such records than are listed.
+    pub has_more_similar: bool,
+    /// The lost mark that applies to the device, which may be that of a linked record.
+    pub lost: Option<Mark>,
+    /// The legal hold that applies to the device, which may be that of a linked record.
+    pub hold: Option<Mark>,
+    /// The newest key of each of the device's volumes that has one.
+    pub newest_keys: BTreeMap<VolumeId, KeySummary>,
+    /// The stored keys that the device lists, by id: its own foreign copy, or else any version.
+    pub listed_keys: BTreeMap<ProtectorId, KeyRef>,
+    /// The audit records of the disclosures, including retries, by sequence number.
+    pub disclosures: BTreeMap<u64, AuditRecord>,
+    /// The keys that were disclosed without a record in the stored audit log: before their import,
+    /// or in the archived part of the log.
+    pub disclosed_without_record: BTreeSet<KeyRef>,
+    /// The sequence number of the newest archived audit record; 0 if none is archived.
+    pub archived_to: u64,
+    /// The newest audit record that was taken into account.
+    pub head: AuditPosition,
+}
+
+/// Returns [`DeviceEvidence::last_verdict`].
+fn last_verdict(
+    store: &impl Store,
+    mut device: Device,
+    accepted: BTreeSet<String>,
+) -> Result<DeviceEvaluation, StoreError> {
+    device.lost = None;
+    device.volumes.iter_mut().for_each(|volume| volume.moved_to = None);
+    let mut policy = CompliancePolicy::built_in().for_groups(&BTreeSet::new());
+    policy.rules.accept_unexamined = Some(accepted);
+    let exemptions = (Default::default(), &Default::default());
+    DeviceEvaluation::of(store, &device, &policy, exemptions, device.last_report())
+}
+
+/// Returns [`DeviceEvidence::accepted`]; empty if that version of the policy is no longer stored.
+fn accepted_methods(store: &impl Store, device: &Device) -> Result<BTreeSet<String>, StoreError> {
+    let versions = crate::query::compliance_policies(store, None, usize::MAX)?;
+    let Some(version) = versions.iter().find(|it| it.set_at <= device.last_report()) else {
+        return Ok(BTreeSet::new());
+    };
+    let policy = crate::query::parsed_policy(version)?
+        .for_groups(&crate::query::groups_of(store, device.id)?);
+    Ok(policy.rules.accept_unexamined.unwrap_or_default())
+}
+
+/// Returns the facts about a device, or `None` if it is unknown. The disclosures cover the keys of
+/// all merged records, and all other stored keys whose ids those records report.
+pub fn device_evidence(
+    store: &impl Store,
+    id: DeviceId,
+) -> Result<Option<DeviceEvidence>, StoreError> {
+    // The head is read first, so that the keys show every disclosure up to the head.
+    let head = StateMeta::load(store)?.audit;
+    let Some(device) = device_from(store, id)? else { return Ok(None) };
+    let mut merged = merge_family(store, id)?;
+    let (mut disclosures, mut disclosed_without_record) = (BTreeMap::new(), BTreeSet::new());
+    for at in keys_of(store, &merged)? {
+        let key = referenced_key(store, at)?;
+        let records = disclosures_of(store, &key, head.sequence)?;
+        let first_recorded = records.first().map(|record| record.time);
+        if key.disclosed_at.is_some()
+            && (first_recorded.is_none() || first_recorded > key.first_disclosed_at)
+        {
+            disclosed_without_record.insert(at);
+        }
+        disclosures.extend(records.into_iter().map(|record| (record.sequence, record)));
+    }
+    merged.retain(|record| record.id != id);
+    let mut newest_keys = BTreeMap::new();
+    for volume in &device.volumes {
+        let Some(at) = volume.key else { continue };
+        newest_keys.insert(volume.id, summary_of(store, &referenced_key(store, at)?, &device)?);
+    }
+    let mut listed_keys = BTreeMap::new();
+    let reports = device.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
+    for &listed in reports.flat_map(|(report, _)| &report.recovery_keys) {
+        let copy = foreign_copies(store, listed)?.into_iter().find(|key| key.device == id);
+        let newest = key_record(store, listed, KeyVersion::NONE)?;
+        listed_keys.extend(copy.or(newest).map(|key| (listed, key.at)));
+    }
+    let restrictions = device_restrictions(store, id)?;
+    let accepted = accepted_methods(store, &device)?;
+    let last_verdict = last_verdict(store, device.clone(), accepted.clone())?;
+    let (mut similar, truncated) = similar_records(store, &device)?;
+    let has_more_similar = truncated || similar.len() > limits::MAX_REPLY_DEVICES;
+    similar.truncate(limits::MAX_REPLY_DEVICES);
+    Ok(Some(DeviceEvidence {
+        device,
+        last_verdict,
+        accepted,
+        merged,
+        similar,
+        has_more_similar,
+        lost: restrictions.lost,
+        hold: restrictions.hold,
+        newest_keys,
+        listed_keys,
+        disclosures,
+        disclosed_without_record,
+        archived_to: StateMeta::load(store)?.audit_start().sequence,
+        head,
+    }))
+}
+
+/// Returns the key versions of these records, and those of other records whose ids they report.
+fn keys_of(store: &impl Store, records: &[Device]) -> Result<BTreeSet<KeyRef>, StoreError> {
+    let mut keys = BTreeSet::new();
+    for record in records {
+        let own = key_history(store, record.id, None, None, usize::MAX, &DeviceScope::ALL)?;
+        keys.extend(
+            own.iter().map(|key| KeyRef { protector: key.protector, version: key.version }),
+        );
+        let reports = record.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
+        for protector in reports.flat_map(|(report, _)| &report.recovery_keys) {
+            for version in [KeyVersion::NONE, KeyVersion::IMPORTED] {
+                keys.extend(key_record(store, *protector, version)?.map(|key| key.at));
+            }
+            keys.extend(foreign_copies(store, *protector)?.iter().map(|key| key.at));
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns the stored audit records, up to `last`, of a key's disclosures. Only the period from the
+/// first disclosure to the last possible retry is read, because the audit log has no index.
+fn disclosures_of(
+    store: &impl Store,
+    key: &KeyRecord,
+    last: u64,
+) -> Result<Vec<AuditRecord>, StoreError> {
+    let mut found = Vec::new();
+    let Some((first, newest)) = key.first_disclosed_at.zip(key.disclosed_at) else {
+        return Ok(found);
+    };
+    let end = newest.max(first).as_millis().saturating_add(limits::DISCLOSURE_RETRY_WINDOW_MS + 1);
+    let span = audit_span(store, first.min(newest)..Timestamp::from_millis(end), last)?;
+    let (mut next, end) = (span.start, span.end);
+    loop {
+        let page = audit_records(store, next, end.saturating_sub(1), SCAN_RECORDS)?;
+        let Some(newest) = page.last() else { return Ok(found) };
+        next = newest.sequence.saturating_add(1);
+        found.extend(page.into_iter().filter(|record| {
+            record.action == AuditAction::Disclose
+                && !matches!(record.outcome, AuditOutcome::Refused(_))
+                && (record.protector, record.version) == (Some(key.at.protector), key.at.version)
+        }));
+    }
+}

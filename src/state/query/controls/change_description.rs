@@ -1,0 +1,515 @@
+//! The description of a pending change for its approver. It is rendered from the stored command
+//! when it is read, so that it has the current names and values.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
+use holdfast_core::domain::{
+    Actor, DAY_MS, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, Grantee, GroupName,
+    KeyVersion, Mode, Right, Role, SettingEdit,
+};
+
+use super::mode::{RestrictionKind, restriction_kinds};
+use super::{is_reported, policy_from};
+use crate::query::access::credentials::{CredentialFilter, credentials, has_login};
+use crate::query::access::grants::{grants_from, last_known_grants};
+use crate::query::access::people::{credentials_from, is_linked_from, known_login_from};
+use crate::query::devices::links::malformed_key;
+use crate::query::{
+    ImportField, SCAN_RECORDS, decode_records, device_from, differences_from, groups_from,
+    key_record, key_scope, key_successor, service_tokens, users_and_removals, volume_holders,
+    with_merged,
+};
+use crate::records::{DeviceClaims, KeyRecord, PendingChange, moves_imports};
+use crate::{
+    ClockStatus, CommandBody, ImportAmendment, StateMeta, Store, StoreError, Table, Transition,
+};
+
+/// Maximum number of assigned users that the review of the switch names.
+const MAX_REVIEWED_USERS: usize = 100;
+
+/// What a pending change does, with the names of people and devices.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ChangeDescription {
+    pub title: String,
+    /// Further sentences that the approver has to read.
+    pub notes: Vec<String>,
+}
+
+/// Describes a pending change. The values of settings are not included.
+pub fn describe_change(
+    store: &impl Store,
+    change: &PendingChange,
+) -> Result<ChangeDescription, StoreError> {
+    let mut writer = Writer { store, notes: Vec::new() };
+    let body = &change.command.body;
+    let title = writer.title(body)?.unwrap_or_else(|| body.audit_action().to_string());
+    let mut seen = BTreeSet::new();
+    writer.notes.retain(|note| seen.insert(note.clone()));
+    Ok(ChangeDescription { title, notes: writer.notes })
+}
+
+/// A renderer of names that collects the notes about the named people and devices.
+struct Writer<'a, S> {
+    store: &'a S,
+    notes: Vec<String>,
+}
+
+impl<S: Store> Writer<'_, S> {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
+    fn title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+        Ok(Some(match body {
+            CommandBody::Grant { grantee, role, reach } => {
+                let name = self.grantee(grantee)?;
+                let gain = match (grantee, role) {
+                    (Grantee::Service(_), Role::AdvancedHelpDesk) => gain(Role::HelpDesk),
+                    _ => gain(*role),
+                };
+                self.notes.push(format!("This lets {name} {gain}."));
+                format!("Give {name} the role {}", scoped(*role, reach))
+            }
+            CommandBody::IssueServiceToken { account, ttl_ms, .. } => {
+                let account = Actor::Service(account.clone());
+                self.note_roles("The proposer has the token, and with it", [&account])?;
+                let (days, minutes) = (ttl_ms / DAY_MS, ttl_ms / 60_000);
+                self.notes.push(match days {
+                    0 | 1 => format!("The token is valid for {minutes} minutes."),
+                    _ => format!("The token is valid for {days} days."),
+                });
+                format!("Create a token for {}", self.credential(&account)?)
+            }
+            CommandBody::LinkCredentials { credentials } => {
+                let has_login = credentials.iter().any(|one| matches!(one, Actor::Oidc(_)));
+                let names = self.people(credentials, "No longer the same person")?;
+                self.note_roles("Each of them gains", credentials)?;
+                format!(
+                    "Count {names} as one person{}",
+                    if has_login { "" } else { " without a login" }
+                )
+            }
+            CommandBody::Allow { subject } => {
+                let name = match subject {
+                    DenialSubject::Identity(actor) => {
+                        self.note_roles("This person regains", [actor])?;
+                        self.people(&[actor.clone()].into(), SAME_PERSON)?
+                    }
+                    DenialSubject::Certificate(hash) => format!("the certificate {hash}"),
+                    DenialSubject::AgentCa(number) => format!("enrolment CA {number}"),
+                };
+                format!("Allow access again for {name}")
+            }
+            CommandBody::EraseUser(erase) => {
+                self.notes.push(format!("Reason: {}", erase.reason));
+                if !erase.person.logins.is_empty() {
+                    let names = self.people(&erase.person.logins, SAME_PERSON)?;
+                    self.notes.push(format!("The erasure includes {names}."));
+                }
+                format!("Erase the personal data of {}", erase.person.user)
+            }
+            _ => return self.cluster_title(body),
+        }))
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
+    fn cluster_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+        Ok(Some(match body {
+            CommandBody::SetMode(mode) => {
+                self.notes.push(SWITCH_ENDS.to_owned());
+                match mode {
+                    Mode::Standard => self.notes.push(STANDARD_MODE.to_owned()),
+                    Mode::TwoPerson => self.note_review()?,
+                }
+                format!("Switch to {mode} mode")
+            }
+            CommandBody::StartMassRecovery(start) => {
+                self.notes.push(format!("Reason: {}", start.reason));
+                self.notes.push(
+                    "The help desk gains any number of keys that need no approval.".to_owned(),
+                );
+                format!("Start a mass recovery of {} minutes", start.duration_ms / 60_000)
+            }
+            CommandBody::AcceptClock => {
+                let (by, direction) = match StateMeta::load(self.store)?.clock_status() {
+                    ClockStatus::Trusted => {
+                        return Ok(Some("Accept the servers' clocks".to_owned()));
+                    }
+                    ClockStatus::Ahead(by) => (by, "ahead of"),
+                    ClockStatus::Behind(by) => (by, "behind"),
+                };
+                let minutes = by.as_secs() / 60;
+                let (days, hours, minutes) = (minutes / 1440, minutes / 60 % 24, minutes % 60);
+                format!(
+                    "Accept the servers' clocks, which are {days}d {hours}h {minutes}m {direction} \
+                     the counted time"
+                )
+            }
+            CommandBody::SetDisclosurePolicy(set) => {
+                if let Some(old) = policy_from(self.store)? {
+                    let pairs = limits(&old.policy).into_iter().zip(limits(&set.policy));
+                    for ((label, old), (_, new)) in pairs.filter(|(old, new)| old != new) {
+                        self.notes.push(format!("{label}: from {old} to {new}"));
+                    }
+                }
+                "Change the disclosure limits".to_owned()
+            }
+            CommandBody::EditSettings(edits) => {
+                let groups = SettingEdit::groups(edits);
+                let names: Vec<_> =
+                    groups.iter().map(|one| one.as_str().replace('-', " ")).collect();
+                format!("Change the {} settings", names.join(" and "))
+            }
+            _ => return self.device_title(body),
+        }))
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
+    fn device_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+        Ok(Some(match body {
+            CommandBody::ChangeDeviceState(change) => {
+                self.notes.push(format!("Reason: {}", change.reason));
+                let is_hold = change.transition == Transition::LiftHold;
+                let (what, gain) = match is_hold {
+                    true => (
+                        "Lift the legal hold",
+                        "The hold no longer prevents self-service, deletion and erasure.",
+                    ),
+                    false => (
+                        "Remove the lost mark",
+                        "The mark no longer makes the help desk and the users ask for an approval.",
+                    ),
+                };
+                self.notes.push(gain.to_owned());
+                format!("{what} of {}", self.device(change.device)?)
+            }
+            CommandBody::RegisterDevice(new) => {
+                self.notes.extend(new.certificate.map(|hash| {
+                    format!("The holder of the certificate {hash} counts as this device.")
+                }));
+                self.notes.extend(new.firmware_uuid.map(|uuid| format!("Firmware UUID: {uuid}")));
+                new.group.iter().try_for_each(|group| self.note_new_group(group))?;
+                format!("Register {}", self.device(new.device)?)
+            }
+            CommandBody::AddToGroup { device, group } => {
+                self.note_new_group(group)?;
+                format!("Add {} to the group {group}", self.device(*device)?)
+            }
+            CommandBody::RemoveFromGroup { device, group } => {
+                self.notes
+                    .push(format!("The restrictions of {group} no longer apply to the keys."));
+                format!("Remove {} from the group {group}", self.device(*device)?)
+            }
+            CommandBody::MergeDevice { old, new, automatic } => {
+                self.notes.push("Each device gets the restrictions of the other.".to_owned());
+                if moves_imports(*old, *new) && !automatic {
+                    self.note_key_readers(
+                        &(&groups_from(self.store, *old)? ^ &groups_from(self.store, *new)?),
+                    )?;
+                }
+                format!("Merge {} into {}", self.device(*old)?, self.device(*new)?)
+            }
+            _ => return self.record_title(body),
+        }))
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
+    fn record_title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
+        Ok(Some(match body {
+            CommandBody::AmendImports { keys, .. } => {
+                self.note_corrections(keys)?;
+                format!("Correct {} of the imported keys", keys.len())
+            }
+            CommandBody::UnmergeDevice { old } => {
+                if let Some(new) = device_from(self.store, *old)?.and_then(|one| one.merged_into) {
+                    let new = self.device(new)?;
+                    self.notes
+                        .push(format!("The record and {new} lose each other's restrictions."));
+                }
+                format!("Undo the merge of {}", self.device(*old)?)
+            }
+            CommandBody::EndInheritance { volume, device } => {
+                let name = device.map(|id| self.device(id)).transpose()?;
+                let holders = volume_holders(self.store, volume.as_bytes(), MAX_RELATED_DEVICES)?;
+                for (_, holder) in holders {
+                    let holder = self.device(holder)?;
+                    self.notes.push(format!("{holder} has reported {volume}."));
+                }
+                let name = name.as_deref().unwrap_or("any device, now or later,");
+                format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
+            }
+            CommandBody::AssignUser(change) => {
+                if !is_reported(self.store, change)? {
+                    self.notes.push("The device has not reported this user.".to_owned());
+                }
+                self.notes.push(format!("{} gains the keys through self-service.", change.user));
+                format!("Assign the user {} to {}", change.user, self.device(change.device)?)
+            }
+            CommandBody::DeleteDevice { device, reason } => {
+                self.notes.push(format!("Reason: {reason}"));
+                let all = device_from(self.store, *device)?.map(|one| with_merged(self.store, one));
+                for merged in all.transpose()?.iter().flatten().filter(|one| one.id != *device) {
+                    let name = self.device(merged.id)?;
+                    self.notes.push(format!("The merged record {name} is deleted too."));
+                }
+                format!("Delete {} and all its keys", self.device(*device)?)
+            }
+            _ => return Ok(None),
+        }))
+    }
+
+    /// Notes each value that a correction changes, and who gains access to the keys that it moves.
+    fn note_corrections(&mut self, all: &[ImportAmendment]) -> Result<(), StoreError> {
+        let (now, mut groups) = (StateMeta::load(self.store)?.time, BTreeSet::new());
+        let mut devices = BTreeSet::new();
+        for new in all {
+            let key = key_record(self.store, new.protector, KeyVersion::IMPORTED)?;
+            let Some(key) = key.filter(|key| key.device == new.holder) else { continue };
+            devices.insert(key.device);
+            for one in differences_from(self.store, &key, new, now)? {
+                let (id, field) = (new.protector.prefix(), one.field.as_str());
+                self.notes.push(format!(
+                    "Key {id}: {field} from \"{}\" to \"{}\"",
+                    one.stored, one.imported
+                ));
+                if one.field == ImportField::Computer
+                    && let Some(named) = device_from(self.store, new.device)?
+                {
+                    let into = named.merged_into.filter(|into| moves_imports(named.id, *into));
+                    let (device, corrected_to) = (into.unwrap_or(named.id), Some(named.id));
+                    let moved = KeyRecord { device, corrected_to, ..key.clone() };
+                    groups.extend(&key_scope(self.store, &moved)? - &key_scope(self.store, &key)?);
+                    devices.insert(device);
+                }
+            }
+        }
+        devices.into_iter().try_for_each(|id| self.device(id).map(drop))?;
+        self.notes.push("A key that moves keeps its restrictions.".to_owned());
+        self.note_key_readers(&groups)
+    }
+
+    /// Notes every grant and every link, for the approver of the switch to two-person mode.
+    fn note_review(&mut self) -> Result<(), StoreError> {
+        self.notes.extend([KEY_HOLDERS, REVIEW].map(str::to_owned));
+        for grant in grants_from(self.store, &[])? {
+            let name = match grant.grantee.credential() {
+                Some(credential) => self.credential(&credential)?,
+                None => self.grantee(&grant.grantee)?,
+            };
+            self.notes.push(format!("Role of {name}: {}", scoped(grant.role, &grant.reach)));
+        }
+        for (label, value) in policy_from(self.store)?.iter().flat_map(|one| limits(&one.policy)) {
+            self.notes.push(format!("{label}: {value}"));
+        }
+        let has_login = has_login(self.store)?;
+        for one in credentials(self.store, &CredentialFilter::Staff, None, usize::MAX)? {
+            let name = self.credential(&one.identity)?;
+            let is_certificate = matches!(one.identity, Actor::Operator(_));
+            let is_linked = is_linked_from(self.store, &one.identity)?;
+            if one.person.len() > 1 {
+                let names = self.people(&one.person, SAME_PERSON)?;
+                self.notes.push(format!("One person: {names}"));
+            } else if is_certificate && is_linked {
+                self.notes.push(format!("One person without a login: {name}"));
+            }
+            if is_certificate && has_login && !is_linked {
+                self.notes.push(format!("Not linked, so no second person for a login: {name}"));
+            }
+            for group in one.login.iter().flat_map(|login| &login.groups) {
+                self.notes.push(format!("Member of {group} at the last login: {name}"));
+            }
+            self.notes.extend(one.is_denied.then(|| format!("Denied: {name}")));
+        }
+        self.note_assigned_users()
+    }
+
+    /// Notes the assigned users, beginning with those who have the most devices.
+    fn note_assigned_users(&mut self) -> Result<(), StoreError> {
+        let (table, mut from) = (Table::DeviceClaims, Vec::new());
+        let mut assigned = BTreeMap::<String, (Reverse<usize>, DeviceId)>::new();
+        loop {
+            let page = self.store.scan(table, &[], &from, SCAN_RECORDS)?;
+            let Some((last, _)) = page.last() else { break };
+            from = key_successor(last);
+            let stored = page.iter().zip(decode_records::<DeviceClaims>(table, &page)?);
+            for ((key, _), _) in stored.filter(|(_, claims)| claims.users.assignments() > 0) {
+                let id = DeviceId::from_slice(key).map_err(malformed_key(table))?;
+                let users = users_and_removals(self.store, id)?.0.users.entries;
+                for one in users.iter().filter(|one| one.is_assigned()) {
+                    let name = one.user.to_string().to_lowercase();
+                    let (Reverse(count), _) = assigned.entry(name).or_insert((Reverse(0), id));
+                    *count += 1;
+                }
+            }
+        }
+        let mut assigned = Vec::from_iter(assigned);
+        assigned.sort_by_key(|(_, (count, _))| *count);
+        for (user, (Reverse(count), id)) in assigned.iter().take(MAX_REVIEWED_USERS) {
+            let name = device_from(self.store, *id)?.map(|one| one.host_name).unwrap_or_default();
+            let more = if *count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+            self.notes.push(format!("Assigned user {user}: device {name} ({id}){more}"));
+        }
+        if assigned.len() > MAX_REVIEWED_USERS {
+            let more = assigned.len() - MAX_REVIEWED_USERS;
+            self.notes.push(format!("Other assigned users, none with more devices: {more}"));
+        }
+        Ok(())
+    }
+
+    /// Notes each role that one of these credentials has.
+    fn note_roles<'b>(
+        &mut self,
+        label: &str,
+        holders: impl IntoIterator<Item = &'b Actor>,
+    ) -> Result<(), StoreError> {
+        for holder in holders {
+            for grant in last_known_grants(self.store, holder)? {
+                // The role of a group stays with the login that is its member.
+                if grant.grantee.credential().is_some() {
+                    self.notes
+                        .push(format!("{label} the role {}.", scoped(grant.role, &grant.reach)));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn note_new_group(&mut self, group: &GroupName) -> Result<(), StoreError> {
+        if !policy_from(self.store)?.is_some_and(|one| one.policy.requires_dual_control(group)) {
+            self.notes.push(format!("The group {group} is not under dual control."));
+        }
+        self.note_key_readers(&[group.clone()].into())
+    }
+
+    /// Notes who gains access to the keys of a device that joins these groups.
+    fn note_key_readers(&mut self, groups: &BTreeSet<GroupName>) -> Result<(), StoreError> {
+        for group in groups {
+            self.notes.push(format!("The help desk of {group} gains access to the keys."));
+        }
+        for grant in grants_from(self.store, &[])? {
+            let discloses = Right::DiscloseKeys.roles().contains(&grant.role);
+            if discloses && grant.reach.is_limited() && grant.reach.covers(groups) {
+                let name = self.grantee(&grant.grantee)?;
+                self.notes.push(format!("That includes {name}."));
+            }
+        }
+        Ok(())
+    }
+
+    fn grantee(&mut self, grantee: &Grantee) -> Result<String, StoreError> {
+        match grantee {
+            Grantee::Group(group) => Ok(format!("the members of {group}")),
+            person @ (Grantee::Operator(_) | Grantee::Login(_) | Grantee::Service(_)) => {
+                self.people(&person.credential().into_iter().collect(), SAME_PERSON)
+            }
+        }
+    }
+
+    /// Returns the name of a device, and notes its restrictions.
+    fn device(&mut self, id: DeviceId) -> Result<String, StoreError> {
+        let name = match device_from(self.store, id)? {
+            Some(device) if !device.host_name.is_empty() => device.host_name.to_string(),
+            Some(_) | None => format!("unnamed device {:.8}", id.to_string()),
+        };
+        // A device chooses its own name.
+        self.notes.push(format!("{name} has the ID {id}."));
+        for kind in restriction_kinds(self.store, id)? {
+            let what = match kind {
+                RestrictionKind::Lost => "is marked as lost",
+                RestrictionKind::DualControl => "is under dual control",
+                RestrictionKind::Unplaced => {
+                    "is unplaced: its keys need an approval until it joins a group"
+                }
+                RestrictionKind::Hold => "is under a legal hold",
+                RestrictionKind::NoSelfService => "is excluded from self-service",
+                RestrictionKind::Unknown => "has too many keys to rule out a restriction",
+            };
+            self.notes.push(format!("{name} {what}."));
+        }
+        Ok(name)
+    }
+
+    /// Returns the names of credentials, and notes those that are linked to them under `label`.
+    fn people(&mut self, named: &BTreeSet<Actor>, label: &str) -> Result<String, StoreError> {
+        let (mut names, mut linked) = (Vec::new(), BTreeSet::new());
+        for actor in named {
+            names.push(self.credential(actor)?);
+            linked.extend(credentials_from(self.store, actor)?);
+        }
+        for other in linked.difference(named) {
+            let name = self.credential(other)?;
+            self.notes.push(format!("{label}: {name}"));
+        }
+        Ok(names.join(" and "))
+    }
+
+    fn credential(&mut self, actor: &Actor) -> Result<String, StoreError> {
+        Ok(match actor {
+            Actor::Operator(name) => format!("the certificate of {name}"),
+            Actor::Node(id) => format!("server {id}"),
+            Actor::Agent(id) => self.device(*id)?,
+            Actor::Service(name) => {
+                // The creator of a token has seen it, and so has every role of the account.
+                for token in service_tokens(self.store)? {
+                    if token.account == *name && token.issued_by.is_operator() {
+                        let (id, by) = (token.id(), self.credential(&token.issued_by)?);
+                        self.notes.push(format!("Token {id} of {name} was created with {by}."));
+                    }
+                }
+                format!("the service account {name}")
+            }
+            Actor::Oidc(login) => {
+                let id = login.subject();
+                let Some(known) = known_login_from(self.store, actor)? else {
+                    return Ok(format!("the unused login {id}"));
+                };
+                // People may be able to choose all their names, but not their ID.
+                match known.display_name.as_str() {
+                    name if name.is_empty() || name == id => format!("the login of {id}"),
+                    name => format!("the login of {name} (ID {id})"),
+                }
+            }
+        })
+    }
+}
+
+/// The label of a credential that is linked to one that a change names.
+const SAME_PERSON: &str = "The same person";
+
+const SWITCH_ENDS: &str = "The switch ends all approvals, a mass recovery, the other pending changes and the scheduled deletions. After a switch to two-person mode, everybody logs in again.";
+const STANDARD_MODE: &str =
+    "Each administrator can then change everything and obtain every key alone.";
+const KEY_HOLDERS: &str =
+    "Two-person mode does not bind the holders of the root key or of the CA keys.";
+const REVIEW: &str = "One administrator may have set up all of the following. Check that nobody controls two of these people, the login provider or a destination.";
+
+fn scoped(role: Role, scope: &DeviceScope) -> String {
+    format!("{} for {scope}", role.as_str().replace('-', " "))
+}
+
+/// Returns what a role lets its holder do.
+const fn gain(role: Role) -> &'static str {
+    match role {
+        Role::HelpDesk => "obtain recovery keys",
+        Role::AdvancedHelpDesk => "obtain recovery keys, and approve the requests of others",
+        Role::ReportReader => "read the devices and the reports",
+        Role::Auditor => "read the audit log",
+        Role::Administrator => "change the cluster, and approve changes and requests for keys",
+        Role::DataMigration => "import recovery keys",
+    }
+}
+
+fn listed<'a>(groups: impl Iterator<Item = &'a GroupName>) -> String {
+    let names: Vec<_> = groups.map(GroupName::as_str).collect();
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
+
+fn limits(policy: &DisclosurePolicy) -> [(&'static str, String); 5] {
+    let parts = policy.parts();
+    [
+        ("Keys per person and hour", parts.requester_hour.to_string()),
+        ("Keys per person and day", parts.requester_day.to_string()),
+        ("Keys per hour in total", parts.cluster_hour.to_string()),
+        ("Minutes for which an approval is valid", (parts.approval_ms / 60_000).to_string()),
+        ("Groups under dual control", listed(parts.dual_control.iter())),
+    ]
+}

@@ -1,0 +1,212 @@
+//! The requests that wait for a decision, and the people who can decide them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, AuditRecord, Detail, ExemptionSubject, GroupName,
+    LoginClaims, Right, Role, Timestamp, limits,
+};
+
+use super::mode::approval_refusal;
+use super::{all_approvals, pending_changes_from};
+use crate::query::access::credentials::{CredentialFilter, credentials};
+use crate::query::access::denials::denied_by;
+use crate::query::access::grants::applicable_grants;
+use crate::query::access::people::credentials_from;
+use crate::query::{key_record, key_scope, keys, read_record};
+use crate::records::{ApprovalState, ExemptionRecord, Grant, KeyRef};
+use crate::{StateMeta, Store, StoreError, Table};
+
+/// The subject of a request that waits for a decision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RequestKind {
+    Key,
+    Exemption,
+    Change,
+}
+
+impl RequestKind {
+    /// Returns the kind of the request that an audit record may have created.
+    pub fn of(record: &AuditRecord) -> Option<Self> {
+        let kinds = [
+            (AuditAction::ApprovalRequest, Self::Key),
+            (AuditAction::ExemptionRequest, Self::Exemption),
+            (AuditAction::ChangePropose, Self::Change),
+        ];
+        let (_, kind) = kinds.into_iter().find(|(action, _)| *action == record.action)?;
+        // A proposal of settings has a further record for each value.
+        (record.outcome == AuditOutcome::Ok && !record.details.has(Detail::Setting)).then_some(kind)
+    }
+
+    const fn right(self) -> Right {
+        match self {
+            Self::Key => Right::ApproveDisclosures,
+            Self::Exemption => Right::ChangeCompliance,
+            Self::Change => Right::DecidePendingChanges,
+        }
+    }
+}
+
+/// A request that waits for a decision.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Request {
+    pub kind: RequestKind,
+    /// The number of the request among those of its kind; 0 for an exemption.
+    pub number: u64,
+    pub requester: Actor,
+    /// The requested keys, starting with the one that the requester named.
+    keys: Vec<KeyRef>,
+}
+
+impl Request {
+    const fn new(kind: RequestKind, number: u64, requester: Actor) -> Self {
+        Self { kind, number, requester, keys: Vec::new() }
+    }
+}
+
+/// A credential with the grants by which it decides requests.
+#[derive(Debug, Clone)]
+pub struct Decider {
+    actor: Actor,
+    grants: Vec<Grant>,
+}
+
+impl Decider {
+    /// Loads the grants of a caller.
+    pub fn of(store: &impl Store, actor: &Actor, claims: &LoginClaims) -> Result<Self, StoreError> {
+        Ok(Self { actor: actor.clone(), grants: applicable_grants(store, actor, claims)? })
+    }
+
+    /// Returns true if one of the credential's roles decides requests of this kind.
+    pub fn has_role_for(&self, kind: RequestKind) -> bool {
+        self.grants.iter().any(|grant| kind.right().roles().contains(&grant.role))
+    }
+
+    /// Returns true if this credential can decide the request.
+    pub fn can_decide(&self, store: &impl Store, request: &Request) -> Result<bool, StoreError> {
+        let has_right =
+            |groups: &BTreeSet<GroupName>| has_right(&self.grants, request.kind.right(), groups);
+        let is_own = credentials_from(store, &request.requester)?.contains(&self.actor);
+        let refusal = || {
+            let (mode, is_administrator) =
+                (StateMeta::load(store)?.mode, self.has_role_for(RequestKind::Change));
+            approval_refusal(store, mode, &request.requester, &self.actor, is_administrator)
+        };
+        Ok(match request.kind {
+            // Discarding a proposal needs no link, and a refused approval names the missing one.
+            RequestKind::Exemption | RequestKind::Change => {
+                !is_own && self.has_role_for(request.kind)
+            }
+            RequestKind::Key if refusal()?.is_some() => false,
+            RequestKind::Key if has_right(&BTreeSet::new()) => true,
+            RequestKind::Key => {
+                for at in &request.keys {
+                    match key_record(store, at.protector, at.version)? {
+                        Some(key) if has_right(&key_scope(store, &key)?) => {}
+                        Some(_) | None => return Ok(false),
+                    }
+                }
+                true
+            }
+        })
+    }
+}
+
+/// Returns the key requests and the proposals that wait at `now`. It reads at most
+/// [`limits::MAX_APPROVALS`] approvals and [`limits::MAX_PENDING_CHANGES`] changes.
+pub fn numbered_requests(store: &impl Store, now: Timestamp) -> Result<Vec<Request>, StoreError> {
+    let mut found = Vec::new();
+    for one in all_approvals(store)? {
+        if one.state == ApprovalState::Pending && one.is_open(now) {
+            let keys = one.keys().collect();
+            found.push(Request {
+                keys,
+                ..Request::new(RequestKind::Key, one.id.get(), one.requester)
+            });
+        }
+    }
+    for one in pending_changes_from(store, 0, limits::MAX_PENDING_CHANGES)? {
+        if one.needs_approval() {
+            found.push(Request::new(RequestKind::Change, one.id, one.command.actor));
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the request that an audit record has created, if it still waits at `now`. Of several
+/// records of one request, only one returns it.
+pub fn request_of_record(
+    store: &impl Store,
+    record: &AuditRecord,
+    now: Timestamp,
+) -> Result<Option<Request>, StoreError> {
+    let Some(kind) = RequestKind::of(record) else { return Ok(None) };
+    let number = record.details.number(match kind {
+        RequestKind::Key => Detail::Approval,
+        RequestKind::Change => Detail::Change,
+        RequestKind::Exemption => return exemption_of_record(store, record, now),
+    });
+    let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
+    let is_it = |one: &Request| {
+        (one.kind, Some(one.number), one.keys.first()) == (kind, number, key.as_ref())
+    };
+    Ok(numbered_requests(store, now)?.into_iter().find(is_it))
+}
+
+fn exemption_of_record(
+    store: &impl Store,
+    record: &AuditRecord,
+    now: Timestamp,
+) -> Result<Option<Request>, StoreError> {
+    let (subject, other_scope) = match (&record.user, record.volume) {
+        (Some(user), _) => (ExemptionSubject::User(user.clone()), Some(None)),
+        (None, Some(volume)) => (ExemptionSubject::Volume(volume), None),
+        (None, None) => (ExemptionSubject::Device, None),
+    };
+    for scope in record.device.map(Some).into_iter().chain(other_scope) {
+        let key = keys::scoped_exemption(scope, &subject);
+        let found: Option<ExemptionRecord> = read_record(store, Table::Exemptions, &key)?;
+        if let Some(one) =
+            found.filter(|one| one.sequence == record.sequence && one.is_waiting(now))
+        {
+            return Ok(Some(Request::new(RequestKind::Exemption, 0, one.by)));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns one credential of each person who can decide `request`, or any request if it is `None`.
+/// A login has the groups with which it was last used.
+pub fn deciders(store: &impl Store, request: Option<&Request>) -> Result<Vec<Actor>, StoreError> {
+    staff(store, |decider| match request {
+        Some(request) => decider.can_decide(store, request),
+        None => Ok(decider.has_role_for(RequestKind::Key)),
+    })
+}
+
+/// Returns one credential of each administrator who is not denied.
+pub fn administrators(store: &impl Store) -> Result<Vec<Actor>, StoreError> {
+    staff(store, |one| Ok(one.grants.iter().any(|grant| grant.role == Role::Administrator)))
+}
+
+fn staff(
+    store: &impl Store,
+    is_wanted: impl Fn(&Decider) -> Result<bool, StoreError>,
+) -> Result<Vec<Actor>, StoreError> {
+    let mut people = BTreeMap::new();
+    for one in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
+        let decider = Decider { actor: one.identity, grants: one.grants };
+        if decider.actor.is_operator()
+            && is_wanted(&decider)?
+            && denied_by(store, &decider.actor, None)?.is_none()
+        {
+            people.insert(one.person, decider.actor);
+        }
+    }
+    Ok(people.into_values().collect())
+}
+
+/// Returns whether one of `grants` gives `right` for a key that is in `groups`.
+pub(crate) fn has_right(grants: &[Grant], right: Right, groups: &BTreeSet<GroupName>) -> bool {
+    grants.iter().any(|grant| right.roles().contains(&grant.role) && grant.reach.covers(groups))
+}

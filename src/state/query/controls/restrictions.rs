@@ -1,0 +1,293 @@
+//! The restrictions of a key or a device: dual control, exclusion from self-service, lost and
+//! legal hold.
+//!
+//! Restrictions are derived on every read from the device and from the devices that are linked to
+//! it, so a mark that is set or removed later takes effect on all of them. They never give access:
+//! the scope of a key does not depend on anything in this file.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use holdfast_core::domain::{Actor, DeviceId, GroupName, Text, limits};
+
+use crate::query::devices::links::{Link, Related, malformed_key};
+use crate::query::escrow::ownership::possible_holders;
+use crate::query::{
+    Source, codec, corruption_error, device_from, device_groups_from, keys, policy_from,
+    referenced_key,
+};
+use crate::records::{Device, KeyRecord, KeyRef, Mark, MarkKind};
+use crate::{Store, StoreError, Table};
+
+/// The reason in a mark that is assumed because not all linked devices could be examined.
+const ASSUMED_REASON: &str =
+    "assumed, because too many devices are linked to this one to rule it out";
+
+/// The reason in a lost mark that is inherited through a disk.
+const INHERITED_REASON: &str = "this device reports a disk or the firmware UUID of a lost device";
+
+/// The operator name that stands for the author of another device's mark.
+const WITHHELD_AUTHOR: &str = "withheld";
+
+/// The restrictions that apply to a key or a device, from all devices that are linked to it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Restrictions {
+    /// The groups whose dual control and exclusion from self-service apply. They give no access.
+    pub groups: BTreeSet<GroupName>,
+    /// The lost mark of the nearest device that has one. A mark that is inherited through a disk
+    /// keeps only its date.
+    pub lost: Option<Mark>,
+    /// The legal hold of the nearest device that is under one.
+    pub hold: Option<Mark>,
+    /// Whether a restore has lost the groups of one of the devices, so that any may apply.
+    pub unplaced: bool,
+    /// Whether too many devices are linked to examine them all. The other fields then contain every
+    /// restriction that is in use in the cluster.
+    pub truncated: bool,
+}
+
+impl Restrictions {
+    /// Returns true if a hold, the need for an approval or an excluded group blocks self-service.
+    pub(crate) fn blocks_self_service(
+        &self,
+        source: &impl Source,
+        excluded_groups: &[GroupName],
+    ) -> Result<bool, StoreError> {
+        Ok(self.excludes_self_service(excluded_groups)
+            || self.hold.is_some()
+            || needs_approval(source, self)?)
+    }
+
+    /// Returns true if one of the groups that have no self-service applies, or may apply.
+    pub(crate) fn excludes_self_service(&self, excluded_groups: &[GroupName]) -> bool {
+        excluded_groups.iter().any(|group| self.truncated || self.groups.contains(group))
+    }
+}
+
+/// Returns the restrictions of a key: those of its device and of the earlier holders of its volume.
+/// An imported or foreign key also has those of every device that may have its drive.
+pub(crate) fn restrictions(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<Restrictions, StoreError> {
+    let mut related = Related::default();
+    related.add(key.device, None);
+    related.add_removable(source, key.device, key.volume)?;
+    if key.is_imported() || key.at.version.is_foreign() {
+        let holders = possible_holders(source, key)?;
+        related.truncated |= holders.len() > limits::MAX_IMPORT_CLAIMANTS;
+        for device in holders.into_iter().chain(key.imported_as()) {
+            related.add(device, None);
+        }
+    }
+    combine(source, related, Some(key).filter(|key| !key.is_imported()))
+}
+
+/// Returns true if disclosing a key with these restrictions needs a second person's approval,
+/// because the key is under dual control, or a device is lost or unplaced.
+pub(crate) fn needs_approval(
+    source: &impl Source,
+    restrictions: &Restrictions,
+) -> Result<bool, StoreError> {
+    let policy = policy_from(source)?.map(|record| record.policy).unwrap_or_default();
+    let is_marked = |group| policy.requires_dual_control(group);
+    Ok(restrictions.lost.is_some()
+        || restrictions.unplaced
+        || restrictions.groups.iter().any(is_marked))
+}
+
+/// Returns true if a restore has lost the device's enrolment, and no administrator has added the
+/// device to a group since.
+pub(crate) fn is_unplaced(source: &impl Source, device: DeviceId) -> Result<bool, StoreError> {
+    Ok(unplaced_since(source, device)?.is_some())
+}
+
+/// Returns the log index at which a device became unplaced; `None` if it is not unplaced.
+fn unplaced_since(source: &impl Source, device: DeviceId) -> Result<Option<u64>, StoreError> {
+    let value = source.value(Table::MarkedDevices, &keys::unplaced_device(device))?;
+    let since = value.map(|value| codec::sequence_from(&value)).transpose();
+    since.map_err(corruption_error(Table::MarkedDevices))
+}
+
+/// Returns the latest lost mark that applies to one of the stored key versions, if any.
+pub fn lost_mark(
+    store: &impl Store,
+    versions: impl IntoIterator<Item = KeyRef>,
+) -> Result<Option<Mark>, StoreError> {
+    latest_lost_mark(store, versions)
+}
+
+pub(crate) fn latest_lost_mark(
+    source: &impl Source,
+    versions: impl IntoIterator<Item = KeyRef>,
+) -> Result<Option<Mark>, StoreError> {
+    let mut marks = Vec::new();
+    for at in versions {
+        marks.extend(restrictions(source, &referenced_key(source, at)?)?.lost);
+    }
+    Ok(marks.into_iter().max_by_key(|mark| mark.at))
+}
+
+/// Returns the restrictions of a device: its own, and those of the devices that are merged with it
+/// or whose built-in disk or firmware UUID it has.
+pub(crate) fn device_restrictions(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<Restrictions, StoreError> {
+    let mut related = Related::default();
+    related.add(device, None);
+    combine(source, related, None)
+}
+
+fn restricting_groups(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<BTreeSet<GroupName>, StoreError> {
+    let stored = device_groups_from(source, device)?;
+    Ok(&stored.groups | &stored.restricting)
+}
+
+fn combine(
+    source: &impl Source,
+    mut related: Related,
+    escrowed: Option<&KeyRecord>,
+) -> Result<Restrictions, StoreError> {
+    related.search(source)?;
+    let mut all = Restrictions { truncated: related.truncated, ..Restrictions::default() };
+    // A link is only the first step to a device, so it cannot show that all steps are merges.
+    let mut merged = BTreeSet::<DeviceId>::new();
+    for device in related.devices {
+        all.groups.extend(restricting_groups(source, device.id)?);
+        // A group that a restore has lost does not restrict the keys that were in the backup.
+        let own = escrowed.filter(|key| key.device == device.id);
+        all.unplaced |= unplaced_since(source, device.id)?
+            .is_some_and(|since| own.is_none_or(|key| since <= key.position.index));
+        let Some(record) = device.record else { continue };
+        let (mut lost, hold) = (record.lost.clone(), record.hold.clone());
+        if device.link.is_none() || merged.contains(&device.id) {
+            merged.extend(record.merged_into.iter().chain(&record.merged_from));
+        } else {
+            lost = lost.map(|mark| withheld(&mark, INHERITED_REASON)).transpose()?;
+        }
+        (all.lost, all.hold) = (all.lost.or(lost), all.hold.or(hold));
+    }
+    if all.truncated {
+        if let Some(record) = policy_from(source)? {
+            all.groups.extend(record.policy.parts().dual_control.iter().cloned());
+        }
+        all.unplaced |=
+            !source.range(Table::MarkedDevices, keys::UNPLACED_PREFIX, &[], 1)?.is_empty();
+        all.lost = all.lost.or(assumed_mark(source, MarkKind::Lost)?);
+        all.hold = all.hold.or(assumed_mark(source, MarkKind::Hold)?);
+    }
+    Ok(all)
+}
+
+/// Returns a mark with only the date of `mark`, whose device may be outside the reader's scope.
+fn withheld(mark: &Mark, reason: &str) -> Result<Mark, StoreError> {
+    let malformed = malformed_key(Table::MarkedDevices);
+    let by = Actor::Operator(WITHHELD_AUTHOR.parse().map_err(&malformed)?);
+    Ok(Mark { by, at: mark.at, reason: Text::free("reason", reason).map_err(&malformed)? })
+}
+
+/// Returns a mark of this kind if any device has one. Its author and reason are replaced, because
+/// that device may be unrelated.
+fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, StoreError> {
+    let first = source.range(Table::MarkedDevices, &[kind as u8], &[], 1)?.pop();
+    let Some((key, _)) = first else { return Ok(None) };
+    let malformed = malformed_key(Table::MarkedDevices);
+    let id = DeviceId::from_slice(key.get(1..).unwrap_or_default()).map_err(malformed)?;
+    let mark = device_from(source, id)?.and_then(|device| match kind {
+        MarkKind::Lost => device.lost,
+        MarkKind::Hold => device.hold,
+    });
+    // A query is not a transaction, so the mark may have been removed since the index was read.
+    if mark.is_none() && source.value(Table::MarkedDevices, &key)?.is_none() {
+        return assumed_mark(source, kind);
+    }
+    let what = format!("device {id} does not have the mark that the index lists");
+    let mark = mark.ok_or(StoreError::Corrupt { table: Table::MarkedDevices, what })?;
+    withheld(&mark, ASSUMED_REASON).map(Some)
+}
+
+/// Another device whose restrictions apply to a device, or to one of its removable volumes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestrictionSource {
+    /// The other device.
+    pub device: Device,
+    /// The groups of the other device.
+    pub groups: BTreeSet<GroupName>,
+    /// Whether one of those groups is under dual control.
+    pub dual_control: bool,
+    /// The first link on the way to the other device.
+    pub link: Link,
+}
+
+/// The origins of the restrictions that a device has from other devices.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestrictionSources {
+    /// The linked devices, nearest first.
+    pub devices: Vec<RestrictionSource>,
+    /// Whether too many devices are linked, so that every restriction in use applies.
+    pub truncated: bool,
+    /// The link behind which there are too many devices, if it is known.
+    pub truncated_at: Option<Link>,
+}
+
+/// Returns the other devices whose restrictions apply to a device or to one of its volumes.
+pub fn restriction_sources(
+    store: &impl Store,
+    device: &Device,
+) -> Result<RestrictionSources, StoreError> {
+    let mut related = Related::default();
+    related.add(device.id, None);
+    // The links that restrict the whole device are searched first, so that they are the ones shown.
+    related.search(store)?;
+    for volume in device.volumes.iter().filter(|volume| volume.key.is_some()) {
+        related.add_removable(store, device.id, volume.id)?;
+    }
+    related.search(store)?;
+    let policy = policy_from(store)?.map(|record| record.policy);
+    let mut devices = Vec::new();
+    for (device, link) in related.devices.into_iter().filter_map(|one| one.record.zip(one.link)) {
+        let groups = restricting_groups(store, device.id)?;
+        let dual_control = policy
+            .as_ref()
+            .is_some_and(|policy| groups.iter().any(|group| policy.requires_dual_control(group)));
+        let device = Arc::unwrap_or_clone(device);
+        devices.push(RestrictionSource { device, groups, dual_control, link });
+    }
+    let (truncated, truncated_at) = (related.truncated, related.truncated_at);
+    Ok(RestrictionSources { devices, truncated, truncated_at })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::Record;
+
+    /// A state that is empty once its only index entry has been read.
+    struct Overtaken(Cell<Option<Record>>);
+
+    impl Source for Overtaken {
+        fn value(&self, _: Table, _: &[u8]) -> Result<Option<Bytes>, StoreError> {
+            Ok(None)
+        }
+
+        fn range(&self, _: Table, _: &[u8], _: &[u8], _: usize) -> Result<Vec<Record>, StoreError> {
+            Ok(self.0.take().into_iter().collect())
+        }
+    }
+
+    #[test]
+    fn a_mark_that_is_removed_during_a_query_is_not_a_fault() {
+        let id = DeviceId::from_slice(&[7; 16]).unwrap();
+        let key = crate::records::keys::marked_device(MarkKind::Lost, id);
+        let source = Overtaken(Cell::new(Some((key, Bytes::new()))));
+        assert_eq!(assumed_mark(&source, MarkKind::Lost).unwrap(), None);
+    }
+}

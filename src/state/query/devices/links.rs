@@ -1,0 +1,186 @@
+//! The links between device records: merges, and volumes that several devices have had.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use holdfast_core::domain::limits::{MAX_MERGED_DEVICES, MAX_RELATED_DEVICES};
+use holdfast_core::domain::{DeviceId, FieldError, VolumeId};
+
+use crate::query::{Source, codec, corruption_error, device_from, read_record};
+use crate::records::{Device, Extent, Inheritance, keys};
+use crate::{CodecError, Store, StoreError, Table};
+
+/// The connection through which a device or a key is subject to another device's restrictions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Link {
+    /// The records are merged.
+    Merge,
+    /// The other device had this built-in volume earlier.
+    Disk(VolumeId),
+    /// The other device had this firmware UUID earlier.
+    Firmware(VolumeId),
+    /// The other device had this removable volume earlier. Only that volume's keys are restricted.
+    RemovableDrive(VolumeId),
+}
+
+/// Returns a function that reports a malformed id in a record key of `table`.
+pub(in crate::query) fn malformed_key(table: Table) -> impl Fn(FieldError) -> StoreError {
+    move |error| corruption_error(table)(CodecError::Invalid(error))
+}
+
+/// Returns at most `limit` pairs of a volume whose id starts with `prefix` and a device that has
+/// reported or escrowed it, ordered by volume id and then by device id.
+pub(crate) fn volume_holders(
+    source: &impl Source,
+    prefix: &[u8],
+    limit: usize,
+) -> Result<Vec<(VolumeId, DeviceId)>, StoreError> {
+    let parse = |key: &[u8]| {
+        let (volume, device) = key.split_at_checked(16).unwrap_or_default();
+        Ok((VolumeId::from_slice(volume)?, DeviceId::from_slice(device)?))
+    };
+    let records = source.range(Table::VolumeHolders, prefix, &[], limit)?;
+    records.iter().map(|(key, _)| parse(key).map_err(malformed_key(Table::VolumeHolders))).collect()
+}
+
+/// Returns true if an administrator has declared that the volume id is that of a cloned image.
+pub(crate) fn is_cloned(source: &impl Source, volume: VolumeId) -> Result<bool, StoreError> {
+    Ok(source.value(Table::ClonedVolumes, &keys::cloned_volume(volume))?.is_some())
+}
+
+/// Returns a device followed by all records that were merged into it, directly or indirectly.
+pub(crate) fn with_merged(source: &impl Source, device: Device) -> Result<Vec<Device>, StoreError> {
+    let mut next: VecDeque<_> = device.merged_from.iter().copied().collect();
+    let mut found = vec![device];
+    while let Some(id) = next.pop_front().filter(|_| found.len() < MAX_MERGED_DEVICES) {
+        let Some(merged) = device_from(source, id)? else { continue };
+        next.extend(&merged.merged_from);
+        found.push(merged);
+    }
+    Ok(found)
+}
+
+/// Returns all records of the machine that a record belongs to, beginning with the one into which
+/// the others are merged. The result is empty if the device is unknown.
+pub(crate) fn merge_family(source: &impl Source, id: DeviceId) -> Result<Vec<Device>, StoreError> {
+    let Some(device) = device_from(source, id)? else { return Ok(Vec::new()) };
+    with_merged(source, merge_targets_from(source, &device)?.pop().unwrap_or(device))
+}
+
+/// Returns the record into which a device was merged, then the record into which that one was
+/// merged, and so on. The result is empty if the device is not merged.
+pub fn merge_targets(store: &impl Store, device: &Device) -> Result<Vec<Device>, StoreError> {
+    merge_targets_from(store, device)
+}
+
+pub(crate) fn merge_targets_from(
+    source: &impl Source,
+    device: &Device,
+) -> Result<Vec<Device>, StoreError> {
+    let (mut found, mut next) = (Vec::new(), device.merged_into);
+    while let Some(id) = next.filter(|_| found.len() < MAX_MERGED_DEVICES) {
+        let Some(target) = device_from(source, id)? else { break };
+        next = target.merged_into;
+        found.push(target);
+    }
+    Ok(found)
+}
+
+/// A device whose restrictions apply to the subject of a [`Related`] search.
+pub(in crate::query) struct RelatedDevice {
+    pub(in crate::query) id: DeviceId,
+    /// The first link on the way to this device; `None` for a device at which the search started.
+    pub(in crate::query) link: Option<Link>,
+    /// The device's record; `None` if it was deleted.
+    pub(in crate::query) record: Option<Arc<Device>>,
+}
+
+/// A breadth-first search for the devices whose restrictions apply to a key or a device. It visits
+/// at most [`MAX_RELATED_DEVICES`] devices besides the first.
+#[derive(Default)]
+pub(in crate::query) struct Related {
+    /// The visited devices, nearest first.
+    pub(in crate::query) devices: Vec<RelatedDevice>,
+    /// Whether more devices are related than the search may visit.
+    pub(in crate::query) truncated: bool,
+    /// The first link beyond which the search was truncated, if it is known.
+    pub(in crate::query) truncated_at: Option<Link>,
+    queue: VecDeque<(DeviceId, Option<Link>)>,
+    seen: BTreeSet<DeviceId>,
+}
+
+impl Related {
+    /// Adds a device to those that [`Self::search`] visits.
+    pub(in crate::query) fn add(&mut self, id: DeviceId, link: Option<Link>) {
+        if self.seen.contains(&id) {
+            return;
+        }
+        if self.seen.len() > MAX_RELATED_DEVICES {
+            return self.truncate(link);
+        }
+        self.seen.insert(id);
+        self.queue.push_back((id, link));
+    }
+
+    /// Adds the devices that had a removable volume before `device` had it.
+    pub(in crate::query) fn add_removable(
+        &mut self,
+        source: &impl Source,
+        device: DeviceId,
+        volume: VolumeId,
+    ) -> Result<(), StoreError> {
+        let key = keys::inheritance(device, Extent::Volume, volume);
+        if let Some(inheritance) = read_record(source, Table::Inheritances, &key)?
+            && !is_cloned(source, volume)?
+        {
+            self.add_holders(inheritance, Link::RemovableDrive(volume));
+        }
+        Ok(())
+    }
+
+    /// Visits the added devices, the devices merged with them and the earlier holders of their
+    /// built-in volumes, recursively.
+    pub(in crate::query) fn search(&mut self, source: &impl Source) -> Result<(), StoreError> {
+        while let Some((id, link)) = self.queue.pop_front() {
+            let record = source.device(id)?;
+            if let Some(device) = &record {
+                for merged in device.merged_into.iter().chain(&device.merged_from) {
+                    self.add(*merged, link.or(Some(Link::Merge)));
+                }
+            }
+            let prefix = keys::inheritances_of(id, Extent::Device);
+            let disks = source.range(Table::Inheritances, &prefix, &[], MAX_RELATED_DEVICES + 1)?;
+            if disks.len() > MAX_RELATED_DEVICES {
+                self.truncate(link);
+            }
+            for (key, value) in &disks {
+                let volume = VolumeId::from_slice(key.get(prefix.len()..).unwrap_or_default());
+                let volume = volume.map_err(malformed_key(Table::Inheritances))?;
+                if !is_cloned(source, volume)? {
+                    let inheritance = codec::decode(key, value);
+                    let inheritance = inheritance.map_err(corruption_error(Table::Inheritances))?;
+                    let firmware = record.as_ref().and_then(|device| device.firmware_uuid);
+                    let is_firmware = firmware.is_some_and(|uuid| uuid.as_volume() == volume);
+                    let own = if is_firmware { Link::Firmware(volume) } else { Link::Disk(volume) };
+                    self.add_holders(inheritance, link.unwrap_or(own));
+                }
+            }
+            self.devices.push(RelatedDevice { id, link, record });
+        }
+        Ok(())
+    }
+
+    fn add_holders(&mut self, Inheritance { holders }: Inheritance, link: Link) {
+        if holders.is_empty() {
+            self.truncate(Some(link));
+        }
+        for holder in holders {
+            self.add(holder, Some(link));
+        }
+    }
+
+    fn truncate(&mut self, link: Option<Link>) {
+        self.truncated = true;
+        self.truncated_at = self.truncated_at.or(link);
+    }
+}

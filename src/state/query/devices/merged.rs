@@ -1,0 +1,82 @@
+//! Queries for the keys of a device together with those of the records that were merged into it.
+//! Each key is still subject to its own scope.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{DeviceId, DeviceScope, SearchTerm, VolumeId};
+
+use super::links::with_merged;
+use crate::query::recovery::search::Candidates;
+use crate::query::{
+    SCAN_RECORDS, Source, device_from, key_record, own_key_history, summaries_of_volumes,
+};
+use crate::records::{Device, KeyRef};
+use crate::{KeySummary, Store, StoreError};
+
+/// Returns at most `limit` key versions of a device, followed by those of the records that were
+/// merged into it, for one volume or for all. Within a record, escrowed keys come first, volume by
+/// volume and newest first, followed by imported keys in id order. The list starts after
+/// `after_key`, if given. Keys outside `scope` are omitted. The result is empty if the device or
+/// volume does not exist.
+pub fn key_history(
+    store: &impl Store,
+    device: DeviceId,
+    volume: Option<VolumeId>,
+    mut after_key: Option<KeyRef>,
+    limit: usize,
+    scope: &DeviceScope,
+) -> Result<Vec<KeySummary>, StoreError> {
+    let Some(device) = device_from(store, device)? else { return Ok(Vec::new()) };
+    let first = match after_key {
+        Some(at) => key_record(store, at.protector, at.version)?.map(|key| key.device),
+        None => Some(device.id),
+    };
+    let mut found = Vec::new();
+    for record in with_merged(store, device)?.iter().skip_while(|one| Some(one.id) != first) {
+        let left = limit.saturating_sub(found.len());
+        found.extend(own_key_history(store, record.id, volume, after_key.take(), left, scope)?);
+    }
+    Ok(found)
+}
+
+/// Returns at most `limit` key versions of the selected volumes of merged records, and whether
+/// there are more. The keys of the first record come first.
+pub(crate) fn summaries_of_records(
+    source: &impl Source,
+    records: &[Device],
+    volume: Option<VolumeId>,
+    limit: usize,
+    scope: &DeviceScope,
+) -> Result<(Vec<KeySummary>, bool), StoreError> {
+    let (mut found, mut truncated) = (Vec::new(), false);
+    for record in records {
+        let left = limit.saturating_sub(found.len());
+        let (keys, more) = summaries_of_volumes(source, record, volume, left, scope)?;
+        found.extend(keys);
+        truncated |= more;
+    }
+    Ok((found, truncated))
+}
+
+/// Returns the devices that have or had the host name `name` or whose id it is, and the records
+/// that were merged into them.
+pub fn devices_named(
+    store: &impl Store,
+    name: &SearchTerm,
+) -> Result<[BTreeSet<DeviceId>; 2], StoreError> {
+    let candidates = Candidates::read(store, name, SCAN_RECORDS)?;
+    let mut devices = candidates.records(store, None, SCAN_RECORDS)?;
+    devices.retain(|device| {
+        let mut names = std::iter::once(&device.host_name).chain(&device.former_host_names);
+        names.any(|one| name.matches_host_name(one))
+    });
+    if let Ok(id) = name.as_str().parse::<DeviceId>() {
+        devices.extend(device_from(store, id)?);
+    }
+    let (mut named, mut merged) = (BTreeSet::new(), BTreeSet::new());
+    for device in devices {
+        named.insert(device.id);
+        merged.extend(with_merged(store, device)?.iter().skip(1).map(|record| record.id));
+    }
+    Ok([named, merged])
+}

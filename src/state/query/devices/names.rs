@@ -1,0 +1,162 @@
+//! The one rule by which a name selects a device, and the records that may be the same machine.
+//!
+//! Any device can report any name or serial number, so a match never changes or hides a record.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    DeviceId, DeviceScope, MatchKind, SearchTerm, Text, host_name_matches,
+};
+
+use crate::query::escrow::ownership::claimants;
+use crate::query::recovery::search::{Candidates, matching_devices};
+use crate::query::{SCAN_RECORDS, device_from, groups_from, volume_holders};
+use crate::records::{Claim, Device};
+use crate::{Store, StoreError};
+
+/// The use for which a caller names a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NamePurpose {
+    /// A change, or signed evidence. Only a current attribute of a record selects it.
+    Change,
+    /// A read. A former name or a merged record counts if nothing else matches.
+    Read,
+    /// The undoing of a merge. Only merged records match.
+    Unmerge,
+}
+
+/// The result of resolving a name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResolvedName {
+    /// The device that the name selects; `None` if the caller has to give an id.
+    pub selected: Option<DeviceId>,
+    /// The matching records, newest first.
+    pub matches: Vec<Device>,
+}
+
+/// Returns the device in `scope` that a name selects. A name that fits several unretired records
+/// selects none. Retired records count only if there is no other.
+pub fn resolve_device(
+    store: &impl Store,
+    name: &SearchTerm,
+    purpose: NamePurpose,
+    scope: &DeviceScope,
+) -> Result<ResolvedName, StoreError> {
+    let (matches, truncated) = match purpose {
+        NamePurpose::Unmerge => merged_records(store, name, scope)?,
+        NamePurpose::Change | NamePurpose::Read => {
+            let (found, truncated) = matching_devices(store, name, scope)?;
+            (found.into_iter().map(|one| one.device).collect(), truncated)
+        }
+    };
+    let is_current = |device: &Device| {
+        device.matched_by(name) != MatchKind::FormerHostName && !device.is_replaced_by_merge()
+    };
+    let mut fitting: Vec<_> = matches.iter().collect();
+    if purpose == NamePurpose::Read {
+        prefer(&mut fitting, is_current);
+    }
+    prefer(&mut fitting, |device| device.retired.is_none());
+    let selected = match fitting.as_slice() {
+        [only] if purpose != NamePurpose::Change || is_current(only) => Some(only.id),
+        _ => None,
+    };
+    Ok(ResolvedName { selected: selected.filter(|_| !truncated), matches })
+}
+
+/// Keeps only the preferred devices, if there are any.
+fn prefer(devices: &mut Vec<&Device>, is_preferred: impl Fn(&Device) -> bool) {
+    if devices.iter().any(|device| is_preferred(device)) {
+        devices.retain(|device| is_preferred(device));
+    }
+}
+
+/// Returns the merged records that match a name, and whether more may match. A search omits those
+/// whose new device matches too.
+fn merged_records(
+    store: &impl Store,
+    name: &SearchTerm,
+    scope: &DeviceScope,
+) -> Result<(Vec<Device>, bool), StoreError> {
+    let (candidates, mut found) = (Candidates::read(store, name, SCAN_RECORDS)?, Vec::new());
+    for device in candidates.records(store, None, SCAN_RECORDS)? {
+        if device.merged_into.is_some()
+            && candidates.matches(&device)
+            && scope.covers(&groups_from(store, device.id)?)
+        {
+            found.push(device);
+        }
+    }
+    found.sort_by_key(|device| std::cmp::Reverse(device.first_seen));
+    Ok((found, candidates.is_incomplete))
+}
+
+/// Another record that has an identifier of a device.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SimilarRecord {
+    /// The other record.
+    pub device: Device,
+    /// The identifiers that both have, the most reliable first.
+    pub shared: Vec<MatchKind>,
+}
+
+impl Device {
+    /// Returns the identifiers that this record shares with another.
+    fn shared_identifiers(&self, other: &Self) -> Vec<MatchKind> {
+        let is_same = |one: &Text, other: &Text| {
+            !one.is_empty() && host_name_matches(one.as_str(), other.as_str())
+        };
+        let has_same_name = is_same(&self.host_name, &other.host_name);
+        let had_same_name =
+            self.host_names().any(|own| other.host_names().any(|name| is_same(own, name)));
+        let serial = self.serial_number.as_str();
+        let has_same_serial =
+            !serial.is_empty() && serial.eq_ignore_ascii_case(other.serial_number.as_str());
+        let has_same_firmware = self.firmware().is_some() && self.firmware() == other.firmware();
+        let kinds = [
+            (MatchKind::FirmwareUuid, has_same_firmware),
+            (MatchKind::SerialNumber, has_same_serial),
+            (MatchKind::HostName, has_same_name),
+            (MatchKind::FormerHostName, had_same_name && !has_same_name),
+        ];
+        kinds.into_iter().filter_map(|(kind, is_shared)| is_shared.then_some(kind)).collect()
+    }
+
+    fn host_names(&self) -> impl Iterator<Item = &Text> {
+        std::iter::once(&self.host_name).chain(&self.former_host_names)
+    }
+}
+
+/// Returns the other records with the firmware UUID, the serial number or a name of a device, and
+/// whether there may be more. Those with the same hardware come first, and among them the oldest,
+/// because no later enrolment can displace those.
+pub(in crate::query) fn similar_records(
+    store: &impl Store,
+    device: &Device,
+) -> Result<(Vec<SimilarRecord>, bool), StoreError> {
+    let mut lists = Vec::new();
+    for text in device.search_texts() {
+        lists.push(claimants(store, Claim::search(text.as_str()), SCAN_RECORDS)?);
+    }
+    if let Some(firmware) = device.firmware() {
+        // A firmware UUID is among the volume holders, unless it is the id of its device.
+        let holders = volume_holders(store, firmware.as_bytes(), SCAN_RECORDS)?;
+        lists.push(holders.into_iter().map(|(_, id)| id).collect());
+        lists.push(vec![DeviceId::new(firmware.uuid())]);
+    }
+    let truncated = lists.iter().any(|ids| ids.len() >= SCAN_RECORDS);
+    let ids: BTreeSet<_> = lists.into_iter().flatten().filter(|id| *id != device.id).collect();
+    let mut found = Vec::new();
+    for id in ids {
+        if let Some(other) = device_from(store, id)? {
+            found.push(SimilarRecord { shared: device.shared_identifiers(&other), device: other });
+        }
+    }
+    found.retain(|one| !one.shared.is_empty());
+    found.sort_by_key(|one| {
+        let best = one.shared.first().copied();
+        let is = |kind| best == Some(kind);
+        (is(MatchKind::FormerHostName), is(MatchKind::HostName), one.device.first_seen)
+    });
+    Ok((found, truncated))
+}

@@ -1,0 +1,207 @@
+//! The users of devices, and the rule that decides which names are one person.
+
+use holdfast_core::domain::{
+    DAY_MS, DeviceId, GroupName, KeyVersion, ProtectorId, Text, Timestamp, User, UserDomains,
+};
+
+use crate::query::controls::restrictions::device_restrictions;
+use crate::query::{
+    SCAN_RECORDS, Source, claims_from, corruption_error, device_from, key_record, key_successor,
+    keys, read_record, removed_users_from, setting_from, users_and_removals,
+};
+use crate::records::{
+    Approval, Device, DeviceClaims, DeviceUser, ExemptionRecord, KeyRecord, ObservedDomains,
+    RemovedUsers, Session,
+};
+use crate::{Record, StateMeta, Store, StoreError, Table, codec};
+
+/// Returns the rule that decides which user names are one person: the setting `user.domains`
+/// together with the domains that the cluster has seen. Any device can add to those, so access to
+/// keys and notifications use [`trusted_user_domains`] instead.
+pub fn user_domains(store: &impl Store) -> Result<UserDomains, StoreError> {
+    user_domains_from(store)
+}
+
+pub(crate) fn user_domains_from(source: &impl Source) -> Result<UserDomains, StoreError> {
+    let observed = observed_domains_from(source)?;
+    let domains = observed.domains.iter().map(ToString::to_string).collect();
+    Ok(setting_from::<UserDomains>(source, "user.domains")?
+        .with_observed(domains, observed.has_local_accounts))
+}
+
+/// Returns the rule that decides which user names are one person, without any influence of devices:
+/// the setting `user.domains` together with the domains that the server has `configured`.
+pub fn trusted_user_domains(
+    store: &impl Store,
+    configured: &[Text],
+) -> Result<UserDomains, StoreError> {
+    trusted_user_domains_from(store, configured)
+}
+
+pub(crate) fn trusted_user_domains_from(
+    source: &impl Source,
+    configured: &[Text],
+) -> Result<UserDomains, StoreError> {
+    let domains = configured.iter().map(ToString::to_string).collect();
+    Ok(setting_from::<UserDomains>(source, "user.domains")?.with_observed(domains, false))
+}
+
+pub(crate) fn observed_domains_from(source: &impl Source) -> Result<ObservedDomains, StoreError> {
+    Ok(read_record(source, Table::Controls, keys::OBSERVED_DOMAINS)?.unwrap_or_default())
+}
+
+/// One user of a device, with the facts that are derived from the settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UserSummary {
+    /// The stored entry.
+    pub entry: DeviceUser,
+    /// The number of the user's active days in the sliding window.
+    pub active_days: u32,
+    /// Whether `self_service.users` selects the user, and no restriction of the device, such as a
+    /// lost mark, blocks self-service. A single key may still be withheld.
+    pub has_self_service: bool,
+    /// Whether the name has no domain and gives no self-service until `user.domains` is set.
+    pub is_ambiguous: bool,
+}
+
+/// Returns the users of a device, including removed ones; `None` if the device is unknown.
+/// `claim_domains` lists the domains in `self_service.claims`, and `excluded_groups` the groups
+/// that have no self-service.
+pub fn device_users(
+    store: &impl Store,
+    device: DeviceId,
+    excluded_groups: &[GroupName],
+    claim_domains: &[Text],
+    now: Timestamp,
+) -> Result<Option<Vec<UserSummary>>, StoreError> {
+    let Some(record) = device_from(store, device)? else { return Ok(None) };
+    let who = setting_from(store, "self_service.users")?;
+    let trusted = trusted_user_domains_from(store, claim_domains)?;
+    let today = StateMeta::load(store)?.verified_ms() / DAY_MS;
+    let is_blocked = record.is_shared
+        || device_restrictions(store, device)?.blocks_self_service(store, excluded_groups)?;
+    let mut users = users_and_removals(store, device)?.0.users;
+    // A removal also applies to a user whom the device has yet to report.
+    let domains: UserDomains = setting_from(store, "user.domains")?;
+    for removal in removed_users_from(store, device)?.entries {
+        if !users.entries.iter().any(|one| domains.may_be_same_person(&removal.user, &one.user)) {
+            users.entries.push(DeviceUser { is_removed: true, ..DeviceUser::new(removal.user) });
+        }
+    }
+    let entitled: Vec<_> = users.with_self_service(who, now).collect();
+    let user = |entry: &DeviceUser| {
+        let is_ambiguous = entry.user.domain().is_empty() && trusted.is_bare_name_ambiguous();
+        UserSummary {
+            entry: entry.clone(),
+            active_days: entry.active_days.count(today),
+            has_self_service: !is_blocked && !is_ambiguous && entitled.contains(&entry),
+            is_ambiguous,
+        }
+    };
+    Ok(Some(users.entries.iter().map(user).collect()))
+}
+
+/// An announced change of a device's primary user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PrimaryUserChange {
+    /// The user who is due to become the primary user.
+    pub user: User,
+    /// The present primary user, if there is one.
+    pub replaced: Option<User>,
+    /// The time after which the device's next report completes the change, provided that the
+    /// cluster runs until then. It is the state's time if the delay has passed.
+    pub due_at: Timestamp,
+}
+
+/// Returns the announced change of a device's primary user, if there is one.
+pub fn primary_user_change(
+    store: &impl Store,
+    device: DeviceId,
+) -> Result<Option<PrimaryUserChange>, StoreError> {
+    let (meta, users) = (StateMeta::load(store)?, users_and_removals(store, device)?.0.users);
+    Ok(users.announced().map(|(user, due_ms)| {
+        let left_ms = due_ms.saturating_sub(meta.verified_ms());
+        PrimaryUserChange {
+            user: user.clone(),
+            replaced: users.primary().map(|entry| entry.user.clone()),
+            due_at: Timestamp::from_millis(meta.time.as_millis().saturating_add(left_ms)),
+        }
+    }))
+}
+
+/// Returns the users to notify when a key is disclosed: those known at its escrow, and all users
+/// of its device. Removed users are included, because an administrator could otherwise
+/// silence a user before taking their key.
+pub fn users_to_notify(
+    store: &impl Store,
+    protector: ProtectorId,
+    version: KeyVersion,
+) -> Result<Vec<User>, StoreError> {
+    let Some(key) = key_record(store, protector, version)? else { return Ok(Vec::new()) };
+    Ok([all_users(store, key.device)?, key.users].concat())
+}
+
+/// Returns all users of a device, including removed ones, as for [`users_to_notify`].
+pub fn all_users(store: &impl Store, device: DeviceId) -> Result<Vec<User>, StoreError> {
+    Ok(claims_from(store, device)?.users.entries.into_iter().map(|entry| entry.user).collect())
+}
+
+/// The tables other than the audit log whose records hold user names, in the order of an erasure.
+/// The claims come first, because the other tables copy their users.
+pub(crate) const TABLES_WITH_USERS: [Table; 7] = [
+    Table::DeviceClaims,
+    Table::RemovedUsers,
+    Table::Devices,
+    Table::Keys,
+    Table::Exemptions,
+    Table::Approvals,
+    Table::Sessions,
+];
+
+/// Returns true if a record of one of [`TABLES_WITH_USERS`] names the person.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the other tables hold no user names")]
+pub(crate) fn names_user(
+    table: Table,
+    (key, value): &Record,
+    user: &User,
+    domains: &UserDomains,
+) -> Result<bool, StoreError> {
+    let users = match table {
+        Table::DeviceClaims => codec::decode(key, value)
+            .map(|one: DeviceClaims| one.users.entries.into_iter().map(|one| one.user).collect()),
+        Table::RemovedUsers => codec::decode(key, value)
+            .map(|all: RemovedUsers| all.entries.into_iter().map(|one| one.user).collect()),
+        Table::Devices => codec::decode(key, value).map(|one: Device| one.users),
+        Table::Keys => codec::decode(key, value).map(|one: KeyRecord| one.users),
+        Table::Exemptions => codec::decode(key, value)
+            .map(|one: ExemptionRecord| Vec::from_iter(one.subject.user().cloned())),
+        Table::Approvals => codec::decode(key, value).map(|one: Approval| Vec::from_iter(one.user)),
+        Table::Sessions => codec::decode(key, value).map(|one: Session| one.accounts),
+        _ => Ok(Vec::new()),
+    };
+    let users: Vec<User> = users.map_err(corruption_error(table))?;
+    Ok(users.iter().any(|other| domains.is_same_person(user, other)))
+}
+
+/// Returns true if any table other than the audit log names the person. This may read all devices
+/// and keys, so it is not for the state machine.
+pub(crate) fn has_user_outside_audit_log(
+    store: &impl Store,
+    user: &User,
+) -> Result<bool, StoreError> {
+    let domains = user_domains_from(store)?;
+    for table in TABLES_WITH_USERS {
+        let mut from = Vec::new();
+        loop {
+            let records = store.scan(table, &[], &from, SCAN_RECORDS)?;
+            let Some((last, _)) = records.last() else { break };
+            from = key_successor(last);
+            for record in &records {
+                if names_user(table, record, user, &domains)? {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+    Ok(false)
+}

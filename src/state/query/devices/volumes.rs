@@ -1,0 +1,163 @@
+//! Queries of a device's volumes, including the archived ones, and of the status of their keys.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    DeviceId, DeviceScope, KeyStatus, KeyVersion, ProtectorId, Text, VolumeId, limits,
+};
+
+use crate::query::{
+    SCAN_RECORDS, Source, decode_records, device_from, groups_from, imports_from,
+    merge_targets_from, read_record, referenced_key,
+};
+use crate::records::{Claim, Device, KeyRecord, KeyRef, Volume, keys};
+use crate::{FindQuery, Store, StoreError, Table};
+
+/// Returns a volume of a device, from the device's record or else from the archive.
+pub(crate) fn volume_from<'a>(
+    source: &impl Source,
+    device: &'a Device,
+    id: VolumeId,
+) -> Result<Option<Cow<'a, Volume>>, StoreError> {
+    if let Some(volume) = device.volume(id) {
+        return Ok(Some(Cow::Borrowed(volume)));
+    }
+    let key = keys::archived_volume(device.id, id);
+    Ok(read_record(source, Table::ArchivedVolumes, &key)?.map(Cow::Owned))
+}
+
+/// Returns at most `limit` stored keys of one device record: escrowed, imported and foreign.
+pub(crate) fn all_keys_of(
+    source: &impl Source,
+    device: &Device,
+    limit: usize,
+) -> Result<Vec<KeyRecord>, StoreError> {
+    let imports = imports_from(source, device.id, None, limit)?.into_iter();
+    let mut unread: Vec<_> =
+        imports.map(|protector| KeyRef { protector, version: KeyVersion::IMPORTED }).collect();
+    // Only a volume in the record itself can lack a key.
+    let volumes =
+        volumes_of_device(source, device, None, limit.saturating_add(device.volumes.len()))?;
+    unread.extend(volumes.iter().filter_map(|one| one.key).chain(device.foreign_key));
+    let mut found = Vec::new();
+    while let Some(at) = unread.pop().filter(|_| found.len() < limit) {
+        let key = referenced_key(source, at)?;
+        unread.extend(key.previous);
+        found.push(key);
+    }
+    Ok(found)
+}
+
+/// Returns at most `limit` volumes of a device in id order, starting at `from` or at the first. The
+/// result includes archived volumes, so that following [`Volume::key`] and each key's predecessor
+/// reaches every key that the device has escrowed.
+pub(crate) fn volumes_of_device(
+    source: &impl Source,
+    device: &Device,
+    from: Option<VolumeId>,
+    limit: usize,
+) -> Result<Vec<Volume>, StoreError> {
+    let start = from.map(|id| keys::archived_volume(device.id, id)).unwrap_or_default();
+    let archived = source.range(Table::ArchivedVolumes, device.id.as_bytes(), &start, limit)?;
+    let mut volumes: Vec<Volume> = decode_records(Table::ArchivedVolumes, &archived)?;
+    volumes.extend(device.volumes.iter().filter(|volume| Some(volume.id) >= from).cloned());
+    volumes.sort_by_key(|volume| volume.id);
+    volumes.truncate(limit);
+    Ok(volumes)
+}
+
+/// The part of a key's summary that is derived from the key's volume.
+pub(crate) struct KeyCondition {
+    pub(crate) status: KeyStatus,
+    pub(crate) rotation_due: bool,
+    pub(crate) volume_gone: bool,
+    pub(crate) volume_moved: bool,
+    pub(crate) volume_unreported: bool,
+}
+
+/// Returns the status of a key of `device`, and what else its volume shows about the key.
+pub(crate) fn condition_of(
+    source: &impl Source,
+    key: &KeyRecord,
+    device: &Device,
+) -> Result<KeyCondition, StoreError> {
+    let volume = volume_from(source, device, key.volume)?;
+    let volume = volume.as_deref();
+    // A disclosure does not write to an archived volume, whose key is rotated if it returns.
+    let is_due = |volume: &Volume| {
+        volume.key == Some(key.at) && (volume.rotation_due || key.disclosed_at.is_some())
+    };
+    let mut status = key.status(device, volume);
+    // After a repair, the disk reports under the record into which an administrator merged this one.
+    let reported_at = |volume: &Volume| volume.compliance.as_ref().map(|(_, at)| *at);
+    for target in merge_targets_from(source, device)? {
+        if let Some(moved) = target.volume(key.volume)
+            && reported_at(moved) > volume.and_then(reported_at)
+            && moved.lists(key.at.protector) == Some(false)
+            && status.is_current()
+            && key.is_reportable()
+        {
+            status = moved.key.map_or(KeyStatus::NotOnVolume, |_| KeyStatus::Superseded);
+        }
+    }
+    Ok(KeyCondition {
+        status,
+        rotation_due: volume.is_some_and(is_due),
+        volume_gone: volume.is_some_and(|volume| volume.gone),
+        volume_moved: volume.is_some_and(|volume| volume.moved_to.is_some()),
+        volume_unreported: key.sealed_for.is_some() && volume.is_none(),
+    })
+}
+
+/// A recovery key that a device has reported on one of its volumes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReportedKey {
+    pub protector: ProtectorId,
+    pub device: DeviceId,
+    /// The host name that the device last reported.
+    pub host_name: Text,
+    /// The drive letter or mount point of the volume that the key unlocks.
+    pub mount_point: Text,
+}
+
+/// Returns at most [`limits::MAX_MISSING_KEYS`] keys that match a search by key id and that devices
+/// within `scope` report, whether or not the keys are stored. Any other search has no result.
+pub fn reported_keys(
+    store: &impl Store,
+    query: &FindQuery,
+    scope: &DeviceScope,
+) -> Result<Vec<ReportedKey>, StoreError> {
+    let (digits, claim) = if let FindQuery::Prefix(prefix) = query {
+        (&prefix.as_bytes()[..], prefix.as_bytes().to_vec())
+    } else if let FindQuery::Protector(id) = query {
+        (&id.as_bytes()[..], Claim::key(*id).0.to_vec())
+    } else {
+        return Ok(Vec::new());
+    };
+    // Entries of other kinds can start with the same bytes, so the devices are checked below.
+    let claims = store.scan(Table::Claims, &claim, &[], SCAN_RECORDS)?;
+    let claimants = claims.iter().filter_map(|(key, _)| keys::claimant(key));
+    let devices: BTreeSet<DeviceId> = claimants.collect();
+    let mut found = Vec::new();
+    for id in devices {
+        if scope.is_limited() && !scope.covers(&groups_from(store, id)?) {
+            continue;
+        }
+        let Some(device) = device_from(store, id)? else { continue };
+        for (report, _) in device.volumes.iter().filter_map(|volume| volume.compliance.as_ref()) {
+            let ids = report.recovery_keys.iter().filter(|key| key.as_bytes().starts_with(digits));
+            found.extend(ids.map(|protector| ReportedKey {
+                protector: *protector,
+                device: id,
+                host_name: device.host_name.clone(),
+                mount_point: report.mount_point.clone(),
+            }));
+        }
+        if found.len() >= limits::MAX_MISSING_KEYS {
+            break;
+        }
+    }
+    found.truncate(limits::MAX_MISSING_KEYS);
+    Ok(found)
+}

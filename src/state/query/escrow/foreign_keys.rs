@@ -1,0 +1,89 @@
+//! Queries of foreign keys: the recovery passwords that other tools have added to a device's volumes.
+//!
+//! They form one list for each device, apart from the versions of its volumes, and `key_record`
+//! returns one only by its exact version. No rule about a volume's newest key can therefore see one.
+
+use holdfast_core::domain::{DeviceScope, KeyVersion, ProtectorId, VolumeId};
+
+use crate::query::{
+    SCAN_RECORDS, Source, decode_records, is_in_scope, key_record, key_successor, referenced_key,
+    summary_of,
+};
+use crate::records::{Device, KeyRecord, KeyRef, keys};
+use crate::{KeySummary, StoreError, Table};
+
+/// Returns all foreign keys with an id. Each device has at most one.
+pub(crate) fn foreign_copies(
+    source: &impl Source,
+    id: ProtectorId,
+) -> Result<Vec<KeyRecord>, StoreError> {
+    let (mut copies, mut start) = (Vec::new(), Vec::new());
+    loop {
+        let mut page = source.range(Table::Keys, id.as_bytes(), &start, SCAN_RECORDS)?;
+        page.retain(|(key, _)| keys::key_ref(key).is_some_and(|at| at.version.is_foreign()));
+        copies.extend(decode_records::<KeyRecord>(Table::Keys, &page)?);
+        // Foreign keys are stored before all other versions.
+        let Some((last, _)) = page.get(SCAN_RECORDS - 1) else { return Ok(copies) };
+        start = key_successor(last);
+    }
+}
+
+/// Returns the key that determines to which volume an id belongs: the newest escrowed version, or
+/// else a foreign copy. An import does not count, because Active Directory may have a device's own
+/// key before the servers do.
+pub(crate) fn owning_key(
+    source: &impl Source,
+    id: ProtectorId,
+) -> Result<Option<KeyRecord>, StoreError> {
+    let is_escrowed = |key: &KeyRecord| key.at.version != KeyVersion::IMPORTED;
+    let first = source.range(Table::Keys, id.as_bytes(), &[], 1)?;
+    let first = decode_records::<KeyRecord>(Table::Keys, &first)?.pop().filter(is_escrowed);
+    if first.as_ref().is_some_and(|key| key.at.version.is_foreign()) {
+        return Ok(key_record(source, id, KeyVersion::NONE)?.filter(is_escrowed).or(first));
+    }
+    Ok(first)
+}
+
+/// Returns the key that a caller with this scope requests. Without a version, that is the newest
+/// key with the id or, if the caller can have none, the foreign copy that was stored first.
+pub(crate) fn requested_key(
+    source: &impl Source,
+    at: KeyRef,
+    scope: &DeviceScope,
+) -> Result<Option<KeyRecord>, StoreError> {
+    let key = key_record(source, at.protector, at.version)?;
+    if at.version != KeyVersion::NONE
+        || key.as_ref().map_or(Ok(false), |key| is_in_scope(source, key, scope))?
+    {
+        return Ok(key);
+    }
+    let mut copies = foreign_copies(source, at.protector)?;
+    copies.sort_by_key(|copy| copy.audit.sequence);
+    for copy in copies {
+        if is_in_scope(source, &copy, scope)? {
+            return Ok(Some(copy));
+        }
+    }
+    Ok(key)
+}
+
+/// Returns at most `limit` foreign keys of one volume of a device or of all, newest first, starting
+/// at `next`.
+pub(in crate::query) fn foreign_summaries(
+    source: &impl Source,
+    device: &Device,
+    only: Option<VolumeId>,
+    mut next: Option<KeyRef>,
+    limit: usize,
+    scope: &DeviceScope,
+) -> Result<Vec<KeySummary>, StoreError> {
+    let mut found = Vec::new();
+    while let Some(at) = next.filter(|_| found.len() < limit) {
+        let key = referenced_key(source, at)?;
+        next = key.previous;
+        if only.is_none_or(|id| id == key.volume) && is_in_scope(source, &key, scope)? {
+            found.push(summary_of(source, &key, device)?);
+        }
+    }
+    Ok(found)
+}

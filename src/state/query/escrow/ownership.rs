@@ -1,0 +1,194 @@
+//! The access rules of one key: its groups, its users, and whether its device is denied.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    Actor, DeviceId, DeviceScope, Fingerprint, GroupName, ProtectorId, limits,
+};
+
+use crate::query::devices::links::{Related, volume_holders};
+use crate::query::{
+    Source, decode_records, device_groups_from, enrolment_from, groups_from, read_record,
+    referenced_key, restrictions, setting_from,
+};
+use crate::records::{Claim, Device, DeviceClaims, KeyRecord, KeyRef, RemovedUsers, keys};
+use crate::{KeySummary, Store, StoreError, Table};
+
+/// Returns the stored claims of a device. Use [`users_and_removals`] to decide about its users.
+pub(crate) fn claims_from(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<DeviceClaims, StoreError> {
+    Ok(read_record(source, Table::DeviceClaims, &keys::device(device))?.unwrap_or_default())
+}
+
+/// Returns the claims of a device and the removals that apply to it. Removals and the need for an
+/// assignment are restrictions, so those of linked devices are applied to the users too.
+pub(crate) fn users_and_removals(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<(DeviceClaims, RemovedUsers), StoreError> {
+    let mut related = Related::default();
+    related.add(device, None);
+    related.search(source)?;
+    let (mut claims, mut removed) = (claims_from(source, device)?, RemovedUsers::default());
+    claims.users.inherits_assignment = related.truncated;
+    claims.users.may_lack_removals = related.truncated;
+    for id in related.devices.iter().map(|one| one.id) {
+        removed_users_from(source, id)?.entries.iter().for_each(|one| removed.add(one));
+        claims.users.inherits_assignment |=
+            id != device && claims_from(source, id)?.users.requires_assignment;
+    }
+    let domains = (!removed.entries.is_empty()).then(|| setting_from(source, "user.domains"));
+    claims.users.mark_removed(&removed, &domains.transpose()?.unwrap_or_default());
+    Ok((claims, removed))
+}
+
+/// Returns the users that administrators have removed from a device.
+pub(crate) fn removed_users_from(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<RemovedUsers, StoreError> {
+    Ok(read_record(source, Table::RemovedUsers, &keys::device(device))?.unwrap_or_default())
+}
+
+/// Returns at most `limit` devices whose last report contained `claim`: a user, a host name
+/// or a recovery key id.
+pub(in crate::query) fn claimants(
+    source: &impl Source,
+    claim: Claim,
+    limit: usize,
+) -> Result<Vec<DeviceId>, StoreError> {
+    let damaged =
+        || StoreError::Corrupt { table: Table::Claims, what: "a key is malformed".to_owned() };
+    let records = source.range(Table::Claims, &claim.0, &[], limit)?;
+    records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
+}
+
+/// Returns the first stored keys with an id: the foreign copies, of which each device has at most
+/// one, and then the newest versions.
+pub(crate) fn keys_with_id(
+    source: &impl Source,
+    id: ProtectorId,
+) -> Result<Vec<KeyRecord>, StoreError> {
+    let records =
+        source.range(Table::Keys, id.as_bytes(), &[], limits::MAX_IMPORT_CLAIMANTS + 1)?;
+    decode_records(Table::Keys, &records)
+}
+
+/// Returns the devices that may have the drive that an imported key opens, because they have
+/// reported the key's id or its host name, or have escrowed a key with that id. The result has more
+/// than [`limits::MAX_IMPORT_CLAIMANTS`] entries if it is incomplete.
+pub(crate) fn possible_holders(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let mut found = BTreeSet::new();
+    for claim in Claim::host_name(&key.host_name).into_iter().chain([Claim::key(key.at.protector)])
+    {
+        found.extend(claimants(source, claim, limits::MAX_IMPORT_CLAIMANTS + 1)?);
+    }
+    // An import may name the machine by its firmware UUID.
+    let same_firmware =
+        volume_holders(source, key.device.as_bytes(), limits::MAX_IMPORT_CLAIMANTS + 1)?;
+    found.extend(same_firmware.into_iter().map(|(_, device)| device));
+    let escrowed = keys_with_id(source, key.at.protector)?;
+    found.extend(escrowed.iter().filter(|one| !one.is_imported()).map(|one| one.device));
+    Ok(found)
+}
+
+/// Returns the groups that give access to a key: those of its device. A key that an automatic merge
+/// has moved keeps the groups of its imported record until the merge is confirmed.
+pub(crate) fn key_scope(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<BTreeSet<GroupName>, StoreError> {
+    let stored = device_groups_from(source, key.device)?;
+    match key.imported_as().filter(|imported| stored.unconfirmed_merges.contains(imported)) {
+        Some(imported) => groups_from(source, imported),
+        None if key.is_imported() => Ok(&stored.groups - &stored.without_imports),
+        None => Ok(stored.groups),
+    }
+}
+
+/// Returns true if a grant with this scope covers the key.
+pub(crate) fn is_in_scope(
+    source: &impl Source,
+    key: &KeyRecord,
+    scope: &DeviceScope,
+) -> Result<bool, StoreError> {
+    Ok(!scope.is_limited() || scope.covers(&key_scope(source, key)?))
+}
+
+/// Returns true if a grant with this scope covers the stored key version `at`.
+pub fn covers_key(store: &impl Store, scope: &DeviceScope, at: KeyRef) -> Result<bool, StoreError> {
+    Ok(!scope.is_limited() || is_in_scope(store, &referenced_key(store, at)?, scope)?)
+}
+
+/// Returns true if the key's device, or one of its certificates, is on the deny-list. For
+/// an imported key, the same is checked for every device that may have its drive.
+pub(in crate::query) fn is_device_denied(
+    source: &impl Source,
+    key: &KeyRecord,
+) -> Result<bool, StoreError> {
+    if source.range(Table::Denials, &[], &[], 1)?.is_empty() {
+        return Ok(false);
+    }
+    let mut holders =
+        if key.is_imported() { possible_holders(source, key)? } else { BTreeSet::new() };
+    holders.insert(key.device);
+    let mut entries = Vec::from_iter(key.certificate.as_ref().map(keys::denied_certificate));
+    for device in holders {
+        entries.push(keys::denied_identity(&Actor::Agent(device)));
+        if let Some(known) = enrolment_from(source, device)? {
+            let newest = Fingerprint::of(&known.certificate.der);
+            entries.extend(known.earlier.iter().chain([&newest]).map(keys::denied_certificate));
+        }
+    }
+    for entry in entries {
+        if source.value(Table::Denials, &entry)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the summary of a key that a search shows.
+pub(crate) fn summary_of(
+    source: &impl Source,
+    key: &KeyRecord,
+    device: &Device,
+) -> Result<KeySummary, StoreError> {
+    let (host_name, users) = match device.is_shared {
+        true => (key.host_name.clone(), key.users.clone()),
+        false => (device.host_name.clone(), device.users.clone()),
+    };
+    let condition = crate::query::condition_of(source, key, device)?;
+    let layout = crate::query::BootLayout::of(key, device);
+    let (mount_point, boot_order) = layout.name_and_order();
+    Ok(KeySummary {
+        protector: key.at.protector,
+        version: key.at.version,
+        device: key.device,
+        volume: key.volume,
+        protector_kind: key.protector_kind,
+        volume_kind: key.volume_kind,
+        mount_point,
+        boot_order,
+        boot_keys: layout.keys(source)?,
+        status: condition.status,
+        rotation_due: condition.rotation_due,
+        volume_gone: condition.volume_gone,
+        volume_moved: condition.volume_moved,
+        volume_unreported: condition.volume_unreported,
+        escrowed_at: key.escrowed_at,
+        disclosed_at: key.disclosed_at,
+        has_package: key.has_package,
+        host_name,
+        users,
+        device_denied: is_device_denied(source, key)?,
+        device_lost: restrictions(source, key)?.lost,
+        device_shared: device.is_shared || device.id_conflict_at.is_some(),
+        imported_by: key.imported_by.clone(),
+    })
+}

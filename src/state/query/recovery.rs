@@ -1,0 +1,5 @@
+//! Recovery: finding and disclosing keys.
+
+pub(super) mod boot;
+pub(super) mod search;
+pub(super) mod self_service;

@@ -1,0 +1,159 @@
+//! Self-service: which keys a user may obtain without the help desk.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{DeviceId, GroupName, Text, Timestamp, User, UserDomains};
+
+use crate::query::escrow::ownership::{claimants, is_device_denied};
+use crate::query::{
+    BootLayout, SCAN_RECORDS, Source, device_from, key_record, referenced_key, restrictions,
+    setting_from, summary_of, trusted_user_domains_from, users_and_removals,
+};
+use crate::records::{Claim, KeyRecord, KeyRef};
+use crate::{KeySummary, StateMeta, Store, StoreError};
+
+/// Maximum number of devices whose keys self-service lists for one user account.
+const MAX_DEVICES: usize = 100;
+/// Maximum number of devices that are examined for one account name. A technician has logged
+/// in on many devices that are not theirs.
+const MAX_CANDIDATES: usize = 10_000;
+/// Maximum number of keys that self-service lists for one device. Windows may ask for an
+/// older key.
+const MAX_KEYS: usize = 20;
+
+/// Returns the keys that a person with these accounts may obtain through self-service: device by
+/// device and volume by volume, the newest first. `excluded_groups` lists the groups that have no
+/// self-service, and `claim_domains` the domains in `self_service.claims`.
+pub fn self_service_keys(
+    store: &impl Store,
+    accounts: &[User],
+    excluded_groups: &[GroupName],
+    claim_domains: &[Text],
+) -> Result<Vec<KeySummary>, StoreError> {
+    let domains = trusted_user_domains_from(store, claim_domains)?;
+    let (mut devices, now) = (BTreeSet::new(), StateMeta::load(store)?.time);
+    for account in accounts {
+        let (only, mut count) = (std::slice::from_ref(account), 0);
+        for device in claimants(store, Claim::user(account), MAX_CANDIDATES)? {
+            if count < MAX_DEVICES
+                && entitled_account(store, device, u64::MAX, only, &domains, now)?.is_some()
+            {
+                devices.insert(device);
+                count += 1;
+            }
+        }
+    }
+    let user = SelfServiceUser { accounts, excluded_groups, domains: &domains, now };
+    let mut found = Vec::new();
+    for id in devices {
+        let Some(device) = device_from(store, id)? else { continue };
+        let (mut listed, mut scanned) = (0, 0);
+        // The volumes that the boot needs come first and gone volumes last, because the last keys
+        // are left out.
+        let mut volumes: Vec<_> = device.volumes.iter().collect();
+        volumes.sort_by_key(|volume| {
+            let order = volume.compliance.as_ref().map_or(0, |(report, _)| report.boot_order);
+            (volume.gone, order == 0, order)
+        });
+        for volume in volumes {
+            let mut next = volume.key;
+            while let Some(at) = next.filter(|_| listed < MAX_KEYS && scanned < SCAN_RECORDS) {
+                let key = referenced_key(store, at)?;
+                (next, scanned) = (key.previous, scanned + 1);
+                let others = BootLayout::of(&key, &device).other_keys(store)?;
+                if !user.obtainable(store, &key, &others)?.is_empty() {
+                    listed += 1;
+                    found.push(summary_of(store, &key, &device)?);
+                }
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// A person who uses self-service, with the rules that apply.
+pub(crate) struct SelfServiceUser<'a> {
+    pub(crate) accounts: &'a [User],
+    /// The groups that have no self-service.
+    pub(crate) excluded_groups: &'a [GroupName],
+    pub(crate) domains: &'a UserDomains,
+    pub(crate) now: Timestamp,
+}
+
+impl<'a> SelfServiceUser<'a> {
+    /// Returns `requested` and those of `others` to which the person is entitled, each with the
+    /// entitling account. The list is empty if the person is not entitled to `requested`, or if one
+    /// of these keys is reserved for the help desk.
+    pub(crate) fn obtainable(
+        &self,
+        source: &impl Source,
+        requested: &KeyRecord,
+        others: &[KeyRef],
+    ) -> Result<Vec<(KeyRecord, &'a User)>, StoreError> {
+        let Some(account) = self.account(source, requested)? else { return Ok(Vec::new()) };
+        let mut found = vec![(requested.clone(), account)];
+        for at in others {
+            if let Some(key) = key_record(source, at.protector, at.version)?
+                && let Some(account) = self.account(source, &key)?
+            {
+                found.push((key, account));
+            }
+        }
+        for (key, _) in &found {
+            if self.is_withheld(source, key)? {
+                return Ok(Vec::new());
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the account that entitles the person to a key: one that has self-service on the
+    /// device which escrowed the key. Returns `None` for an imported key, because only a
+    /// device's own claims connect such a key to a user.
+    fn account(
+        &self,
+        source: &impl Source,
+        key: &KeyRecord,
+    ) -> Result<Option<&'a User>, StoreError> {
+        if key.is_imported() {
+            return Ok(None);
+        }
+        entitled_account(
+            source,
+            key.device,
+            key.position.index,
+            self.accounts,
+            self.domains,
+            self.now,
+        )
+    }
+
+    /// Returns true if the key's device is denied or shared, or the key is under a hold, under
+    /// dual control or in an excluded group.
+    fn is_withheld(&self, source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
+        Ok(restrictions(source, key)?.blocks_self_service(source, self.excluded_groups)?
+            || is_device_denied(source, key)?
+            || source.device(key.device)?.is_some_and(|device| device.is_shared))
+    }
+}
+
+/// Returns the first of the accounts that `self_service.users` selects on a device, for a
+/// key that was escrowed at the log index `key_index`.
+fn entitled_account<'a>(
+    source: &impl Source,
+    device: DeviceId,
+    key_index: u64,
+    accounts: &'a [User],
+    domains: &UserDomains,
+    now: Timestamp,
+) -> Result<Option<&'a User>, StoreError> {
+    let users = users_and_removals(source, device)?.0.users;
+    let who = setting_from(source, "self_service.users")?;
+    Ok(accounts.iter().find(|account| {
+        users.with_self_service(who, now).any(|entry| {
+            !entry.user.is_display_name()
+                && key_index > entry.keys_after_index
+                && domains.is_same_person(account, &entry.user)
+        })
+    }))
+}

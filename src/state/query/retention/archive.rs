@@ -1,0 +1,82 @@
+//! Determines which audit records may be archived and dropped. The leader and the state machine
+//! both decide with this module.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{AuditRecord, DeviceId, Timestamp, limits};
+
+use crate::query::{
+    Source, decode_records, device_restrictions, erasures_from, forwarded_from, keys,
+    setting_days_from,
+};
+use crate::records::ErasureStage;
+use crate::{Destination, Forwarded, StateMeta, Store, StoreError, Table};
+
+/// The oldest audit records that may be dropped, and what keeps the next one.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DroppablePrefix {
+    /// The records in order, at most [`limits::MAX_ARCHIVED_RECORDS`].
+    pub records: Vec<AuditRecord>,
+    /// The reason why the next record is kept although its retention period has ended, if it is.
+    pub blocker: Option<ArchiveBlocker>,
+}
+
+/// The reason why an audit record is kept beyond its retention period.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ArchiveBlocker {
+    /// The record is about this device, which is under a legal hold.
+    Hold(DeviceId),
+    /// The record has not been delivered to this destination.
+    Feed(Destination),
+}
+
+/// Returns the oldest audit records whose retention period has ended at `now`, as far as `feeds`
+/// have received them and no legal hold covers them.
+pub fn droppable_prefix(
+    store: &impl Store,
+    feeds: &BTreeSet<Destination>,
+    now: Timestamp,
+) -> Result<DroppablePrefix, StoreError> {
+    droppable_prefix_from(store, &StateMeta::load(store)?, feeds, now)
+}
+
+pub(crate) fn droppable_prefix_from(
+    source: &impl Source,
+    meta: &StateMeta,
+    feeds: &BTreeSet<Destination>,
+    now: Timestamp,
+) -> Result<DroppablePrefix, StoreError> {
+    let mut prefix = DroppablePrefix::default();
+    let Some(days) = setting_days_from(source, "retention.audit_days")? else { return Ok(prefix) };
+    let now = meta.verified_days(now, days);
+    // An archive would preserve what a running erasure is about to remove.
+    if erasures_from(source)?.iter().any(|erasure| erasure.stage != ErasureStage::Finished) {
+        return Ok(prefix);
+    }
+    let first = keys::sequence(meta.audit_start().sequence.saturating_add(1));
+    let oldest = source.range(Table::Audit, &[], &first, limits::MAX_ARCHIVED_RECORDS)?;
+    let (forwarded, mut checked) = (forwarded_from(source)?, BTreeSet::new());
+    for record in decode_records::<AuditRecord>(Table::Audit, &oldest)? {
+        if now < record.time.plus_days(days) {
+            break;
+        }
+        let behind = feeds.iter().find(|to| !is_delivered(&forwarded, **to, record.sequence));
+        prefix.blocker = behind.copied().map(ArchiveBlocker::Feed);
+        if let Some(device) = record.device
+            && checked.insert(device)
+            && device_restrictions(source, device)?.hold.is_some()
+        {
+            prefix.blocker = Some(ArchiveBlocker::Hold(device));
+        }
+        if prefix.blocker.is_some() {
+            break;
+        }
+        prefix.records.push(record);
+    }
+    Ok(prefix)
+}
+
+fn is_delivered(forwarded: &Forwarded, to: Destination, sequence: u64) -> bool {
+    sequence <= forwarded.last(to)
+        && !(to == Destination::Mail && forwarded.mail_pending.contains(&sequence))
+}

@@ -1,0 +1,252 @@
+//! Queries of erasures.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditRecord, CallerKind, Detail, Reason, Timestamp, UserDomains, limits,
+};
+
+use crate::command::{has_login, has_login_in_details};
+use crate::query::access::people::select_logins;
+use crate::query::{
+    SCAN_RECORDS, Source, credentials_from, decode_records, denied_by, device_restrictions,
+    forwarded_from, has_user_outside_audit_log, keys, last_known_grants, setting_days_from,
+    user_domains_from,
+};
+use crate::records::{Erasure, ErasureStage};
+use crate::{DataSubject, Destination, Rejection, StateMeta, Store, StoreError, Table};
+
+/// The reason why an erasure keeps a name in an audit record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeptBecause {
+    /// The record's device is under a legal hold.
+    LegalHold,
+    /// The person took part in a privileged action that is too recent, or has a role again.
+    PrivilegedAction,
+}
+
+/// The effect of an erasure on one audit record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RecordErasure {
+    pub(crate) erases_caller: bool,
+    pub(crate) erases_subject: bool,
+    /// Why the record still names the person afterwards; `None` if it does not.
+    pub(crate) kept: Option<KeptBecause>,
+}
+
+/// The rule by which an erasure and its preview decide about each audit record.
+pub(crate) struct ErasureRules<'a> {
+    person: &'a DataSubject,
+    domains: UserDomains,
+    /// The minimum age of a privileged action whose participants can be erased, in days, and the
+    /// time against which it is checked; `None` if none can be erased.
+    minimum_age: Option<(u32, Timestamp)>,
+}
+
+impl<'a> ErasureRules<'a> {
+    pub(crate) fn read(
+        source: &impl Source,
+        meta: &StateMeta,
+        person: &'a DataSubject,
+    ) -> Result<Self, StoreError> {
+        // An erasure can wait in its queue while the person is given a role again.
+        let has_role = credential_with_role(source, person)?.is_some();
+        let days = setting_days_from(source, "retention.privileged_caller_days")?;
+        let with_time = |days| (days, meta.verified_days(meta.time, days));
+        let minimum_age = days.filter(|_| !has_role).map(with_time);
+        Ok(Self { person, domains: user_domains_from(source)?, minimum_age })
+    }
+
+    /// Returns what happens to `record`, or `None` if it does not name the person.
+    pub(crate) fn decide(
+        &self,
+        source: &impl Source,
+        record: &AuditRecord,
+    ) -> Result<Option<RecordErasure>, StoreError> {
+        let Self { person, domains, minimum_age } = self;
+        let is_caller = person.is_caller(record);
+        let is_subject = !record.subject.is_erased() && person.is_subject(record, domains);
+        if !is_caller && !is_subject {
+            return Ok(None);
+        }
+        let restrictions = record.device.map(|device| device_restrictions(source, device));
+        let is_held = restrictions.transpose()?.is_some_and(|all| all.hold.is_some());
+        let is_old = minimum_age.is_some_and(|(days, now)| now >= record.time.plus_days(days));
+        let (erases_caller, erases_subject, cause) = if is_held {
+            (false, false, KeptBecause::LegalHold)
+        } else if is_privileged(record) && !is_old {
+            // What a person did in a role stays whole, even if it names their own account.
+            let is_concerned = is_subject && !is_caller && person.is_concerned(record, domains);
+            (false, is_concerned, KeptBecause::PrivilegedAction)
+        } else {
+            (is_caller, is_subject, KeptBecause::PrivilegedAction)
+        };
+        let kept = ((erases_caller, erases_subject) != (is_caller, is_subject)).then_some(cause);
+        Ok(Some(RecordErasure { erases_caller, erases_subject, kept }))
+    }
+}
+
+/// Returns whether a person used a role for the record's action, or logged in with one.
+fn is_privileged(record: &AuditRecord) -> bool {
+    let is_staff = matches!(
+        record.caller_kind,
+        CallerKind::Operator | CallerKind::Oidc | CallerKind::Directory
+    );
+    // The record of a login by link lists no roles, but only staff have a certificate.
+    let has_role = record.details.has(Detail::Roles) || record.caller_kind == CallerKind::Operator;
+    let is_routine = matches!(record.action, AuditAction::Refuse | AuditAction::Logout)
+        || record.action == AuditAction::Login && !has_role;
+    is_staff && !is_routine
+}
+
+/// Returns a credential of the person that still has a role. The groups of a login are known only
+/// as of its last use, so they no longer count once the login is denied.
+pub(crate) fn credential_with_role<'a>(
+    source: &impl Source,
+    person: &'a DataSubject,
+) -> Result<Option<&'a Actor>, StoreError> {
+    for login in &person.logins {
+        let is_denied = denied_by(source, login, None)?.is_some();
+        let grants = last_known_grants(source, login)?;
+        if grants.iter().any(|grant| !is_denied || grant.grantee.credential().is_some()) {
+            return Ok(Some(login));
+        }
+    }
+    Ok(None)
+}
+
+/// Adds the logins for which the person's account was asserted, and all linked credentials. This
+/// reads all logins, so it is not a rule of the state machine.
+pub fn with_known_logins(
+    store: &impl Store,
+    mut person: DataSubject,
+) -> Result<DataSubject, StoreError> {
+    let domains = user_domains_from(store)?;
+    let mut logins = select_logins(store, |_, login| {
+        login.accounts.iter().any(|account| person.has_account(account, &domains))
+    })?;
+    logins.append(&mut person.logins);
+    for login in logins {
+        person.logins.extend(credentials_from(store, &login)?);
+    }
+    Ok(person)
+}
+
+/// The number of audit records of one action that an erasure would change or keep.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ErasureCount {
+    /// Records whose caller would be erased.
+    pub callers: u64,
+    /// Records whose subject would be erased.
+    pub subjects: u64,
+    /// Records that would still name the person.
+    pub kept: u64,
+}
+
+/// Counts the audit records that name the person, by action. This reads the whole audit log.
+pub fn preview_erasure(
+    store: &impl Store,
+    person: &DataSubject,
+) -> Result<BTreeMap<AuditAction, ErasureCount>, StoreError> {
+    let rules = ErasureRules::read(store, &StateMeta::load(store)?, person)?;
+    let (mut counts, mut read) = (BTreeMap::<_, ErasureCount>::new(), 0);
+    loop {
+        let page = stored_audit_records_after(store, read, SCAN_RECORDS)?;
+        let Some(last) = page.last() else { return Ok(counts) };
+        read = last.sequence;
+        for record in &page {
+            if let Some(effect) = rules.decide(store, record)? {
+                let count = counts.entry(record.action).or_default();
+                count.callers += u64::from(effect.erases_caller);
+                count.subjects += u64::from(effect.erases_subject);
+                count.kept += u64::from(effect.kept.is_some());
+            }
+        }
+    }
+}
+
+/// Returns the stored erasures, oldest first.
+pub fn erasures(store: &impl Store) -> Result<Vec<Erasure>, StoreError> {
+    erasures_from(store)
+}
+
+pub(crate) fn erasures_from(source: &impl Source) -> Result<Vec<Erasure>, StoreError> {
+    let records = source.range(Table::Controls, keys::ERASURE_PREFIX, &[], limits::MAX_ERASURES)?;
+    decode_records(Table::Controls, &records)
+}
+
+/// Returns the erasure that can take a step: the oldest unfinished one, if `feeds` have received
+/// every audit record that it covers.
+pub fn due_erasure(
+    store: &impl Store,
+    feeds: &BTreeSet<Destination>,
+) -> Result<Option<Erasure>, StoreError> {
+    due_erasure_from(store, feeds)
+}
+
+pub(crate) fn due_erasure_from(
+    source: &impl Source,
+    feeds: &BTreeSet<Destination>,
+) -> Result<Option<Erasure>, StoreError> {
+    let oldest = erasures_from(source)?.into_iter().find(|one| one.stage != ErasureStage::Finished);
+    let Some(oldest) = oldest else { return Ok(None) };
+    let forwarded = forwarded_from(source)?;
+    let owes_mail = forwarded.mail_pending.first().is_some_and(|first| *first <= oldest.number);
+    let has_received = |to: &Destination| {
+        oldest.number <= forwarded.last(*to) && !(*to == Destination::Mail && owes_mail)
+    };
+    Ok(feeds.iter().all(has_received).then_some(oldest))
+}
+
+/// Returns the first `limit` stored audit records after the record `sequence`. Archived records are
+/// skipped.
+pub(crate) fn stored_audit_records_after(
+    source: &impl Source,
+    sequence: u64,
+    limit: usize,
+) -> Result<Vec<AuditRecord>, StoreError> {
+    let from = keys::sequence(sequence.saturating_add(1));
+    decode_records(Table::Audit, &source.range(Table::Audit, &[], &from, limit)?)
+}
+
+/// Checks that the state knows each of the person's logins or, if none is named, the account, so
+/// that a typing error is not mistaken for a completed erasure. This may read the whole audit log,
+/// which is why it is not a rule of the state machine.
+pub fn check_person_is_known(
+    store: &impl Store,
+    person: &DataSubject,
+) -> Result<Result<(), Rejection>, StoreError> {
+    let domains = user_domains_from(store)?;
+    if person.logins.is_empty() {
+        let is_known = has_user_outside_audit_log(store, &person.user)?
+            || any_audit_record(store, |record| person.is_subject(record, &domains))?;
+        return Ok(if is_known { Ok(()) } else { Err(Rejection::NothingToErase) });
+    }
+    let mut unknown = person.logins.clone();
+    any_audit_record(store, |record| {
+        let reason = record.reason.as_ref().map_or("", Reason::text);
+        unknown.retain(|login| {
+            record.actor.as_ref() != Some(login)
+                && !has_login_in_details(&record.details, login)
+                && !has_login(reason, login)
+        });
+        unknown.is_empty()
+    })?;
+    Ok(unknown.pop_first().map_or(Ok(()), |login| Err(Rejection::UnknownLogin(login))))
+}
+
+/// Reads the audit log until `matches` is true for a record, and returns whether it was.
+fn any_audit_record(
+    store: &impl Store,
+    mut matches: impl FnMut(&AuditRecord) -> bool,
+) -> Result<bool, StoreError> {
+    let mut read = 0;
+    loop {
+        let page = stored_audit_records_after(store, read, SCAN_RECORDS)?;
+        let Some(last) = page.last() else { return Ok(false) };
+        read = last.sequence;
+        if page.iter().any(&mut matches) {
+            return Ok(true);
+        }
+    }
+}

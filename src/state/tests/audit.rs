@@ -1,0 +1,4 @@
+//! Tests of the audit log.
+
+mod chain;
+mod forwarded;

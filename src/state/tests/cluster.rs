@@ -1,0 +1,8 @@
+//! Tests of the cluster: its servers, backups and settings.
+
+mod admission;
+mod backups;
+mod fence;
+mod restore;
+pub(super) mod settings;
+mod version;

@@ -1,0 +1,8 @@
+//! Tests of devices: their states, groups, volumes and users, and the links between them.
+
+mod clones;
+mod groups;
+pub(super) mod links;
+mod names;
+mod state;
+pub(super) mod users;

@@ -1,0 +1,7 @@
+//! Tests of recovery: finding and disclosing keys.
+
+mod boot;
+mod disclosure;
+mod find;
+mod search;
+pub(super) mod self_service;
