@@ -22,6 +22,7 @@ mod supply_chain;
 mod tiers;
 mod typed_data;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 fn rust_files(directory: &Path, found: &mut Vec<std::path::PathBuf>) {
@@ -52,6 +53,24 @@ fn is_test_file(path: &Path) -> bool {
         || path.file_stem().is_some_and(|stem| {
             ["tests", "testing", "harness", "fuzzing"].iter().any(|test| stem == *test)
         })
+}
+
+#[test]
+fn no_directory_has_more_than_35_rust_files() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let mut files = Vec::new();
+    for directory in ["src", "tests", "benches", "chaos/src", "fuzz/fuzz_targets"] {
+        rust_files(&root.join(directory), &mut files);
+    }
+    let mut counts = BTreeMap::<&Path, usize>::new();
+    for path in &files {
+        *counts.entry(path.parent().unwrap()).or_default() += 1;
+    }
+    counts.retain(|_, count| *count > 35);
+    assert!(
+        counts.is_empty(),
+        "group these by subject (docs/develop/architecture.md): {counts:#?}"
+    );
 }
 
 #[test]
