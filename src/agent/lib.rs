@@ -3,16 +3,16 @@
 //!
 //! - [`planner`] decides which step may be taken next on a volume, and enforces the order of steps.
 //! - [`reconciler`] executes those steps, and holds the only plaintext keys.
-//! - [`spool`] stores keys and reports until a server has them. [`uploader`] delivers them, with a
-//!   backoff ([`backoff`]) that keeps an outage from causing a flood of retries.
-//! - [`volume_store`] stores the state of the volumes, and [`report`] reports it to the servers.
+//! - [`spool`] stores keys and reports until a server has them. [`servers`] delivers them, with a
+//!   backoff that keeps an outage from causing a flood of retries.
+//! - [`volume::store`] stores the state of the volumes, and [`report`] reports it to the servers.
 //! - `prompt` is the channel through which a user without privileges answers the service.
 //! - `logins` records who logs in at the console.
 //! - `unlock_changes` detects added and removed unlock methods, which the servers audit.
 //! - `state_file` reads and writes the small JSON files in the state directory.
 //! - `dependencies` limits the wait for disks and programs that hang, and `state_fs` applies those
 //!   limits to the state directory.
-//! - `duplicates` ensures that only one volume per id is managed, whatever copies exist.
+//! - `volume::duplicates` ensures that only one volume per id is managed, whatever copies exist.
 //! - `unlocks` provides the secrets other than recovery keys, using systemd.
 //! - `fleet` simulates devices for load tests; it is not part of the agent binary.
 //! - [`volume`] defines the abstraction shared by LUKS2 and BitLocker. `luks2` implements it with

@@ -24,13 +24,15 @@ mod tests {
     #[test]
     fn every_text_that_a_page_translates_is_in_the_table() {
         toml::from_str::<toml::Table>(TABLE).unwrap();
-        let portal = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).to_owned();
-        let files = [portal.join("templates"), portal].map(|dir| std::fs::read_dir(dir).unwrap());
+        let mut paths = vec![std::path::PathBuf::from(env!("CARGO_MANIFEST_DIR"))];
         let mut used: Vec<_> =
             holdfast_core::domain::REASONS.map(|reason| reason.title.to_owned()).into();
-        for path in files.into_iter().flatten().map(|file| file.unwrap().path()) {
-            let source =
-                if path.is_file() { std::fs::read_to_string(path).unwrap() } else { continue };
+        while let Some(path) = paths.pop() {
+            if path.is_dir() {
+                paths.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+                continue;
+            }
+            let source = std::fs::read_to_string(path).unwrap();
             for call in ["t", "fill"].map(|name| format!("frame.{name}(\"")) {
                 let texts = source.split(&call).skip(1).map(|rest| rest.split('"').next().unwrap());
                 used.extend(texts.map(|text| text.replace("\\\\", "\\")));

@@ -2,7 +2,7 @@
 //!
 //! It orders commands and reports when they are durable on a majority, without interpreting them.
 //! `adapter/` connects openraft to the rest of the layer, `guard/` contains the background monitors
-//! (one module per failure mode), and the remaining modules implement the node.
+//! (one module per failure mode), and the remaining modules implement the node, by subject.
 
 mod adapter;
 mod api;

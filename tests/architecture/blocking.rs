@@ -44,8 +44,8 @@ const BLOCKING_CALLS: &[&str] = &[
 /// The modules that may contain such calls, each with the reason why no async thread waits.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("auth/trust", "runs in the bulkhead of the system's CAs"),
-    ("replication/raft/dial", "the start runs it on the blocking pool"),
-    ("replication/raft/local_server", "only a command reads a file, and not a server"),
+    ("replication/raft/transport/dial", "the start runs it on the blocking pool"),
+    ("replication/raft/transport/local_server", "only a command reads a file, and not a server"),
     ("replication/raft/restore", "only commands call it, and not a server"),
     ("server/backups", "runs in the bulkhead of the backup location"),
     ("server/checkpoints/file", "runs in the bulkhead of the checkpoint writer"),
@@ -61,8 +61,8 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("server/startup", "runs in the bulkhead of the start"),
     ("server/syslog/spool", "runs in the bulkheads of the spool"),
     ("server/tls_reload", "runs in the bulkhead of the reload"),
-    ("service/sealing", "runs in the bulkhead of the root key file"),
-    ("service/unseal_command", "runs in the bulkhead of the command"),
+    ("service/keyring/sealing", "runs in the bulkhead of the root key file"),
+    ("service/keyring/unseal_command", "runs in the bulkhead of the command"),
 ];
 
 #[test]

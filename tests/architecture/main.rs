@@ -222,7 +222,7 @@ fn secrets_are_exposed_only_in_the_listed_modules() {
         "cli",
         "devtools",
         "host",
-        "service/key_disclosure",
+        "service/recovery.rs",
         "core/tls",
     ];
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");

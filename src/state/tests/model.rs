@@ -168,16 +168,18 @@ impl Model {
                 CommandBody::Disclose(d) => {
                     ("disclose", Some((d.protector, d.version.get())), d.user.clone())
                 }
-                CommandBody::DisclosureFailed(_) => unreachable!("see tests/disclosure"),
+                CommandBody::DisclosureFailed(_) => unreachable!("see tests/recovery/disclosure"),
                 CommandBody::Grant { .. } => ("grant", None, None),
                 CommandBody::Revoke { .. } => ("revoke", None, None),
                 CommandBody::AuditRead { .. } => ("audit-read", None, None),
                 CommandBody::Refusals(_) => ("refuse", None, None),
                 CommandBody::ClusterChange { .. } => ("cluster-change", None, None),
-                CommandBody::AdmitNode { .. } => unreachable!("see tests/admission"),
-                CommandBody::RenewOperator { .. } => unreachable!("see tests/operator_renewal"),
+                CommandBody::AdmitNode { .. } => unreachable!("see tests/cluster/admission"),
+                CommandBody::RenewOperator { .. } => {
+                    unreachable!("see tests/access/operator_renewal")
+                }
                 CommandBody::AcceptClock => unreachable!("see tests/controls/clock"),
-                CommandBody::RaiseVersion(_) => unreachable!("see tests/version"),
+                CommandBody::RaiseVersion(_) => unreachable!("see tests/cluster/version"),
                 CommandBody::BeginBackup(_)
                 | CommandBody::FailBackup(_)
                 | CommandBody::ForgetFile(_)
@@ -188,11 +190,11 @@ impl Model {
                 | CommandBody::RecordRehearsal(_)
                 | CommandBody::Fence(_)
                 | CommandBody::ConfirmRestore => {
-                    unreachable!("see tests/backups")
+                    unreachable!("see tests/cluster/backups")
                 }
-                CommandBody::RegisterDevice(_) => unreachable!("see tests/placement"),
+                CommandBody::RegisterDevice(_) => unreachable!("see tests/enrolment/placement"),
                 CommandBody::CreateGroup(_) | CommandBody::DeleteGroup(_) => {
-                    unreachable!("see tests/groups")
+                    unreachable!("see tests/devices/groups")
                 }
                 CommandBody::Deny { .. } => ("deny", None, None),
                 CommandBody::Allow { .. } => ("allow", None, None),
@@ -204,7 +206,7 @@ impl Model {
                 | CommandBody::AmendImports { .. }
                 | CommandBody::MarkKeyReplaced { .. }
                 | CommandBody::EndInheritance { .. } => {
-                    unreachable!("see tests/import and tests/links")
+                    unreachable!("see tests/escrow/import and tests/devices/links")
                 }
                 CommandBody::Seal { .. } => ("seal", None, None),
                 CommandBody::Unseal(_) => ("unseal", None, None),
@@ -233,16 +235,18 @@ impl Model {
                 | CommandBody::Retention(_) => unreachable!("see tests/retention"),
                 CommandBody::ChangeDeviceState(_)
                 | CommandBody::RetireSilentDevices(_)
-                | CommandBody::AuditEvidence(_) => unreachable!("see tests/device_state/model"),
+                | CommandBody::AuditEvidence(_) => unreachable!("see tests/devices/state/model"),
                 CommandBody::EraseUser(_) | CommandBody::ContinueErasure { .. } => {
-                    unreachable!("see tests/erasure")
+                    unreachable!("see tests/retention/erasure")
                 }
                 CommandBody::AssignUser(_) | CommandBody::RemoveUser(_) => {
-                    unreachable!("see tests/users/model")
+                    unreachable!("see tests/devices/users/model")
                 }
-                CommandBody::NoteForwarded(_) => unreachable!("see tests/forwarded"),
-                CommandBody::CheckIns(_) => unreachable!("see tests/check_in"),
-                CommandBody::ReportUnlockChange(_) => unreachable!("see tests/unlock_change"),
+                CommandBody::NoteForwarded(_) => unreachable!("see tests/audit/forwarded"),
+                CommandBody::CheckIns(_) => unreachable!("see tests/compliance/check_in"),
+                CommandBody::ReportUnlockChange(_) => {
+                    unreachable!("see tests/compliance/unlock_change")
+                }
                 CommandBody::KeepSession(_)
                 | CommandBody::EndSession(_)
                 | CommandBody::UnlockLogin(_)
@@ -250,12 +254,12 @@ impl Model {
                 | CommandBody::UseLoginLink(_)
                 | CommandBody::CountLoginAttempt(_)
                 | CommandBody::ClearLoginAttempts(_) => {
-                    unreachable!("see tests/session")
+                    unreachable!("see tests/access/session")
                 }
                 CommandBody::IssueServiceToken { .. } | CommandBody::RevokeServiceToken(_) => {
                     unreachable!("see tests/controls/service_accounts")
                 }
-                CommandBody::DiscloseOwn(_) => unreachable!("see tests/self_service"),
+                CommandBody::DiscloseOwn(_) => unreachable!("see tests/recovery/self_service"),
                 CommandBody::SetDisclosurePolicy(_)
                 | CommandBody::RequestApproval(_)
                 | CommandBody::DecideApproval(_)

@@ -58,7 +58,8 @@ fn presented_certificate(
     shown: u8,
 ) -> Option<PresentedCertificate> {
     let by = if matches!(what, BodyChoice::Report { .. }) { 1 } else { u32::from(shown) % 3 };
-    // The model has no approvals, so no device may become unplaced: see tests/placement.
+    // The model has no approvals, so no device may become unplaced: see
+    // tests/enrolment/placement.
     let had_contact = |id: &holdfast_core::domain::DeviceId| {
         model.devices.get(id).is_some_and(|one| one.last_contact != 0)
     };
@@ -190,7 +191,7 @@ fn without_hashes(outcome: &Outcome) -> Outcome {
     }
     if let Ok(Accepted::Reported { digest, in_use, replaceable, .. }) = &mut outcome {
         *digest = None;
-        // These lists change no state, and `tests/listed_keys.rs` covers them.
+        // These lists change no state, and `tests/escrow/listed_keys.rs` covers them.
         (*in_use, *replaceable) = Default::default();
     }
     outcome

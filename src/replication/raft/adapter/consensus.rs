@@ -208,7 +208,7 @@ impl Consensus {
 
     /// Asks a quorum to confirm that this node is the leader (ReadIndex, never a lease), and
     /// returns the log position that a read must observe. The actual leadership confirmation is in
-    /// `confirm.rs`.
+    /// `reads/confirm.rs`.
     pub(crate) async fn read_index(&self) -> Result<Position, AttemptError> {
         // Boxed because this future is nested so deeply that the compiler fails on the futures that
         // contain it.

@@ -1,7 +1,7 @@
 //! Handles a node that was started from a disk copy, or that was killed while frozen for one.
 //!
 //! Such a node counts for no quorum until a leader has brought it up to date. If there can be no
-//! leader without it, the cluster needs a rollback (`rollback.rs`).
+//! leader without it, the cluster needs a rollback (`disk_copy/rollback.rs`).
 
 use std::time::Duration;
 

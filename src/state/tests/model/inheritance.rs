@@ -1,4 +1,5 @@
-//! The reference model of volume claims. `tests/links` models the restrictions that they cause.
+//! The reference model of volume claims. `tests/devices/links` models the restrictions that
+//! they cause.
 
 use super::*;
 
