@@ -128,7 +128,7 @@ pub(crate) async fn restore_here(
     let newer_backups = newer_backups(context, &file, &restoring).await?;
     let by = (administrator.actor().clone(), administrator.certificate());
     Ok(RestoredView {
-        runs: false,
+        starts: false,
         needs_certificate: node != config.node_id,
         node_id: node.get(),
         conversion: restoring.conversion().map(Into::into),
@@ -341,9 +341,9 @@ pub(crate) struct RestoredState {
 
 #[derive(Serialize)]
 pub(crate) struct RestoredView {
-    /// Whether the server has been started since the restore.
+    /// Whether the command also starts the server.
     #[serde(skip)]
-    pub(crate) runs: bool,
+    pub(crate) starts: bool,
     /// Whether the server's certificate and configuration still name another node id.
     needs_certificate: bool,
     node_id: u64,
@@ -400,8 +400,8 @@ impl Show for RestoredView {
             .missing
             .add_to(output)
             .lines(self.missing.changes.is_none().then(|| no_list.to_owned()));
-        if self.runs {
-            return output.line("This server runs. It is sealed: it stores keys, and discloses none. `holdfast cluster invite` shows the next step.");
+        if self.starts {
+            return output.line("This server starts now. It is sealed: it stores keys, and discloses none. `holdfast cluster invite` shows the next step.");
         }
         let start = if self.needs_certificate {
             format!(

@@ -159,8 +159,8 @@ pub(super) fn public(steps: &mut Steps, name: &str, text: &[u8]) -> Result<(), C
     steps.file(&etc(name), text, 0o644)
 }
 
-/// Installs the systemd service, starts it, and enables it at boot.
-pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
+/// Installs the systemd service, without starting it.
+pub(super) async fn install_service(steps: &mut Steps) -> Result<(), CliError> {
     // A Ctrl-C during an earlier step takes effect here, before the server can accept a key.
     tokio::task::yield_now().await;
     steps.announce("service");
@@ -179,7 +179,12 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
         steps.directory(additions, 0o755)?;
         steps.file(&addition, PRIVILEGED_PORTS.as_bytes(), 0o644)?;
     }
-    run("systemctl", &["daemon-reload"])?;
+    run("systemctl", &["daemon-reload"])
+}
+
+/// Installs and starts the service of a server without data. An undo deletes what it has stored.
+pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
+    install_service(steps).await?;
     // An existing directory may be a mount point, so an undo removes only the data inside it.
     let data = if Path::new(DATA).exists() { "/var/lib/holdfast/data" } else { DATA };
     steps.on_undo(format!("systemctl disable --now {USER}; rm -rf {data}"), move || {
@@ -190,8 +195,13 @@ pub(super) async fn service(steps: &mut Steps) -> Result<(), CliError> {
             removed => removed.map_err(failed(Path::new(data))),
         }
     });
+    start(steps.printer()).await
+}
+
+/// Starts the service, enables it at boot, and waits until the server responds.
+pub(super) async fn start(printer: Printer) -> Result<(), CliError> {
     run("systemctl", &["enable", "--now", USER])?;
-    wait_until_live(HEALTH, steps.printer()).await
+    wait_until_live(HEALTH, printer).await
 }
 
 /// Returns true if a process accepts connections at `address`.

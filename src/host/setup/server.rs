@@ -132,7 +132,11 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         done = install(&mut steps, context, &args, origin) => done,
     };
     let Err(mut error) = done else {
-        return steps.complete().and_then(|()| args.custody.report(printer)).map(|()| Exit::Ok);
+        steps.complete()?;
+        if args.restored.restore.is_some() {
+            start_restored(printer).await?;
+        }
+        return args.custody.report(printer).map(|()| Exit::Ok);
     };
     printer.progress(format!("failed: {error}"));
     if is_join && host::stop_unless_joined()? {
@@ -143,6 +147,17 @@ pub(super) async fn run(context: &Context, args: SetupArgs) -> CommandResult {
         steps.undo_all();
     }
     Err(error)
+}
+
+/// Starts a restored server. It issues receipts at once, and its disk has the only copy of those
+/// keys, so it must not start while the setup can still be undone.
+async fn start_restored(printer: Printer) -> Result<(), CliError> {
+    host::start(printer).await.map_err(|mut error| {
+        let advice =
+            "the restored data is kept: fix the cause, and run `systemctl enable --now holdfast`";
+        error.add_advice(advice.to_owned());
+        error
+    })
 }
 
 /// Runs the steps that change the host, and prints the result.
@@ -184,9 +199,9 @@ async fn restored(
         RestoreArgs::for_new_host(&backup, share_files.clone(), audit_files.clone(), config);
     let mut view = restore_here(context, restore, admission.administrator).await?;
     host::own_data()?;
-    host::service(steps).await?;
     host::backup_writer(steps)?;
-    view.runs = true;
+    host::install_service(steps).await?;
+    view.starts = true;
     Ok(view)
 }
 

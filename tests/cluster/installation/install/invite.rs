@@ -125,9 +125,15 @@ impl Hosts {
         let plain = Terminal::join(self, hosts[0], &name, &invitation).await;
         plain.assert_exit(2, "add --restore").await;
         let name = format!("{name} --restore {backup}");
+        let (fails, start) =
+            (self.path(hosts[0], "/run/test/fails"), "systemctl enable --now holdfast");
+        write_file(&fails, format!("{start}\n").as_bytes());
         let mut first = Terminal::join(self, hosts[0], &name, &invitation).await;
         let restored = line_with(&mut first.stdout, "node ").await;
-        first.assert_exit(0, "").await;
+        // A server that may have started may have issued receipts, so its setup is not undone.
+        first.assert_exit(1, start).await;
+        std::fs::remove_file(&fails).unwrap();
+        self.ok(hosts[0], start).await;
         let confirm = line_with(&mut inviter.stderr, "  holdfast cluster confirm-restore").await;
         let unseal = confirm.trim().replace("cluster confirm-restore", "root-key unseal --auto");
         assert_eq!(self.run(by, &unseal).await.0, 6);
