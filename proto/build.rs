@@ -43,6 +43,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(Path::new(&out).join("holdfast.bin"), reflected.encode_to_vec())?;
     #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
     std::fs::write(Path::new(&out).join("rpcs.rs"), rpc_impls(&descriptors))?;
+    #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
+    std::fs::write(Path::new(&out).join("mirror.rs"), mirror_macro(&descriptors))?;
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".")
@@ -91,4 +93,47 @@ fn rpc_impls(descriptors: &FileDescriptorSet) -> String {
         }
     }
     code
+}
+
+/// Returns the source code of the macro `mirror!`, which has two rules for each top-level enum.
+fn mirror_macro(descriptors: &FileDescriptorSet) -> String {
+    let mut rules = String::new();
+    for file in &descriptors.file {
+        let module = file.package().trim_start_matches("holdfast.").replace('.', "::");
+        for enumeration in &file.enum_type {
+            let path = format!("{module}::{}", enumeration.name());
+            let (mut encode, mut decode) = (String::new(), String::new());
+            for value in &enumeration.value {
+                let name = upper_camel_case(value.name());
+                let variant = name.strip_prefix(enumeration.name()).unwrap_or(&name);
+                if variant == "Unspecified" {
+                    decode += &format!("$crate::{path}::{variant} => None,");
+                    continue;
+                }
+                // The public API spells the product's name as one word.
+                let own = variant.replace("Bitlocker", "BitLocker");
+                encode += &format!("$own::{own} {{ .. }} => $crate::{path}::{variant},");
+                decode += &format!("$crate::{path}::{variant} => Some($own::{own}),");
+            }
+            rules += &format!(
+                "($value:expr, $own:ident => {path}) => {{ match $value {{ {encode} }} }};
+                ($value:expr, {path} => $own:ident) => {{ match $value {{ {decode} }} }};\n"
+            );
+        }
+    }
+    format!(
+        "/// Converts between a protobuf enum and an enum whose variants have the same names.
+        ///
+        /// `mirror!(role, Role => v1::Role)` returns the protobuf value, and compiles only if both
+        /// enums have the same variants. `mirror!(role, v1::Role => Role)` returns an `Option`,
+        /// which is `None` for the unspecified value.
+        #[macro_export]
+        macro_rules! mirror {{ {rules} }}"
+    )
+}
+
+/// Converts a name such as `ROLE_HELP_DESK` to `RoleHelpDesk`, as prost does.
+fn upper_camel_case(name: &str) -> String {
+    let words = name.split('_').filter_map(|word| word.split_at_checked(1));
+    words.map(|(first, rest)| first.to_owned() + &rest.to_ascii_lowercase()).collect()
 }

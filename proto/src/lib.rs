@@ -2,6 +2,8 @@
 
 #![forbid(unsafe_code)]
 
+include!(concat!(env!("OUT_DIR"), "/mirror.rs"));
+
 /// The request message of an RPC of the public API. Each RPC has its own request type, so the type
 /// identifies the RPC.
 pub trait Rpc: prost::Message + Default + 'static {

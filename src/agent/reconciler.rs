@@ -390,7 +390,7 @@ where
             // Keep the in-memory key: it may be the only key on the volume. The next generated key
             // replaces it.
             UploadEvent::Refused { volume, reason, current, .. } => {
-                if ErrorReason::from_code(reason) == Some(ErrorReason::ForeignVolume) {
+                if ErrorReason::parse(reason) == Some(ErrorReason::ForeignVolume) {
                     self.taken_ids.extend(self.keys_in_memory.get(volume).map(|key| key.name.id));
                 }
                 let mut record = self.record(*volume, None);

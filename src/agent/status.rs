@@ -24,41 +24,26 @@ use super::volume::{Volume, VolumeState};
 pub use verdict::ServerVerdict;
 pub(super) use view::StatusView;
 
-/// The protection status of a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ProtectionStatus {
-    /// The volume is encrypted, and a key that unlocks it is escrowed and verified.
-    Protected,
-    /// The volume is being encrypted, with a key that is escrowed and verified.
-    Encrypting,
-    /// The volume is left unchanged until the servers have its recovery key.
-    WaitingForEscrow,
-    /// The volume has no regular unlock method, or no available secret unlocks it: a user must
-    /// supply one once.
-    WaitingForPerson,
-    /// A problem with the volume prevents progress.
-    Blocked,
-    /// An operation on the volume failed and will be retried.
-    Retrying,
-    /// The volume stays unencrypted, because of an exemption, the grace period or the policy.
-    Exempt,
-    /// The volume is not managed by the agent.
-    NotManaged,
-}
-
-impl ProtectionStatus {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Protected => "protected",
-            Self::Encrypting => "being encrypted",
-            Self::WaitingForEscrow => "waiting for escrow",
-            Self::WaitingForPerson => "waiting for a secret",
-            Self::Blocked => "blocked",
-            Self::Retrying => "retrying",
-            Self::Exempt => "exempt",
-            Self::NotManaged => "not managed",
-        }
+named_enum! {
+    /// The protection status of a volume.
+    pub enum ProtectionStatus {
+        /// The volume is encrypted, and a key that unlocks it is escrowed and verified.
+        Protected = "protected" => "protected",
+        /// The volume is being encrypted, with a key that is escrowed and verified.
+        Encrypting = "encrypting" => "being encrypted",
+        /// The volume is left unchanged until the servers have its recovery key.
+        WaitingForEscrow = "waiting-for-escrow" => "waiting for escrow",
+        /// The volume has no regular unlock method, or no available secret unlocks it: a user must
+        /// supply one once.
+        WaitingForPerson = "waiting-for-person" => "waiting for a secret",
+        /// A problem with the volume prevents progress.
+        Blocked = "blocked" => "blocked",
+        /// An operation on the volume failed and will be retried.
+        Retrying = "retrying" => "retrying",
+        /// The volume stays unencrypted, because of an exemption, the grace period or the policy.
+        Exempt = "exempt" => "exempt",
+        /// The volume is not managed by the agent.
+        NotManaged = "not-managed" => "not managed",
     }
 }
 
@@ -128,7 +113,6 @@ pub struct SpoolStatus {
 
 named_enum! {
     /// A part of the agent that can have a fault.
-    #[derive(Deserialize)]
     pub enum Component {
         Certificate = "certificate",
         Delivery = "delivery",

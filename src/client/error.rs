@@ -18,42 +18,29 @@ use crate::reason::ErrorReason;
 /// `docs/reference/errors.md`.
 const CURRENT_VERSION: &str = "current_version";
 
-/// The category of a client error. Commands map it to their exit code.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ErrorKind {
-    /// No server responded or could serve the request: no quorum, no leader, or a timeout. Retry
-    /// later.
-    Unavailable,
-    /// The requested object does not exist.
-    NotFound,
-    /// The caller is not authorised: it lacks a role grant or a valid certificate.
-    Denied,
-    /// The state differs from what the caller expected, for example a stale version or a reused
-    /// request id.
-    Conflict,
-    /// A field of the request is malformed.
-    Invalid,
-    /// A quota or the server's capacity is used up.
-    Exhausted,
-    /// A signature, receipt or digest does not verify. Nothing that came with it can be trusted.
-    Integrity,
-    /// A local file error or an internal server error.
-    Internal,
-}
-
-impl ErrorKind {
-    /// Returns the error category's name for reports, such as those of the load generator.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Unavailable => "unavailable",
-            Self::NotFound => "not-found",
-            Self::Denied => "denied",
-            Self::Conflict => "conflict",
-            Self::Invalid => "invalid",
-            Self::Exhausted => "exhausted",
-            Self::Integrity => "integrity",
-            Self::Internal => "internal",
-        }
+holdfast_core::named_enum! {
+    /// The category of a client error. Commands map it to their exit code.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum ErrorKind {
+        /// No server responded or could serve the request: no quorum, no leader, or a timeout.
+        /// Retry later.
+        Unavailable = "unavailable",
+        /// The requested object does not exist.
+        NotFound = "not-found",
+        /// The caller is not authorised: it lacks a role grant or a valid certificate.
+        Denied = "denied",
+        /// The state differs from what the caller expected, for example a stale version or a reused
+        /// request id.
+        Conflict = "conflict",
+        /// A field of the request is malformed.
+        Invalid = "invalid",
+        /// A quota or the server's capacity is used up.
+        Exhausted = "exhausted",
+        /// A signature, receipt or digest does not verify. Nothing that came with it can be
+        /// trusted.
+        Integrity = "integrity",
+        /// A local file error or an internal server error.
+        Internal = "internal",
     }
 }
 

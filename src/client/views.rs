@@ -20,8 +20,8 @@ mod users;
 
 use std::collections::BTreeMap;
 
-use holdfast_core::domain::KeyVersion;
-use holdfast_proto::v1;
+use holdfast_core::domain::{KeyVersion, Role};
+use holdfast_proto::{mirror, v1};
 use serde::Serialize;
 
 use crate::access::people::named_identity;
@@ -54,15 +54,8 @@ pub fn spaced(name: &str) -> String {
 
 /// Returns the display name of a protobuf role, such as `help-desk`.
 pub fn role(role: i32) -> &'static str {
-    match v1::Role::try_from(role) {
-        Ok(v1::Role::HelpDesk) => "help-desk",
-        Ok(v1::Role::AdvancedHelpDesk) => "advanced-help-desk",
-        Ok(v1::Role::ReportReader) => "report-reader",
-        Ok(v1::Role::Auditor) => "auditor",
-        Ok(v1::Role::Administrator) => "administrator",
-        Ok(v1::Role::DataMigration) => "data-migration",
-        Ok(v1::Role::Unspecified) | Err(_) => "unknown",
-    }
+    let role = v1::Role::try_from(role).unwrap_or_default();
+    mirror!(role, v1::Role => Role).map_or("unknown", Role::as_str)
 }
 
 /// Formats a user as `domain\name`, or as `name` if there is no domain.
@@ -174,7 +167,7 @@ impl KeyView {
     /// Returns true if no agent removes the key after a disclosure: it is a snapd key, or an
     /// imported key that no agent has found on a volume.
     pub fn stays_valid(&self) -> bool {
-        self.protector_kind == ProtectorKind::Snapd || self.volume_unreported
+        self.protector_kind == ProtectorKind::SnapdRecoveryKey || self.volume_unreported
     }
 }
 

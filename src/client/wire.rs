@@ -4,49 +4,30 @@ use holdfast_core::domain::{
     CipherSuite, DisclosurePolicy, FieldError, PolicyParts, ProtectorKind, Reason, Role, ShareSet,
     User, VolumeKind,
 };
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 
 use super::error::ClientError;
 
 pub const fn protector_kind(kind: ProtectorKind) -> v1::ProtectorKind {
-    match kind {
-        ProtectorKind::BitLockerRecoveryPassword => v1::ProtectorKind::BitlockerRecoveryPassword,
-        ProtectorKind::Luks2RecoveryKey => v1::ProtectorKind::Luks2RecoveryKey,
-        ProtectorKind::SnapdRecoveryKey => v1::ProtectorKind::SnapdRecoveryKey,
-        ProtectorKind::FleetPassphrase => v1::ProtectorKind::FleetPassphrase,
-    }
+    mirror!(kind, ProtectorKind => v1::ProtectorKind)
 }
 
 /// Converts a cipher suite to its protobuf enum.
 pub const fn cipher_suite(suite: CipherSuite) -> v1::CipherSuite {
-    match suite {
-        CipherSuite::X25519 => v1::CipherSuite::X25519,
-        CipherSuite::XWing => v1::CipherSuite::XWing,
-    }
+    mirror!(suite, CipherSuite => v1::CipherSuite)
 }
 
 /// Returns the cipher suite that a response names; `None` if it names none that this version knows.
 pub fn known_cipher_suite(value: i32) -> Option<CipherSuite> {
-    CipherSuite::ALL.into_iter().find(|suite| i32::from(cipher_suite(*suite)) == value)
+    mirror!(v1::CipherSuite::try_from(value).ok()?, v1::CipherSuite => CipherSuite)
 }
 
 pub const fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
-    match kind {
-        VolumeKind::OperatingSystem => v1::VolumeKind::OperatingSystem,
-        VolumeKind::FixedData => v1::VolumeKind::FixedData,
-        VolumeKind::RemovableData => v1::VolumeKind::RemovableData,
-    }
+    mirror!(kind, VolumeKind => v1::VolumeKind)
 }
 
 pub const fn role(role: Role) -> v1::Role {
-    match role {
-        Role::HelpDesk => v1::Role::HelpDesk,
-        Role::AdvancedHelpDesk => v1::Role::AdvancedHelpDesk,
-        Role::ReportReader => v1::Role::ReportReader,
-        Role::Auditor => v1::Role::Auditor,
-        Role::Administrator => v1::Role::Administrator,
-        Role::DataMigration => v1::Role::DataMigration,
-    }
+    mirror!(role, Role => v1::Role)
 }
 
 pub fn share_set(set: &ShareSet) -> v1::ShareSet {

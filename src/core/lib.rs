@@ -14,12 +14,12 @@ pub mod clock;
 pub mod compatibility;
 pub mod crypto;
 pub mod domain;
+pub mod enums;
 pub mod faults;
 pub mod fs;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 pub mod hardening;
-mod named_enum;
 pub mod net;
 pub mod proxy;
 pub mod report;

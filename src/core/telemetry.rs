@@ -12,33 +12,29 @@ use std::str::FromStr;
 use std::sync::LazyLock;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
 
 pub use queue::{LogQueue, LogQueueStatus};
 
-/// The format of log lines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LogFormat {
-    /// Log lines are human-readable text.
-    #[default]
-    Text,
-    /// Each log line is one JSON object.
-    Json,
+crate::named_enum! {
+    /// The format of log lines.
+    #[derive(Default)]
+    pub enum LogFormat {
+        /// Log lines are human-readable text.
+        #[default]
+        Text = "text",
+        /// Each log line is one JSON object.
+        Json = "json",
+    }
 }
 
 impl FromStr for LogFormat {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "text" => Ok(Self::Text),
-            "json" => Ok(Self::Json),
-            _ => Err("must be text or json".to_owned()),
-        }
+        Self::parse(text).ok_or_else(|| "must be text or json".to_owned())
     }
 }
 

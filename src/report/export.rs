@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_core::domain::{
     AuditRecord, ClusterId, CompliancePolicy, ComplianceStatus, DAY_MS, DeviceId, DevicePolicy,
-    GroupName, ProtectorKind, ReasonCodes, Timestamp, UserDomains,
+    GroupName, ReasonCodes, Timestamp, UserDomains,
 };
 use holdfast_core::report::Cell;
 
@@ -14,9 +14,7 @@ use super::exempt_devices::ExemptDevices;
 use super::exemptions::Exemptions;
 use super::kinds::{cipher, encryption, kind};
 use holdfast_state::query::{DeviceEvaluation, ExportedKey, ExportedRecord, parsed_policy};
-use holdfast_state::{
-    DayTotal, Device, ExemptionRecord, ExemptionState, PolicyVersion, Store, StoreError, Volume,
-};
+use holdfast_state::{DayTotal, Device, ExemptionRecord, PolicyVersion, Store, StoreError, Volume};
 
 macro_rules! export_tables {
     ($($(#[$doc:meta])* $table:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? })+) => {
@@ -271,7 +269,7 @@ fn volume(device: Cell, volume: &Volume) -> Vec<Cell> {
         report.map_or("", cipher).into(),
     ]);
     let methods = report.into_iter().flat_map(|report| &report.unlocks);
-    let methods: Vec<_> = methods.map(|method| method.as_str()).collect();
+    let methods: Vec<_> = methods.map(|method| method.phrase()).collect();
     let verified = report.and_then(|report| report.verified_key);
     let failure = report.and_then(|report| report.failure.as_ref());
     cells.extend([
@@ -294,13 +292,7 @@ fn key(key: &ExportedKey) -> Vec<Cell> {
         u64::from(key.version.get()).into(),
         key.device.to_string().into(),
         key.volume.to_string().into(),
-        match key.kind {
-            ProtectorKind::BitLockerRecoveryPassword => "BitLocker recovery password",
-            ProtectorKind::Luks2RecoveryKey => "LUKS2 recovery key",
-            ProtectorKind::SnapdRecoveryKey => "snapd recovery key",
-            ProtectorKind::FleetPassphrase => "Fleet passphrase",
-        }
-        .into(),
+        key.kind.phrase().into(),
         u64::from(key.epoch.get()).into(),
         key.escrowed_at.into(),
         key.disclosed_at.unwrap_or_default().into(),
@@ -337,14 +329,9 @@ fn audit(record: &AuditRecord) -> Vec<Cell> {
 }
 
 fn exemption(record: &ExemptionRecord) -> Vec<Cell> {
-    let state = match record.state {
-        ExemptionState::Requested => "requested",
-        ExemptionState::Approved => "approved",
-        ExemptionState::Refused => "refused",
-    };
     vec![
         maybe(record.subject.user()),
-        state.into(),
+        record.state.as_str().into(),
         record.until.into(),
         record.by.to_string().into(),
         record.at.into(),

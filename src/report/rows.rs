@@ -300,7 +300,7 @@ mod tests {
                 (last_contact, status, text.split('\n').next().unwrap().to_lowercase(), id)
             };
             let mut matching: Vec<_> = matching.map(slot).collect();
-            for order in [Order::Name, Order::LastContact, Order::Status] {
+            for order in Order::ALL {
                 matching.sort_by_key(|(last_contact, status, name, id)| {
                     let first = match order {
                         Order::Name => 0,

@@ -39,14 +39,16 @@ pub struct Filter {
     pub affected_only: bool,
 }
 
-/// The sort order of devices. Ties are broken by name, then by id.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Order {
-    #[default]
-    Name,
-    /// Sorts devices by the time of their last contact, newest first.
-    LastContact,
-    Status,
+holdfast_core::listed_enum! {
+    /// The sort order of devices. Ties are broken by name, then by id.
+    #[derive(Default)]
+    pub enum Order {
+        #[default]
+        Name,
+        /// Sorts devices by the time of their last contact, newest first.
+        LastContact,
+        Status,
+    }
 }
 
 /// A pagination cursor: a device's position in any sort order. The cursor does not move when the

@@ -172,48 +172,23 @@ impl ServiceError {
     }
 }
 
-/// The reason why submitted shares of the root key were refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ShareErrorKind {
-    /// The cluster's root key is not split into shares.
-    NotSplit,
-    /// The key share belongs to another cluster.
-    OtherCluster,
-    /// The key share belongs to another split of the root key.
-    OtherSet,
-    /// The same key share was already submitted.
-    Repeated,
-    /// At least one submitted key share is forged.
-    Forged,
-    /// The shares combine to a key that is not the current root key.
-    OtherRootKey,
-    /// The operation requires shares of the root key, but none were submitted.
-    SharesNeeded,
-}
-
-impl ShareErrorKind {
-    pub const ALL: [Self; 7] = [
-        Self::NotSplit,
-        Self::OtherCluster,
-        Self::OtherSet,
-        Self::Repeated,
-        Self::Forged,
-        Self::OtherRootKey,
-        Self::SharesNeeded,
-    ];
-
-    /// Returns the reason code for a refused key share, in UPPER_SNAKE_CASE, for the submitter and
-    /// for audit records.
-    pub const fn reason(self) -> &'static str {
-        match self {
-            Self::NotSplit => "ROOT_KEY_NOT_SPLIT",
-            Self::OtherCluster => "SHARE_OF_OTHER_CLUSTER",
-            Self::OtherSet => "SHARE_OF_OTHER_SET",
-            Self::Repeated => "SHARE_REPEATED",
-            Self::Forged => "SHARE_FORGED",
-            Self::OtherRootKey => "OTHER_ROOT_KEY",
-            Self::SharesNeeded => "SHARES_NEEDED",
-        }
+holdfast_core::named_enum! {
+    /// The reason why submitted shares of the root key were refused.
+    pub enum ShareErrorKind {
+        /// The cluster's root key is not split into shares.
+        NotSplit = "ROOT_KEY_NOT_SPLIT",
+        /// The key share belongs to another cluster.
+        OtherCluster = "SHARE_OF_OTHER_CLUSTER",
+        /// The key share belongs to another split of the root key.
+        OtherSet = "SHARE_OF_OTHER_SET",
+        /// The same key share was already submitted.
+        Repeated = "SHARE_REPEATED",
+        /// At least one submitted key share is forged.
+        Forged = "SHARE_FORGED",
+        /// The shares combine to a key that is not the current root key.
+        OtherRootKey = "OTHER_ROOT_KEY",
+        /// The operation requires shares of the root key, but none were submitted.
+        SharesNeeded = "SHARES_NEEDED",
     }
 }
 

@@ -164,7 +164,8 @@ rejections! {
     UserRequired => "USER_REQUIRED", Field("user");
     /// A disclosure quota is exhausted.
     #[error(
-        "the quota of {limit} {scope} is used up; wait, or ask for an approval (`holdfast approval key request`)"
+        "the quota of {limit} {} is used up; wait, or ask for an approval (`holdfast approval key request`)",
+        .scope.phrase()
     )]
     QuotaExceeded {
         /// The quota that is exhausted.

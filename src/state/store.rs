@@ -10,140 +10,108 @@ use super::StateVersion;
 /// A record of a state table, as the raw bytes of its key and value.
 pub type Record = (Bytes, Bytes);
 
-/// A table of the replicated state's key-value store. Its numeric tag is stored: never change or
-/// reuse one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[repr(u8)]
-pub enum Table {
-    /// Individual records about the state itself. They are excluded from the digest sum and from
-    /// the record-by-record export.
-    Meta = 0,
-    /// Devices with their volumes, users and latest compliance; key: device id (16 bytes).
-    Devices = 1,
-    /// Key versions; key: protector id (16 bytes), then 2^32-1 minus the version (4 bytes,
-    /// big-endian), so that the newest version of an id comes first. An imported key comes last, as
-    /// if its version were 0.
-    Keys = 2,
-    /// Encrypted key packages, keyed like [`Table::Keys`].
-    Packages = 3,
-    /// Audit records; key: sequence (8 bytes, big-endian).
-    Audit = 4,
-    /// Remembered requests; key: sequence from 0 (8 bytes, big-endian).
-    Requests = 5,
-    /// Role grants; key: grantee, a zero byte, the role's number in store.proto (1 byte).
-    Grants = 6,
-    /// The keyring; keys: `root`, `signer`, `epoch` and `agent-ca` (the last two followed by a
-    /// number, 4 bytes, big-endian), `shares` if the root key is split, and `seal` while the
-    /// cluster is sealed.
-    Keyring = 7,
-    /// Gone volumes with keys that no longer fit in their device's record; key: device id, volume
-    /// id (16 bytes each).
-    ArchivedVolumes = 8,
-    /// The deny-list; key: 1 and an actor's display form, 2 and the SHA-256 of a certificate (32
-    /// bytes), or 3 and the number of an agent CA (4 bytes, big-endian).
-    Denials = 9,
-    /// Enrolment tokens; key: token id (16 bytes).
-    Tokens = 10,
-    /// Devices that have certificates from the cluster's CA; key: device id (16 bytes).
-    Enrolments = 11,
-    /// The groups of each device; key: device id (16 bytes).
-    DeviceGroups = 12,
-    /// Approval requests; key: number from 1 (8 bytes, big-endian).
-    Approvals = 14,
-    /// Disclosure counters in time buckets; key: the actor's display form, or `cluster` for the
-    /// cluster-wide counters. Self-service uses `own/` before the actor, and `own` for the cluster.
-    /// Login attempts use `login/` before the actor.
-    Tallies = 15,
-    /// Disclosure controls and other single records; keys: `policy`, `mass-recovery` once one was
-    /// proposed, `backups` once a scheduled backup was started, and `forwarded` once audit records
-    /// were forwarded. Pending changes use `change` and their number (8 bytes, big-endian).
-    /// Linked credentials use `person/` and an actor's display form.
-    /// Created groups use `group/` and their name.
-    /// `syncs` holds the statuses of the sync services.
-    /// Erasures use `erasure` and their number in the same way; see also [`Table::PURGE_MARKER`].
-    Controls = 16,
-    /// Versions of the compliance policy; key: number from 1 (8 bytes, big-endian).
-    Policies = 17,
-    /// Exemptions from the compliance policy; key: the user's name, a zero byte and the user's
-    /// domain, all in lower case. For an exemption that applies to one device only, the byte 255 and
-    /// the device id (16 bytes) come first.
-    Exemptions = 18,
-    /// Daily compliance totals; key: days since the Unix epoch (4 bytes, big-endian).
-    Totals = 19,
-    /// Portal sessions; key: log index of the entry that created the session (8 bytes, big-endian).
-    Sessions = 20,
-    /// Index of each device's imported keys; key: device id, protector id (16 bytes each). The
-    /// values are empty.
-    Imports = 21,
-    /// The logins that were used, with their names; key: the actor's display form.
-    Logins = 22,
-    /// The users and other claims of each device; key: device id (16 bytes).
-    DeviceClaims = 30,
-    /// Index of [`Table::DeviceClaims`] by user, host name and key id; key: a hash of the claim
-    /// (16 bytes), then the device id. The values are empty.
-    Claims = 31,
-    /// The users that administrators removed from a device; key: device id (16 bytes).
-    RemovedUsers = 90,
-    /// Scheduled deletions of devices; key: a zero byte and the device id (16 bytes). The byte 1
-    /// and the device id hold the time of the device's last cancelled deletion.
-    Deletions = 50,
-    /// Tombstones of deleted keys; key: protector id (16 bytes).
-    DeletedKeys = 51,
-    /// Index of the devices that have reported or escrowed a volume; key: volume id, device id (16
-    /// bytes each). The values are empty.
-    VolumeHolders = 40,
-    /// The earlier holders of a device's volumes; key: device id (16 bytes), 1 for a built-in or 2
-    /// for a removable volume, volume id (16 bytes).
-    Inheritances = 41,
-    /// Volume ids of cloned images, through which nothing is inherited; key: volume id (16 bytes).
-    /// The values are empty.
-    ClonedVolumes = 42,
-    /// Index of the devices by the volume keys of their system volumes; key: the reported hash (8
-    /// bytes, big-endian), device id (16 bytes). The values are empty.
-    VolumeKeys = 44,
-    /// Index of the devices that are lost or under a legal hold; key: 1 for lost or 2 for a hold,
-    /// device id (16 bytes). The values are empty. The table also has the records of devices whose
-    /// enrolment or certificate a restore has lost (`apply/enrolment/placement.rs`).
-    MarkedDevices = 43,
+holdfast_core::listed_enum! {
+    /// A table of the replicated state's key-value store. Its numeric tag is stored: never change
+    /// or reuse one.
+    #[derive(PartialOrd, Ord, Hash)]
+    #[repr(u8)]
+    pub enum Table {
+        /// Individual records about the state itself. They are excluded from the digest sum and
+        /// from the record-by-record export.
+        Meta = 0,
+        /// Devices with their volumes, users and latest compliance; key: device id (16 bytes).
+        Devices = 1,
+        /// Key versions; key: protector id (16 bytes), then 2^32-1 minus the version (4 bytes,
+        /// big-endian), so that the newest version of an id comes first. An imported key comes
+        /// last, as if its version were 0.
+        Keys = 2,
+        /// Encrypted key packages, keyed like [`Table::Keys`].
+        Packages = 3,
+        /// Audit records; key: sequence (8 bytes, big-endian).
+        Audit = 4,
+        /// Remembered requests; key: sequence from 0 (8 bytes, big-endian).
+        Requests = 5,
+        /// Role grants; key: grantee, a zero byte, the role's number in store.proto (1 byte).
+        Grants = 6,
+        /// The keyring; keys: `root`, `signer`, `epoch` and `agent-ca` (the last two followed by a
+        /// number, 4 bytes, big-endian), `shares` if the root key is split, and `seal` while the
+        /// cluster is sealed.
+        Keyring = 7,
+        /// Gone volumes with keys that no longer fit in their device's record; key: device id,
+        /// volume id (16 bytes each).
+        ArchivedVolumes = 8,
+        /// The deny-list; key: 1 and an actor's display form, 2 and the SHA-256 of a certificate
+        /// (32 bytes), or 3 and the number of an agent CA (4 bytes, big-endian).
+        Denials = 9,
+        /// Enrolment tokens; key: token id (16 bytes).
+        Tokens = 10,
+        /// Devices that have certificates from the cluster's CA; key: device id (16 bytes).
+        Enrolments = 11,
+        /// The groups of each device; key: device id (16 bytes).
+        DeviceGroups = 12,
+        /// Approval requests; key: number from 1 (8 bytes, big-endian).
+        Approvals = 14,
+        /// Disclosure counters in time buckets; key: the actor's display form, or `cluster` for the
+        /// cluster-wide counters. Self-service uses `own/` before the actor, and `own` for the
+        /// cluster. Login attempts use `login/` before the actor.
+        Tallies = 15,
+        /// Disclosure controls and other single records; keys: `policy`, `mass-recovery` once one
+        /// was proposed, `backups` once a scheduled backup was started, and `forwarded` once audit
+        /// records were forwarded. Pending changes use `change` and their number (8 bytes,
+        /// big-endian). Linked credentials use `person/` and an actor's display form. Created
+        /// groups use `group/` and their name. `syncs` holds the statuses of the sync services.
+        /// Erasures use `erasure` and their number in the same way; see also
+        /// [`Table::PURGE_MARKER`].
+        Controls = 16,
+        /// Versions of the compliance policy; key: number from 1 (8 bytes, big-endian).
+        Policies = 17,
+        /// Exemptions from the compliance policy; key: the user's name, a zero byte and the user's
+        /// domain, all in lower case. For an exemption that applies to one device only, the byte
+        /// 255 and the device id (16 bytes) come first.
+        Exemptions = 18,
+        /// Daily compliance totals; key: days since the Unix epoch (4 bytes, big-endian).
+        Totals = 19,
+        /// Portal sessions; key: log index of the entry that created the session (8 bytes,
+        /// big-endian).
+        Sessions = 20,
+        /// Index of each device's imported keys; key: device id, protector id (16 bytes each). The
+        /// values are empty.
+        Imports = 21,
+        /// The logins that were used, with their names; key: the actor's display form.
+        Logins = 22,
+        /// The users and other claims of each device; key: device id (16 bytes).
+        DeviceClaims = 30,
+        /// Index of [`Table::DeviceClaims`] by user, host name and key id; key: a hash of the claim
+        /// (16 bytes), then the device id. The values are empty.
+        Claims = 31,
+        /// Index of the devices that have reported or escrowed a volume; key: volume id, device id
+        /// (16 bytes each). The values are empty.
+        VolumeHolders = 40,
+        /// The earlier holders of a device's volumes; key: device id (16 bytes), 1 for a built-in
+        /// or 2 for a removable volume, volume id (16 bytes).
+        Inheritances = 41,
+        /// Volume ids of cloned images, through which nothing is inherited; key: volume id (16
+        /// bytes). The values are empty.
+        ClonedVolumes = 42,
+        /// Index of the devices that are lost or under a legal hold; key: 1 for lost or 2 for a
+        /// hold, device id (16 bytes). The values are empty. The table also has the records of
+        /// devices whose enrolment or certificate a restore has lost
+        /// (`apply/enrolment/placement.rs`).
+        MarkedDevices = 43,
+        /// Index of the devices by the volume keys of their system volumes; key: the reported hash
+        /// (8 bytes, big-endian), device id (16 bytes). The values are empty.
+        VolumeKeys = 44,
+        /// Scheduled deletions of devices; key: a zero byte and the device id (16 bytes). The byte
+        /// 1 and the device id hold the time of the device's last cancelled deletion.
+        Deletions = 50,
+        /// Tombstones of deleted keys; key: protector id (16 bytes).
+        DeletedKeys = 51,
+        /// The users that administrators removed from a device; key: device id (16 bytes).
+        RemovedUsers = 90,
+    }
 }
 
 impl Table {
-    /// All tables, in the order of their tags.
-    pub const ALL: [Self; 32] = [
-        Self::Meta,
-        Self::Devices,
-        Self::Keys,
-        Self::Packages,
-        Self::Audit,
-        Self::Requests,
-        Self::Grants,
-        Self::Keyring,
-        Self::ArchivedVolumes,
-        Self::Denials,
-        Self::Tokens,
-        Self::Enrolments,
-        Self::DeviceGroups,
-        Self::Approvals,
-        Self::Tallies,
-        Self::Controls,
-        Self::Policies,
-        Self::Exemptions,
-        Self::Totals,
-        Self::Sessions,
-        Self::Imports,
-        Self::Logins,
-        Self::DeviceClaims,
-        Self::Claims,
-        Self::VolumeHolders,
-        Self::Inheritances,
-        Self::ClonedVolumes,
-        Self::MarkedDevices,
-        Self::VolumeKeys,
-        Self::Deletions,
-        Self::DeletedKeys,
-        Self::RemovedUsers,
-    ];
-
     /// The record that is written whenever an erasure or a deletion finishes; its value is the
     /// number of an audit record of that event.
     /// A store that keeps replaced values on disk must then remove them.

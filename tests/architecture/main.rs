@@ -73,6 +73,19 @@ fn no_directory_has_more_than_35_rust_files() {
     );
 }
 
+/// The compiler does not notice a variant that is missing from a hand-written list.
+#[test]
+fn no_enum_lists_its_variants_by_hand() {
+    let mut files = Vec::new();
+    rust_files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"), &mut files);
+    let is_list = |line: &str| line.contains("const ALL: ") && line.contains("[Self");
+    files.retain(|path| {
+        let text = std::fs::read_to_string(path).unwrap();
+        text.lines().any(|line| is_list(line) && !line.contains("$("))
+    });
+    assert!(files.is_empty(), "use `named_enum!` or `listed_enum!` in {files:#?}");
+}
+
 #[test]
 fn only_the_raft_adapter_uses_openraft() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");

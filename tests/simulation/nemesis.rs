@@ -19,45 +19,36 @@ use super::world::{Machine, MembershipChange, World};
 const HOUR: i64 = 3_600_000;
 const YEAR: i64 = 365 * 24 * HOUR;
 
-/// The fault profile of a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum FaultProfile {
-    /// All faults.
-    All,
-    /// All faults, plus clients that probe individual invariants. All following profiles include
-    /// these clients too.
-    Probes,
-    /// All faults, plus power cuts that target nodes which have just voted.
-    Votes,
-    /// Corruption of a log, followed by all faults.
-    Rot,
-    /// All faults, on disks with slightly delayed writes.
-    Slow,
-    /// All faults, while the members are upgraded to a binary that supports the next state version,
-    /// and some are rolled back once.
-    Upgrades,
-    /// Only the isolation of one leader after another.
-    Elections,
-    /// All faults, with the servers in two or three sites.
-    Distance,
-    /// Only the failure of one server after another, with the servers in two or three sites.
-    Sites,
+holdfast_core::named_enum! {
+    /// The fault profile of a run.
+    pub(crate) enum FaultProfile {
+        /// All faults.
+        All = "all",
+        /// All faults, plus clients that probe individual invariants. All following profiles
+        /// include these clients too.
+        Probes = "probes",
+        /// All faults, plus power cuts that target nodes which have just voted.
+        Votes = "votes",
+        /// Corruption of a log, followed by all faults.
+        Rot = "rot",
+        /// All faults, on disks with slightly delayed writes.
+        Slow = "slow",
+        /// All faults, while the members are upgraded to a binary that supports the next state
+        /// version, and some are rolled back once.
+        Upgrades = "upgrades",
+        /// Only the isolation of one leader after another.
+        Elections = "elections",
+        /// All faults, with the servers in two or three sites.
+        Distance = "distance",
+        /// Only the failure of one server after another, with the servers in two or three sites.
+        Sites = "sites",
+    }
 }
 
 impl FaultProfile {
     pub(crate) fn named(name: &str) -> Self {
-        match name {
-            "" | "all" => Self::All,
-            "probes" => Self::Probes,
-            "votes" => Self::Votes,
-            "rot" => Self::Rot,
-            "slow" => Self::Slow,
-            "upgrades" => Self::Upgrades,
-            "elections" => Self::Elections,
-            "distance" => Self::Distance,
-            "sites" => Self::Sites,
-            _ => panic!("{name:?} is not a profile in docs/develop/simulation.md"),
-        }
+        let profile = if name.is_empty() { Some(Self::All) } else { Self::parse(name) };
+        profile.unwrap_or_else(|| panic!("{name:?} is not a profile in docs/develop/simulation.md"))
     }
 
     pub(crate) fn has_distance(self) -> bool {

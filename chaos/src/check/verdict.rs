@@ -10,16 +10,17 @@ use crate::history::{Begin, OpId};
 /// Maximum number of violations that a result stores in full.
 const MAX_STORED_VIOLATIONS: usize = 50;
 
-/// The overall result of a run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Judgement {
-    /// Every property was checked and held.
-    Green,
-    /// No anomaly was found, but the run is inconclusive.
-    Invalid,
-    /// A guarantee was violated.
-    Red,
+holdfast_core::named_enum! {
+    /// The overall result of a run.
+    #[derive(PartialOrd, Ord)]
+    pub enum Judgement {
+        /// Every property was checked and held.
+        Green = "green",
+        /// No anomaly was found, but the run is inconclusive.
+        Invalid = "invalid",
+        /// A guarantee was violated.
+        Red = "red",
+    }
 }
 
 /// An anomaly found by a checker.

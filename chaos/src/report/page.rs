@@ -8,7 +8,7 @@ use crate::history::Micros;
 const STYLE: &str = include_str!("page.css");
 
 pub(super) fn page(verdict: &Verdict) -> String {
-    let word = word(verdict.judgement);
+    let word = verdict.judgement.as_str();
     let seed = verdict.begin.as_ref().map_or_else(String::new, |b| format!(", seed {}", b.seed));
     let title = format!("Holdfast chaos run: {word}{seed}");
     let mut main = element("h1", &title);
@@ -30,14 +30,6 @@ pub(super) fn page(verdict: &Verdict) -> String {
     )
 }
 
-const fn word(judgement: Judgement) -> &'static str {
-    match judgement {
-        Judgement::Green => "green",
-        Judgement::Invalid => "invalid",
-        Judgement::Red => "red",
-    }
-}
-
 pub(super) fn seconds(at: Micros) -> f64 {
     std::time::Duration::from_micros(at).as_secs_f64()
 }
@@ -53,7 +45,7 @@ pub(super) fn time(micros: Micros) -> String {
 }
 
 fn banner(verdict: &Verdict) -> String {
-    let word = word(verdict.judgement);
+    let word = verdict.judgement.as_str();
     let meaning = match verdict.judgement {
         Judgement::Green => "All checks ran and passed.",
         Judgement::Invalid => "No anomaly was found, but the run is inconclusive.",

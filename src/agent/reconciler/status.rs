@@ -361,7 +361,7 @@ pub(super) fn superseded_message(newest: Option<KeyName>) -> String {
 
 /// Returns the message for the user when the servers reject a key that was sent again.
 pub(super) fn resend_rejection_message(reason: &str) -> String {
-    let why = match ErrorReason::from_code(reason) {
+    let why = match ErrorReason::parse(reason) {
         Some(ErrorReason::UnknownEpoch) => {
             "it is encrypted to an escrow key that their backup lacks"
         }
@@ -374,7 +374,7 @@ pub(super) fn resend_rejection_message(reason: &str) -> String {
 
 /// Returns the message for the user when the servers reject a key permanently.
 pub(super) fn rejection_message(reason: &str, current: Option<KeyVersion>) -> String {
-    let why = match (ErrorReason::from_code(reason), current) {
+    let why = match (ErrorReason::parse(reason), current) {
         (Some(ErrorReason::StaleVersion), Some(current)) => format!(
             "they have version {current} of this volume's key, which this agent did not escrow: its state was lost or restored, or another machine uses this device's identity"
         ),

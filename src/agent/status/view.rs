@@ -56,7 +56,7 @@ impl Show for StatusView {
         let rows = status.volumes.iter().map(|volume| {
             [
                 volume.path.display().to_string(),
-                volume.status.as_str().to_owned(),
+                volume.status.phrase().to_owned(),
                 time(volume.since_ms),
                 volume.key_id.map_or_else(|| "-".to_owned(), |key| key.prefix().to_string()),
                 time(volume.verified_at_ms.unwrap_or(0)),

@@ -29,46 +29,27 @@ const HOST_KEY: &str = "/var/lib/systemd/credential.secret";
 /// The test value that is encrypted and decrypted to check that both operations work.
 const PROBE: &[u8] = b"probe";
 
-/// The purpose of a credential.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    /// The agent's admin key for a volume. It is stored for years.
-    Admin,
-    /// The only key of a volume that is being encrypted. It is stored for hours, and rotated
-    /// afterwards.
-    InterimKey,
-    /// The user's input for a volume that is waiting for the servers. It is stored for as long as
-    /// they are unreachable.
-    UserInput,
-    /// The passphrase that an installer left. It is stored for years.
-    Installer,
-}
-
-impl Purpose {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Admin => "admin",
-            Self::InterimKey => "kept",
-            Self::UserInput => "given",
-            Self::Installer => "installer",
-        }
+holdfast_core::named_enum! {
+    /// The purpose of a credential.
+    pub(super) enum Purpose {
+        /// The agent's admin key for a volume. It is stored for years.
+        Admin = "admin",
+        /// The only key of a volume that is being encrypted. It is stored for hours, and rotated
+        /// afterwards.
+        InterimKey = "kept",
+        /// The user's input for a volume that is waiting for the servers. It is stored for as long
+        /// as they are unreachable.
+        UserInput = "given",
+        /// The passphrase that an installer left. It is stored for years.
+        Installer = "installer",
     }
 }
 
-/// The key source with which a credential is encrypted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub(super) enum KeySource {
-    Tpm2,
-    Host,
-}
-
-impl KeySource {
-    const fn as_str(self) -> &'static str {
-        match self {
-            Self::Tpm2 => "tpm2",
-            Self::Host => "host",
-        }
+holdfast_core::named_enum! {
+    /// The key source with which a credential is encrypted.
+    pub(super) enum KeySource {
+        Tpm2 = "tpm2",
+        Host = "host",
     }
 }
 

@@ -22,18 +22,14 @@ use crate::{Caller, TokenError};
 
 macro_rules! algorithms {
     ($($(#[$doc:meta])* $variant:ident = $name:literal as $jwt:ident,)*) => {
-        /// A token signature algorithm. All are asymmetric, so only the provider can sign.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum SigningAlgorithm { $($(#[$doc])* $variant,)* }
+        holdfast_core::named_enum! {
+            /// A token signature algorithm, named as in a JWT's `alg` header. All are asymmetric,
+            /// so only the provider can sign.
+            #[derive(PartialOrd, Ord)]
+            pub enum SigningAlgorithm { $($(#[$doc])* $variant = $name,)* }
+        }
 
         impl SigningAlgorithm {
-            pub const ALL: &[Self] = &[$(Self::$variant),*];
-
-            /// Returns the algorithm's name as it appears in a JWT's `alg` header.
-            pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $name,)* }
-            }
-
             const fn jwt(self) -> Algorithm {
                 match self { $(Self::$variant => Algorithm::$jwt,)* }
             }
@@ -66,8 +62,8 @@ impl FromStr for SigningAlgorithm {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        Self::ALL.iter().copied().find(|one| one.as_str() == text).ok_or_else(|| {
-            let names = Self::ALL.iter().map(|one| one.as_str()).collect::<Vec<_>>().join(", ");
+        Self::parse(text).ok_or_else(|| {
+            let names = Self::ALL.map(Self::as_str).join(", ");
             FieldError::new("algorithm", format!("{text:?} is none of {names}"))
         })
     }

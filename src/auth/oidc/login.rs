@@ -76,17 +76,19 @@ pub struct LoginClient {
     pub reauthentication: Reauthentication,
 }
 
-/// Whether a login may rely on the person's session at the provider.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum LoginKind {
-    /// The person must authenticate. The provider's session in this browser may be that of a
-    /// colleague, or of an account that has since been disabled.
-    New,
-    /// The roles of a valid session are refreshed, and the provider may show no page
-    /// (`prompt=none`). Some providers otherwise ask for consent each time.
-    SilentRenewal,
-    /// The roles of a valid session are refreshed, after the provider has refused to do so silently.
-    Renewal,
+holdfast_core::named_enum! {
+    /// Whether a login may rely on the person's session at the provider.
+    pub enum LoginKind {
+        /// The person must authenticate. The provider's session in this browser may be that of a
+        /// colleague, or of an account that has since been disabled.
+        New = "new",
+        /// The roles of a valid session are refreshed, and the provider may show no page
+        /// (`prompt=none`). Some providers otherwise ask for consent each time.
+        SilentRenewal = "silent",
+        /// The roles of a valid session are refreshed, after the provider has refused to do so
+        /// silently.
+        Renewal = "renewal",
+    }
 }
 
 /// The secret from which a login's state, nonce and PKCE verifier are derived, so that its holder

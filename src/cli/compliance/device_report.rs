@@ -8,7 +8,7 @@ use holdfast_client::console::{CliError, Exit, Show, TextOutput};
 use holdfast_client::wire;
 use holdfast_core::domain::{DeviceId, VolumeId};
 use holdfast_core::fs::text;
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 use serde::{Deserialize, Serialize};
 
 use crate::Context;
@@ -102,18 +102,8 @@ struct FileVolume {
 
 impl From<FileVolume> for v1::VolumeCompliance {
     fn from(volume: FileVolume) -> Self {
-        let kind = match volume.volume_kind {
-            FileKind::OperatingSystem => v1::VolumeKind::OperatingSystem,
-            FileKind::FixedData => v1::VolumeKind::FixedData,
-            FileKind::RemovableData => v1::VolumeKind::RemovableData,
-        };
-        let encryption = match volume.encryption_state {
-            FileEncryption::NotEncrypted => v1::EncryptionState::NotEncrypted,
-            FileEncryption::Encrypting => v1::EncryptionState::Encrypting,
-            FileEncryption::Encrypted => v1::EncryptionState::Encrypted,
-            FileEncryption::Decrypting => v1::EncryptionState::Decrypting,
-            FileEncryption::Unknown => v1::EncryptionState::Unknown,
-        };
+        let kind = mirror!(volume.volume_kind, FileKind => v1::VolumeKind);
+        let encryption = mirror!(volume.encryption_state, FileEncryption => v1::EncryptionState);
         Self {
             volume_id: volume.volume_id.to_string(),
             volume_kind: kind.into(),

@@ -9,7 +9,7 @@ use holdfast_client::views::{ReportView, report_heading};
 use holdfast_client::{ClientError, ReportStream};
 use holdfast_core::domain::{GroupName, ReasonCodes, limits};
 use holdfast_core::report::Report;
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 
 use crate::Context;
 
@@ -157,15 +157,7 @@ enum Sort {
 impl DeviceArgs {
     fn request(self, report: Report) -> v1::RunReportRequest {
         let args = self;
-        let status = args.status.map(|status| match status {
-            Status::Compliant => v1::ComplianceStatus::Compliant,
-            Status::NonCompliant => v1::ComplianceStatus::NonCompliant,
-            Status::NoRecoveryKey => v1::ComplianceStatus::NoRecoveryKey,
-            Status::Exempt => v1::ComplianceStatus::Exempt,
-            Status::TemporarilyExempt => v1::ComplianceStatus::TemporarilyExempt,
-            Status::PolicyNotEnforced => v1::ComplianceStatus::PolicyNotEnforced,
-            Status::Unknown => v1::ComplianceStatus::Unknown,
-        });
+        let status = args.status.map(|status| mirror!(status, Status => v1::ComplianceStatus));
         let order = match args.sort {
             Sort::Name => v1::ReportOrder::Unspecified,
             Sort::LastContact => v1::ReportOrder::LastContact,

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
 use holdfast_client::evidence::DeviceEvidence;
 use holdfast_core::clock::{Clock as _, SystemClock};
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 use serde::Serialize;
 
 use crate::Context;
@@ -100,15 +100,7 @@ pub enum StateFilter {
 
 impl From<StateFilter> for v1::DeviceState {
     fn from(filter: StateFilter) -> Self {
-        match filter {
-            StateFilter::Active => Self::Active,
-            StateFilter::Retired => Self::Retired,
-            StateFilter::Unmanaged => Self::Unmanaged,
-            StateFilter::Merged => Self::Merged,
-            StateFilter::Lost => Self::Lost,
-            StateFilter::Hold => Self::Hold,
-            StateFilter::Unplaced => Self::Unplaced,
-        }
+        mirror!(filter, StateFilter => v1::DeviceState)
     }
 }
 

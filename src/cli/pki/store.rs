@@ -31,32 +31,23 @@ const CA_DAYS: u32 = 3653;
 /// How far a certificate's validity is backdated, to allow for clock skew.
 const CLOCK_SKEW_WINDOW: Duration = Duration::from_secs(300);
 
-/// One of a cluster's three CAs, named after the kind of certificates that it issues.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum CaKind {
-    /// The CA that issues the certificates of servers and of the escrow signer.
-    Node,
-    /// The CA that issues the certificates of devices.
-    Agent,
-    /// The CA that issues the certificates of operators (people).
-    Operator,
+holdfast_core::named_enum! {
+    /// One of a cluster's three CAs, named after the kind of certificates that it issues.
+    #[derive(PartialOrd, Ord)]
+    pub enum CaKind {
+        /// The CA that issues the certificates of servers and of the escrow signer.
+        Node = "node",
+        /// The CA that issues the certificates of devices.
+        Agent = "agent",
+        /// The CA that issues the certificates of operators (people).
+        Operator = "operator",
+    }
 }
 
 impl CaKind {
-    /// All three kinds of CA.
-    pub const ALL: [Self; 3] = [Self::Node, Self::Agent, Self::Operator];
     /// The CAs whose keys are needed to issue a server's certificate. The server also receives the
     /// secret with which it renews the certificates of users.
     pub const FOR_SERVERS: [Self; 2] = [Self::Node, Self::Operator];
-
-    /// Returns the name of the CA kind, as used in file names and errors.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Node => "node",
-            Self::Agent => "agent",
-            Self::Operator => "operator",
-        }
-    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -177,8 +168,7 @@ impl Pki {
 
     /// Loads all three CAs, for identifying callers.
     pub fn authorities(&self) -> Result<Authorities, PkiError> {
-        let [node, agent, operator] =
-            [CaKind::Node, CaKind::Agent, CaKind::Operator].map(|kind| self.authority(kind));
+        let [node, agent, operator] = CaKind::ALL.map(|kind| self.authority(kind));
         Ok(Authorities::new(node?, agent?, operator?)?)
     }
 

@@ -8,45 +8,37 @@ use holdfast_core::domain::FieldError;
 use crate::reason::ErrorReason;
 use crate::{ClientError, ErrorKind};
 
-/// The process exit codes of the command-line programs. Scripts rely on them; they never change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub enum Exit {
-    /// The command succeeded.
-    Ok = 0,
-    /// The command failed for a reason that has no more specific exit code.
-    Failed = 1,
-    /// The command line or one of its values is invalid.
-    Usage = 2,
-    /// No server responded, there is no quorum or no leader, or a quota is used up. Retry later.
-    Unavailable = 3,
-    /// The requested object does not exist.
-    NotFound = 4,
-    /// The caller is not authorised.
-    Denied = 5,
-    /// The request conflicts with the cluster's current state, for example because of a stale
-    /// version.
-    Conflict = 6,
-    /// The command succeeded only in part, or found something that needs attention: for example, a
-    /// member is unreachable or sealed, or an audit export is valid but may be incomplete.
-    Partial = 7,
-    /// The change is not in force yet: it waits for a second administrator or for its delay.
-    Pending = 8,
+holdfast_core::listed_enum! {
+    /// The process exit codes of the command-line programs. Scripts rely on them; they never
+    /// change.
+    #[repr(u8)]
+    pub enum Exit {
+        /// The command succeeded.
+        Ok = 0,
+        /// The command failed for a reason that has no more specific exit code.
+        Failed = 1,
+        /// The command line or one of its values is invalid.
+        Usage = 2,
+        /// No server responded, there is no quorum or no leader, or a quota is used up. Retry
+        /// later.
+        Unavailable = 3,
+        /// The requested object does not exist.
+        NotFound = 4,
+        /// The caller is not authorised.
+        Denied = 5,
+        /// The request conflicts with the cluster's current state, for example because of a stale
+        /// version.
+        Conflict = 6,
+        /// The command succeeded only in part, or found something that needs attention: for
+        /// example, a member is unreachable or sealed, or an audit export is valid but may be
+        /// incomplete.
+        Partial = 7,
+        /// The change is not in force yet: it waits for a second administrator or for its delay.
+        Pending = 8,
+    }
 }
 
 impl Exit {
-    const ALL: [Self; 9] = [
-        Self::Ok,
-        Self::Failed,
-        Self::Usage,
-        Self::Unavailable,
-        Self::NotFound,
-        Self::Denied,
-        Self::Conflict,
-        Self::Partial,
-        Self::Pending,
-    ];
-
     /// Converts a numeric exit code reported by another process. An unknown number maps to
     /// `Failed`.
     pub fn from_code(number: u8) -> Self {

@@ -1,7 +1,7 @@
 //! Output types for devices and their volumes.
 
 use holdfast_core::domain::{ComplianceStatus, ReasonCodes, UnlockMethod, Verdict, VolumeFailure};
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 use serde::Serialize;
 
 use super::search::match_kind;
@@ -21,23 +21,7 @@ fn details(status: i32, reasons: &[u32]) -> String {
 }
 
 fn unlock_method(method: v1::UnlockMethod) -> &'static str {
-    match method {
-        v1::UnlockMethod::RecoveryKey => UnlockMethod::RecoveryKey,
-        v1::UnlockMethod::Tpm => UnlockMethod::Tpm,
-        v1::UnlockMethod::TpmPin => UnlockMethod::TpmPin,
-        v1::UnlockMethod::TpmStartupKey => UnlockMethod::TpmStartupKey,
-        v1::UnlockMethod::TpmPinStartupKey => UnlockMethod::TpmPinStartupKey,
-        v1::UnlockMethod::Password => UnlockMethod::Password,
-        v1::UnlockMethod::ExternalKey => UnlockMethod::ExternalKey,
-        v1::UnlockMethod::SmartCard => UnlockMethod::SmartCard,
-        v1::UnlockMethod::Fido2 => UnlockMethod::Fido2,
-        v1::UnlockMethod::Network => UnlockMethod::Network,
-        v1::UnlockMethod::ExposedKey => UnlockMethod::ExposedKey,
-        v1::UnlockMethod::KnownPassword => UnlockMethod::KnownPassword,
-        v1::UnlockMethod::StaleTpm => UnlockMethod::StaleTpm,
-        v1::UnlockMethod::Other | v1::UnlockMethod::Unspecified => UnlockMethod::Other,
-    }
-    .as_str()
+    mirror!(method, v1::UnlockMethod => UnlockMethod).unwrap_or(UnlockMethod::Other).phrase()
 }
 
 /// The output form of a device's volume: its key, encryption state and policy violations.
@@ -116,7 +100,7 @@ impl DeviceView {
     /// Returns true if a volume in the last report has a TPM enrolment that no longer unlocks.
     pub fn has_stale_tpm(&self) -> bool {
         let mut reported = self.volumes.iter().filter(|volume| volume.in_last_report);
-        reported.any(|volume| volume.unlocked_by.contains(&UnlockMethod::StaleTpm.as_str()))
+        reported.any(|volume| volume.unlocked_by.contains(&UnlockMethod::StaleTpm.phrase()))
     }
 
     /// Returns true if an administrator can dismiss a finding of one of the volumes.

@@ -51,7 +51,7 @@ impl KeyView {
 
     /// Returns true if the prompt that asks for this key shows the key's id, as only BitLocker does.
     pub fn prompt_shows_id(&self) -> bool {
-        self.protector_kind == ProtectorKind::BitLocker
+        self.protector_kind == ProtectorKind::BitLockerRecoveryPassword
     }
 
     /// Returns true if this is a current key of a volume whose prompt shows no id to choose it by.
@@ -61,7 +61,7 @@ impl KeyView {
 
     /// Returns true if the agent lets the user set a new passphrase with this key.
     pub fn allows_new_passphrase(&self) -> bool {
-        self.protector_kind == ProtectorKind::Luks2 && self.imported_by.is_empty()
+        self.protector_kind == ProtectorKind::Luks2RecoveryKey && self.imported_by.is_empty()
     }
 
     /// Returns true if a list of keys shows this key's status warning. Old keys are expected in a

@@ -1,6 +1,7 @@
 //! Output types for the devices that a search finds.
 
-use holdfast_proto::v1;
+use holdfast_core::domain::MatchKind;
+use holdfast_proto::{mirror, v1};
 use serde::Serialize;
 
 use super::spaced;
@@ -8,15 +9,8 @@ use crate::console::{dash, time};
 
 /// Returns the name of the attribute by which a search found a device, such as `serial-number`;
 /// `None` if the device is not the result of a search.
-pub(super) const fn match_kind(kind: v1::MatchKind) -> Option<&'static str> {
-    match kind {
-        v1::MatchKind::HostName => Some("host-name"),
-        v1::MatchKind::SerialNumber => Some("serial-number"),
-        v1::MatchKind::FirmwareUuid => Some("firmware-uuid"),
-        v1::MatchKind::VolumeId => Some("volume-id"),
-        v1::MatchKind::FormerHostName => Some("former-host-name"),
-        v1::MatchKind::Unspecified => None,
-    }
+pub(super) fn match_kind(kind: v1::MatchKind) -> Option<&'static str> {
+    mirror!(kind, v1::MatchKind => MatchKind).map(MatchKind::as_str)
 }
 
 /// The output form of a device that a search found.

@@ -1,7 +1,7 @@
 //! The states and kinds that the output types show.
 
 use holdfast_core::named_enum;
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 
 named_enum! {
     /// The state of a request for approval.
@@ -55,10 +55,10 @@ named_enum! {
 
     /// The kind of a recovery key.
     pub enum ProtectorKind {
-        BitLocker = "bitlocker",
-        Luks2 = "luks2",
-        Snapd = "snapd",
-        Fleet = "fleet",
+        BitLockerRecoveryPassword = "bitlocker",
+        Luks2RecoveryKey = "luks2",
+        SnapdRecoveryKey = "snapd",
+        FleetPassphrase = "fleet",
         Unknown = "unknown",
     }
 
@@ -78,65 +78,36 @@ named_enum! {
     }
 }
 
-/// Implements the conversion from each of the API's enums. Every value of the API must be listed.
+/// Implements the conversion from each of the API's enums, with the value for "unspecified".
 macro_rules! from_api {
-    ($($api:ident => $type:ident { $($($from:ident)|+ => $to:ident),+ $(,)? })+) => {$(
+    ($($api:ident => $type:ident or $unspecified:ident,)+) => {$(
         impl From<v1::$api> for $type {
             fn from(value: v1::$api) -> Self {
-                match value { $($(v1::$api::$from)|+ => Self::$to),+ }
+                mirror!(value, v1::$api => $type).unwrap_or(Self::$unspecified)
             }
         }
     )+};
 }
 
 from_api! {
-    ComplianceStatus => Compliance {
-        Compliant => Compliant,
-        NonCompliant => NonCompliant,
-        NoRecoveryKey => NoRecoveryKey,
-        Exempt => Exempt,
-        TemporarilyExempt => TemporarilyExempt,
-        PolicyNotEnforced => PolicyNotEnforced,
-        Unknown | Unspecified => Unknown,
-    }
-    DeviceState => DeviceState {
-        Active => Active,
-        Retired => Retired,
-        Unmanaged => Unmanaged,
-        Merged => Merged,
-        Lost | Hold | Unplaced | Unspecified => Unknown,
-    }
-    EncryptionState => Encryption {
-        NotEncrypted => NotEncrypted,
-        Encrypting => Encrypting,
-        Encrypted => Encrypted,
-        Decrypting => Decrypting,
-        Unknown | Unspecified => Unknown,
-    }
-    KeyStatus => KeyStatus {
-        Verified => Verified,
-        NotVerified => NotVerified,
-        Superseded => Superseded,
-        NotOnVolume => NotOnVolume,
-        Imported => Imported,
-        Unspecified => NoKey,
-    }
-    ProtectorKind => ProtectorKind {
-        BitlockerRecoveryPassword => BitLocker,
-        Luks2RecoveryKey => Luks2,
-        SnapdRecoveryKey => Snapd,
-        FleetPassphrase => Fleet,
-        Unspecified => Unknown,
-    }
-    SyncOutcome => SyncOutcome {
-        Succeeded => Succeeded,
-        Failed | Unspecified => Failed,
-        Denied => Denied,
-    }
-    VolumeKind => VolumeKind {
-        OperatingSystem => OperatingSystem,
-        FixedData => FixedData,
-        RemovableData => RemovableData,
-        Unspecified => Unknown,
+    ComplianceStatus => Compliance or Unknown,
+    EncryptionState => Encryption or Unknown,
+    KeyStatus => KeyStatus or NoKey,
+    ProtectorKind => ProtectorKind or Unknown,
+    SyncOutcome => SyncOutcome or Failed,
+    VolumeKind => VolumeKind or Unknown,
+}
+
+impl From<v1::DeviceState> for DeviceState {
+    fn from(state: v1::DeviceState) -> Self {
+        use v1::DeviceState as Api;
+        match state {
+            Api::Active => Self::Active,
+            Api::Retired => Self::Retired,
+            Api::Unmanaged => Self::Unmanaged,
+            Api::Merged => Self::Merged,
+            // These values are only filters. A device reports such marks beside its state.
+            Api::Lost | Api::Hold | Api::Unplaced | Api::Unspecified => Self::Unknown,
+        }
     }
 }

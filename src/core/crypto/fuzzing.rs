@@ -14,11 +14,6 @@ use crate::fuzzing::CLUSTER;
 
 /// The epoch's private key: a public test value.
 const PRIVATE_KEY: [u8; 32] = [0x42; 32];
-const KINDS: [ProtectorKind; 3] = [
-    ProtectorKind::BitLockerRecoveryPassword,
-    ProtectorKind::Luks2RecoveryKey,
-    ProtectorKind::SnapdRecoveryKey,
-];
 
 const fn binding() -> Binding {
     Binding {
@@ -84,7 +79,7 @@ pub fn recovery_key(bytes: &[u8]) -> bool {
 }
 
 fn typed(text: &str) -> bool {
-    let read = KINDS.map(|kind| {
+    let read = ProtectorKind::ALL.map(|kind| {
         let strict = RecoveryKey::parse(kind, text);
         let lenient = RecoveryKey::parse_lenient(kind, text);
         if let Ok(strict) = &strict {

@@ -5,114 +5,82 @@
 
 use super::Role;
 
-/// A permission that a user holds through a role.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Right {
-    /// Permission to search for recovery keys.
-    FindKeys,
-    /// Permission to disclose a recovery key.
-    DiscloseKeys,
-    /// Permission to ask a second person for the approval of a disclosure.
-    RequestApprovals,
-    /// Permission to read the audit log.
-    ReadAudit,
-    /// Permission to obtain the signed evidence about a lost device. The evidence about any other
-    /// device also needs [`Self::ReadAudit`].
-    ReadEvidence,
-    /// Permission to list role grants.
-    ReadGrants,
-    /// Permission to view devices and their compliance, without secrets.
-    ReadDevices,
-    /// Permission to grant and revoke roles.
-    ChangeGrants,
-    /// Permission to change cluster membership, transfer leadership, and back up or restore the
-    /// cluster.
-    ChangeCluster,
-    /// Permission to add identities and certificates to the deny-list, to remove them, and to end
-    /// the pause that follows wrong passwords.
-    ChangeDenials,
-    /// Permission to read the deny-list.
-    ReadDenials,
-    /// Permission to seal the cluster, allow nodes to read the root key again, and rotate the keys
-    /// that encrypt escrowed keys.
-    ChangeKeyring,
-    /// Permission to submit key shares of the root key. Share holders are already trusted; the role
-    /// check only keeps outsiders out.
-    SubmitShares,
-    /// Permission to create agent CAs, and to issue and revoke enrolment tokens.
-    ChangeEnrolment,
-    /// Permission to view agent CAs and enrolment tokens, without their secrets.
-    ReadEnrolment,
-    /// Permission to add devices to groups and remove them.
-    ChangeGroups,
-    /// Permission to order devices to rotate their recovery keys.
-    OrderRotations,
-    /// Permission to import recovery keys on behalf of devices.
-    ImportKeys,
-    /// Permission to read the servers' health, the seal status and the disclosure reasons.
-    ReadStatus,
-    /// Permission to approve or deny other users' disclosure requests.
-    ApproveDisclosures,
-    /// Permission to list requests for the approval of a disclosure.
-    ReadApprovals,
-    /// Permission to set the disclosure quotas and the groups under dual control, and to lift the
-    /// quotas together with a second administrator.
-    ChangeDisclosureControls,
-    /// Permission to request exemptions from the compliance policy.
-    RequestExemptions,
-    /// Permission to set the compliance policy, and to approve or deny exemptions.
-    ChangeCompliance,
-    /// Permission to view pending changes, which wait for a second administrator or for time.
-    ReadPendingChanges,
-    /// Permission to approve and cancel pending changes.
-    DecidePendingChanges,
-    /// Permission to change the replicated settings of the cluster.
-    ChangeSettings,
-    /// Permission to erase the personal data of a user.
-    EraseUsers,
-    /// Permission to change the state of devices: retired, lost, under a legal hold or merged.
-    ManageDevices,
-    /// Permission to read the settings, the disclosure limits and the details of the servers.
-    ReadConfiguration,
-    /// Permission to read the compliance policy and its history.
-    ReadPolicy,
+crate::listed_enum! {
+    /// A permission that a user holds through a role.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum Right {
+        /// Permission to search for recovery keys.
+        FindKeys,
+        /// Permission to disclose a recovery key.
+        DiscloseKeys,
+        /// Permission to ask a second person for the approval of a disclosure.
+        RequestApprovals,
+        /// Permission to read the audit log.
+        ReadAudit,
+        /// Permission to obtain the signed evidence about a lost device. The evidence about any
+        /// other device also needs [`Self::ReadAudit`].
+        ReadEvidence,
+        /// Permission to list role grants.
+        ReadGrants,
+        /// Permission to view devices and their compliance, without secrets.
+        ReadDevices,
+        /// Permission to grant and revoke roles.
+        ChangeGrants,
+        /// Permission to change cluster membership, transfer leadership, and back up or restore the
+        /// cluster.
+        ChangeCluster,
+        /// Permission to add identities and certificates to the deny-list, to remove them, and to
+        /// end the pause that follows wrong passwords.
+        ChangeDenials,
+        /// Permission to read the deny-list.
+        ReadDenials,
+        /// Permission to seal the cluster, allow nodes to read the root key again, and rotate the
+        /// keys that encrypt escrowed keys.
+        ChangeKeyring,
+        /// Permission to submit key shares of the root key. Share holders are already trusted; the
+        /// role check only keeps outsiders out.
+        SubmitShares,
+        /// Permission to create agent CAs, and to issue and revoke enrolment tokens.
+        ChangeEnrolment,
+        /// Permission to view agent CAs and enrolment tokens, without their secrets.
+        ReadEnrolment,
+        /// Permission to add devices to groups and remove them.
+        ChangeGroups,
+        /// Permission to order devices to rotate their recovery keys.
+        OrderRotations,
+        /// Permission to import recovery keys on behalf of devices.
+        ImportKeys,
+        /// Permission to read the servers' health, the seal status and the disclosure reasons.
+        ReadStatus,
+        /// Permission to approve or deny other users' disclosure requests.
+        ApproveDisclosures,
+        /// Permission to list requests for the approval of a disclosure.
+        ReadApprovals,
+        /// Permission to set the disclosure quotas and the groups under dual control, and to lift
+        /// the quotas together with a second administrator.
+        ChangeDisclosureControls,
+        /// Permission to request exemptions from the compliance policy.
+        RequestExemptions,
+        /// Permission to set the compliance policy, and to approve or deny exemptions.
+        ChangeCompliance,
+        /// Permission to view pending changes, which wait for a second administrator or for time.
+        ReadPendingChanges,
+        /// Permission to approve and cancel pending changes.
+        DecidePendingChanges,
+        /// Permission to change the replicated settings of the cluster.
+        ChangeSettings,
+        /// Permission to erase the personal data of a user.
+        EraseUsers,
+        /// Permission to change the state of devices: retired, lost, under a legal hold or merged.
+        ManageDevices,
+        /// Permission to read the settings, the disclosure limits and the details of the servers.
+        ReadConfiguration,
+        /// Permission to read the compliance policy and its history.
+        ReadPolicy,
+    }
 }
 
 impl Right {
-    pub const ALL: [Self; 31] = [
-        Self::FindKeys,
-        Self::DiscloseKeys,
-        Self::RequestApprovals,
-        Self::ReadAudit,
-        Self::ReadEvidence,
-        Self::ReadGrants,
-        Self::ReadDevices,
-        Self::ChangeGrants,
-        Self::ChangeCluster,
-        Self::ChangeDenials,
-        Self::ReadDenials,
-        Self::ChangeKeyring,
-        Self::SubmitShares,
-        Self::ChangeEnrolment,
-        Self::ReadEnrolment,
-        Self::ChangeGroups,
-        Self::OrderRotations,
-        Self::ImportKeys,
-        Self::ReadStatus,
-        Self::ApproveDisclosures,
-        Self::ReadApprovals,
-        Self::ChangeDisclosureControls,
-        Self::RequestExemptions,
-        Self::ChangeCompliance,
-        Self::ReadPendingChanges,
-        Self::DecidePendingChanges,
-        Self::ChangeSettings,
-        Self::EraseUsers,
-        Self::ManageDevices,
-        Self::ReadConfiguration,
-        Self::ReadPolicy,
-    ];
-
     /// Returns a verb phrase that describes the permission and follows "may not" in error messages.
     pub const fn description(self) -> &'static str {
         match self {

@@ -83,98 +83,41 @@ impl CipherStrength {
     }
 }
 
-/// A method of unlocking a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum UnlockMethod {
-    /// The volume unlocks with a recovery password or recovery key.
-    RecoveryKey,
-    /// The volume unlocks with the device's TPM alone.
-    Tpm,
-    /// The volume unlocks with the TPM and a PIN.
-    TpmPin,
-    /// The volume unlocks with the TPM and a startup key.
-    TpmStartupKey,
-    /// The volume unlocks with the TPM, a PIN and a startup key.
-    TpmPinStartupKey,
-    /// The volume unlocks with a password, or with a key file that cannot be distinguished from
-    /// one.
-    Password,
-    /// The volume unlocks with a key file, such as the key that unlocks a data volume
-    /// automatically.
-    ExternalKey,
-    SmartCard,
-    Fido2,
-    /// The volume unlocks with the help of a server on the network.
-    Network,
-    /// The agent could not examine the method, so it may or may not need a secret of the user.
-    Other,
-    /// The volume unlocks with a key that anyone who has the device can read, such as a key file on
-    /// an unencrypted volume.
-    ExposedKey,
-    /// The volume unlocks with a password that is no secret of its user: the password of an
-    /// unattended installation, or an empty password.
-    KnownPassword,
-    /// A TPM enrolment that no longer unlocks the volume, for example after a measured value has
-    /// changed.
-    StaleTpm,
-}
-
-impl UnlockMethod {
-    pub const ALL: [Self; 14] = [
-        Self::RecoveryKey,
-        Self::Tpm,
-        Self::TpmPin,
-        Self::TpmStartupKey,
-        Self::TpmPinStartupKey,
-        Self::Password,
-        Self::ExternalKey,
-        Self::SmartCard,
-        Self::Fido2,
-        Self::Network,
-        Self::Other,
-        Self::ExposedKey,
-        Self::KnownPassword,
-        Self::StaleTpm,
-    ];
-
-    /// Returns the unlock method's display name.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::RecoveryKey => "recovery key",
-            Self::Tpm => "TPM",
-            Self::TpmPin => "TPM and PIN",
-            Self::TpmStartupKey => "TPM and startup key",
-            Self::TpmPinStartupKey => "TPM, PIN and startup key",
-            Self::Password => "password",
-            Self::ExternalKey => "external key",
-            Self::SmartCard => "smart card",
-            Self::Fido2 => "FIDO2",
-            Self::Network => "network",
-            Self::Other => "unexamined method",
-            Self::ExposedKey => "exposed key",
-            Self::KnownPassword => "known password",
-            Self::StaleTpm => "TPM (no longer unlocks)",
-        }
-    }
-
-    /// Returns the name under which the unlock method is stored in audit records.
-    pub const fn code(self) -> &'static str {
-        match self {
-            Self::RecoveryKey => "recovery-key",
-            Self::Tpm => "tpm",
-            Self::TpmPin => "tpm-pin",
-            Self::TpmStartupKey => "tpm-startup-key",
-            Self::TpmPinStartupKey => "tpm-pin-startup-key",
-            Self::Password => "password",
-            Self::ExternalKey => "external-key",
-            Self::SmartCard => "smart-card",
-            Self::Fido2 => "fido2",
-            Self::Network => "network",
-            Self::Other => "other",
-            Self::ExposedKey => "exposed-key",
-            Self::KnownPassword => "known-password",
-            Self::StaleTpm => "stale-tpm",
-        }
+crate::named_enum! {
+    /// A method of unlocking a volume.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum UnlockMethod {
+        /// The volume unlocks with a recovery password or recovery key.
+        RecoveryKey = "recovery-key" => "recovery key",
+        /// The volume unlocks with the device's TPM alone.
+        Tpm = "tpm" => "TPM",
+        /// The volume unlocks with the TPM and a PIN.
+        TpmPin = "tpm-pin" => "TPM and PIN",
+        /// The volume unlocks with the TPM and a startup key.
+        TpmStartupKey = "tpm-startup-key" => "TPM and startup key",
+        /// The volume unlocks with the TPM, a PIN and a startup key.
+        TpmPinStartupKey = "tpm-pin-startup-key" => "TPM, PIN and startup key",
+        /// The volume unlocks with a password, or with a key file that cannot be distinguished from
+        /// one.
+        Password = "password" => "password",
+        /// The volume unlocks with a key file, such as the key that unlocks a data volume
+        /// automatically.
+        ExternalKey = "external-key" => "external key",
+        SmartCard = "smart-card" => "smart card",
+        Fido2 = "fido2" => "FIDO2",
+        /// The volume unlocks with the help of a server on the network.
+        Network = "network" => "network",
+        /// The agent could not examine the method, so it may or may not need a secret of the user.
+        Other = "other" => "unexamined method",
+        /// The volume unlocks with a key that anyone who has the device can read, such as a key
+        /// file on an unencrypted volume.
+        ExposedKey = "exposed-key" => "exposed key",
+        /// The volume unlocks with a password that is no secret of its user: the password of an
+        /// unattended installation, or an empty password.
+        KnownPassword = "known-password" => "known password",
+        /// A TPM enrolment that no longer unlocks the volume, for example after a measured value
+        /// has changed.
+        StaleTpm = "stale-tpm" => "TPM (no longer unlocks)",
     }
 }
 

@@ -71,35 +71,16 @@ impl FromStr for ApprovalId {
     }
 }
 
-/// The requesters and the time window that a disclosure quota applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum QuotaScope {
-    /// The quota on disclosures by one requester in an hour.
-    RequesterHour,
-    /// The quota on disclosures by one requester in a day.
-    RequesterDay,
-    /// The quota on disclosures by all requesters together in an hour.
-    ClusterHour,
-}
-
-impl QuotaScope {
-    /// Returns the quota's name as it appears in API responses, such as `requester-hour`.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::RequesterHour => "requester-hour",
-            Self::RequesterDay => "requester-day",
-            Self::ClusterHour => "cluster-hour",
-        }
-    }
-}
-
-impl fmt::Display for QuotaScope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::RequesterHour => "disclosures of one requester in an hour",
-            Self::RequesterDay => "disclosures of one requester in a day",
-            Self::ClusterHour => "disclosures of all requesters in an hour",
-        })
+crate::named_enum! {
+    /// The requesters and the time window that a disclosure quota applies to.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum QuotaScope {
+        /// The quota on disclosures by one requester in an hour.
+        RequesterHour = "requester-hour" => "disclosures of one requester in an hour",
+        /// The quota on disclosures by one requester in a day.
+        RequesterDay = "requester-day" => "disclosures of one requester in a day",
+        /// The quota on disclosures by all requesters together in an hour.
+        ClusterHour = "cluster-hour" => "disclosures of all requesters in an hour",
     }
 }
 

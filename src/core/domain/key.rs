@@ -5,28 +5,32 @@ use sha2::{Digest as _, Sha256};
 
 use super::{CipherSuite, Epoch, FieldError, Timestamp};
 
-/// The kind of secret that a key protector holds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ProtectorKind {
-    /// A BitLocker numerical recovery password: eight groups of six digits.
-    BitLockerRecoveryPassword,
-    /// A LUKS2 recovery key in the format of systemd-cryptenroll: 64 modhex characters.
-    Luks2RecoveryKey,
-    /// A snapd recovery key (Ubuntu's TPM-backed encryption): eight groups of five digits. The 16
-    /// bytes that the digits encode unlock the LUKS2 key slot.
-    SnapdRecoveryKey,
-    /// A LUKS2 passphrase that Fleet has generated: four groups of eight letters and digits, in which
-    /// case matters (`generateRandomPassphrase` in Fleet's `orbit/pkg/luks`).
-    FleetPassphrase,
+crate::named_enum! {
+    /// The kind of secret that a key protector holds.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum ProtectorKind {
+        /// A BitLocker numerical recovery password: eight groups of six digits.
+        BitLockerRecoveryPassword = "bitlocker" => "BitLocker recovery password",
+        /// A LUKS2 recovery key in the format of systemd-cryptenroll: 64 modhex characters.
+        Luks2RecoveryKey = "luks2" => "LUKS2 recovery key",
+        /// A snapd recovery key (Ubuntu's TPM-backed encryption): eight groups of five digits. The
+        /// 16 bytes that the digits encode unlock the LUKS2 key slot.
+        SnapdRecoveryKey = "snapd" => "snapd recovery key",
+        /// A LUKS2 passphrase that Fleet has generated: four groups of eight letters and digits, in
+        /// which case matters (`generateRandomPassphrase` in Fleet's `orbit/pkg/luks`).
+        FleetPassphrase = "fleet" => "Fleet passphrase",
+    }
 }
 
-/// The purpose of a volume, in MBAM's terms.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum VolumeKind {
-    /// The volume that the operating system boots from.
-    OperatingSystem,
-    FixedData,
-    RemovableData,
+crate::named_enum! {
+    /// The purpose of a volume, in MBAM's terms.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum VolumeKind {
+        /// The volume that the operating system boots from.
+        OperatingSystem = "operating-system" => "operating system",
+        FixedData = "fixed-data" => "fixed data",
+        RemovableData = "removable-data" => "removable data",
+    }
 }
 
 /// Whether a key version unlocks its volume, as far as the device's latest report shows. The status

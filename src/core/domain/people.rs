@@ -170,45 +170,27 @@ impl fmt::Display for User {
     }
 }
 
-/// A user's role. Roles are grants in the replicated state, never a property of a certificate.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Role {
-    /// The role that finds and discloses keys, but must name the device's user and their domain.
-    HelpDesk,
-    /// The role that finds and discloses keys without having to name the device's user.
-    AdvancedHelpDesk,
-    /// The role that reads compliance reports and devices.
-    ReportReader,
-    /// The role that reads the audit log.
-    Auditor,
-    /// The role that grants roles and changes the cluster. It cannot read keys.
-    Administrator,
-    /// The role that imports recovery keys on behalf of devices. It cannot read anything.
-    DataMigration,
+crate::named_enum! {
+    /// A user's role. Roles are grants in the replicated state, never a property of a certificate.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum Role {
+        /// The role that finds and discloses keys, but must name the device's user and their
+        /// domain.
+        HelpDesk = "help-desk",
+        /// The role that finds and discloses keys without having to name the device's user.
+        AdvancedHelpDesk = "advanced-help-desk",
+        /// The role that reads compliance reports and devices.
+        ReportReader = "report-reader",
+        /// The role that reads the audit log.
+        Auditor = "auditor",
+        /// The role that grants roles and changes the cluster. It cannot read keys.
+        Administrator = "administrator",
+        /// The role that imports recovery keys on behalf of devices. It cannot read anything.
+        DataMigration = "data-migration",
+    }
 }
 
 impl Role {
-    pub const ALL: [Self; 6] = [
-        Self::HelpDesk,
-        Self::AdvancedHelpDesk,
-        Self::ReportReader,
-        Self::Auditor,
-        Self::Administrator,
-        Self::DataMigration,
-    ];
-
-    /// Returns the role's name as used on the command line and in audit records.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::HelpDesk => "help-desk",
-            Self::AdvancedHelpDesk => "advanced-help-desk",
-            Self::ReportReader => "report-reader",
-            Self::Auditor => "auditor",
-            Self::Administrator => "administrator",
-            Self::DataMigration => "data-migration",
-        }
-    }
-
     /// Returns true if a grant of this role may be limited to device groups.
     pub const fn may_be_limited(self) -> bool {
         match self {
@@ -220,17 +202,11 @@ impl Role {
     }
 }
 
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
 impl FromStr for Role {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        Self::ALL.into_iter().find(|role| role.as_str() == text).ok_or_else(|| {
+        Self::parse(text).ok_or_else(|| {
             FieldError::new(
                 "role",
                 "must be help-desk, advanced-help-desk, report-reader, auditor, administrator or \

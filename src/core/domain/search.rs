@@ -11,16 +11,17 @@ const KEY_ALPHABETS: [&str; 2] = ["0123456789", "cbdefghijklnrtuv"];
 /// The number of digits of a UUID. Every recovery key has more.
 const UUID_DIGITS: usize = 32;
 
-/// The attribute by which a search found a device.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MatchKind {
-    HostName,
-    SerialNumber,
-    FirmwareUuid,
-    /// The id of one of the device's volumes: a LUKS UUID or a BitLocker volume GUID.
-    VolumeId,
-    /// A host name that the device reported before its current one.
-    FormerHostName,
+crate::named_enum! {
+    /// The attribute by which a search found a device.
+    pub enum MatchKind {
+        HostName = "host-name" => "host name",
+        SerialNumber = "serial-number" => "serial number",
+        FirmwareUuid = "firmware-uuid" => "firmware UUID",
+        /// The id of one of the device's volumes: a LUKS UUID or a BitLocker volume GUID.
+        VolumeId = "volume-id" => "volume id",
+        /// A host name that the device reported before its current one.
+        FormerHostName = "former-host-name" => "former host name",
+    }
 }
 
 /// A search term: a key id, a volume id, a host name or a serial number. One term can be several of

@@ -4,33 +4,21 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
 
 use super::FieldError;
 
-/// An HPKE cipher suite. The suites differ only in the key encapsulation mechanism (KEM): all use
-/// HKDF-SHA256 and AES-256-GCM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum CipherSuite {
-    /// DHKEM(X25519, HKDF-SHA256) of RFC 9180.
-    X25519,
-    /// X-Wing, the hybrid of ML-KEM-768 and X25519, which is secure while either of them is.
-    XWing,
+crate::named_enum! {
+    /// An HPKE cipher suite. The suites differ only in the key encapsulation mechanism (KEM): all
+    /// use HKDF-SHA256 and AES-256-GCM.
+    pub enum CipherSuite {
+        /// DHKEM(X25519, HKDF-SHA256) of RFC 9180.
+        X25519 = "x25519",
+        /// X-Wing, the hybrid of ML-KEM-768 and X25519, which is secure while either of them is.
+        XWing = "x-wing",
+    }
 }
 
 impl CipherSuite {
-    /// All cipher suites.
-    pub const ALL: [Self; 2] = [Self::X25519, Self::XWing];
-
-    /// Returns the suite's name in commands, output and audit records.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::X25519 => "x25519",
-            Self::XWing => "x-wing",
-        }
-    }
-
     /// Returns the KEM's identifier in IANA's HPKE registry.
     pub const fn kem_id(self) -> u16 {
         match self {
@@ -61,18 +49,11 @@ impl CipherSuite {
     }
 }
 
-impl fmt::Display for CipherSuite {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
 impl FromStr for CipherSuite {
     type Err = FieldError;
 
     fn from_str(name: &str) -> Result<Self, FieldError> {
-        let suite = Self::ALL.into_iter().find(|suite| suite.as_str() == name);
-        suite.ok_or_else(|| FieldError::new("suite", "must be x25519 or x-wing"))
+        Self::parse(name).ok_or_else(|| FieldError::new("suite", "must be x25519 or x-wing"))
     }
 }
 

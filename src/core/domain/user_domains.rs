@@ -6,27 +6,26 @@ use std::str::FromStr;
 
 use super::{FieldError, User, limits};
 
-/// The setting `self_service.users`: which users of a device may obtain its keys.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum SelfServiceUsers {
-    /// The assigned users if there are any, otherwise the configured users, otherwise the primary
-    /// user.
-    #[default]
-    Primary,
-    /// The assigned and the configured users, and everyone who had an active day within
-    /// [`limits::RECENT_LOGIN_DAYS`].
-    Recent,
+crate::named_enum! {
+    /// The setting `self_service.users`: which users of a device may obtain its keys.
+    #[derive(Default)]
+    pub enum SelfServiceUsers {
+        /// The assigned users if there are any, otherwise the configured users, otherwise the
+        /// primary user.
+        #[default]
+        Primary = "primary",
+        /// The assigned and the configured users, and everyone who had an active day within
+        /// [`limits::RECENT_LOGIN_DAYS`].
+        Recent = "recent",
+    }
 }
 
 impl FromStr for SelfServiceUsers {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        match text {
-            "primary" => Ok(Self::Primary),
-            "recent" => Ok(Self::Recent),
-            _ => Err(FieldError::new("self_service.users", "must be primary or recent")),
-        }
+        Self::parse(text)
+            .ok_or_else(|| FieldError::new("self_service.users", "must be primary or recent"))
     }
 }
 

@@ -24,49 +24,28 @@ pub const MAX_SILENT_DAYS: u32 = 30;
 /// default, and at least every 30 days.
 pub const MAX_UNVERIFIED_DAYS: u64 = 45;
 
-/// The compliance status of a device or a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ComplianceStatus {
-    /// Recent evidence shows that the policy is met and that the servers have working keys.
-    Compliant,
-    /// The policy is violated; the codes give the reasons.
-    NonCompliant,
-    /// The servers have no key that unlocks an encrypted volume.
-    NoRecoveryKey,
-    /// The policy is not met, but the device, all its users or all volumes at fault are exempt.
-    Exempt,
-    /// The policy is not met, and the pending exemption requests would excuse that.
-    TemporarilyExempt,
-    /// The policy is violated, but the device is still in the grace period.
-    PolicyNotEnforced,
-    /// Evidence is missing or out of date; the codes give the reasons.
-    Unknown,
+crate::named_enum! {
+    /// The compliance status of a device or a volume.
+    #[derive(PartialOrd, Ord, Hash)]
+    pub enum ComplianceStatus {
+        /// Recent evidence shows that the policy is met and that the servers have working keys.
+        Compliant = "Compliant",
+        /// The policy is violated; the codes give the reasons.
+        NonCompliant = "Non-compliant",
+        /// The servers have no key that unlocks an encrypted volume.
+        NoRecoveryKey = "No recovery key",
+        /// The policy is not met, but the device, all its users or all volumes at fault are exempt.
+        Exempt = "Exempt",
+        /// The policy is not met, and the pending exemption requests would excuse that.
+        TemporarilyExempt = "Temporarily exempt",
+        /// The policy is violated, but the device is still in the grace period.
+        PolicyNotEnforced = "Policy not enforced",
+        /// Evidence is missing or out of date; the codes give the reasons.
+        Unknown = "Unknown",
+    }
 }
 
 impl ComplianceStatus {
-    pub const ALL: [Self; 7] = [
-        Self::Compliant,
-        Self::NonCompliant,
-        Self::NoRecoveryKey,
-        Self::Exempt,
-        Self::TemporarilyExempt,
-        Self::PolicyNotEnforced,
-        Self::Unknown,
-    ];
-
-    /// Returns the compliance status's display name.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Compliant => "Compliant",
-            Self::NonCompliant => "Non-compliant",
-            Self::NoRecoveryKey => "No recovery key",
-            Self::Exempt => "Exempt",
-            Self::TemporarilyExempt => "Temporarily exempt",
-            Self::PolicyNotEnforced => "Policy not enforced",
-            Self::Unknown => "Unknown",
-        }
-    }
-
     /// Returns the name in exports that replace MBAM's, which has no status for a missing key.
     pub const fn mbam_name(self) -> &'static str {
         match self {

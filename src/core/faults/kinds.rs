@@ -52,15 +52,12 @@ macro_rules! kinds {
     ($($variant:ident = $name:literal, $severity:ident, $scope:ident, $stop:ident,
         $summary:literal, $remedy:literal $(, $command:literal)?;)+) => {
         crate::named_enum! {
-            /// A kind of fault. Lists of faults have the order of the variants.
+            /// A kind of fault. Lists of faults have the order of the variants: most urgent first.
             #[derive(PartialOrd, Ord)]
             pub enum FaultKind { $($variant = $name),+ }
         }
 
         impl FaultKind {
-            /// All kinds, with the most urgent first.
-            pub const ALL: &[Self] = &[$(Self::$variant),+];
-
             /// Returns the kind's row of the table.
             pub const fn definition(self) -> Definition {
                 match self {
@@ -284,7 +281,7 @@ kinds! {
 impl FaultKind {
     /// Returns the kind with this name. A name from a newer version is [`Self::Unknown`].
     pub fn from_name(name: &str) -> Self {
-        Self::ALL.iter().copied().find(|kind| kind.as_str() == name).unwrap_or(Self::Unknown)
+        Self::parse(name).unwrap_or(Self::Unknown)
     }
 
     /// Returns the sentence that describes this fault of the servers with the ids in `nodes`.

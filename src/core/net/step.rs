@@ -7,18 +7,20 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-/// A step of establishing a connection. The variants are in the order of execution.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
-    /// Asking the system's resolver for the addresses of a name.
-    #[default]
-    NameResolution,
-    /// The TCP handshake with one address.
-    Tcp,
-    /// Asking an HTTP proxy for a tunnel.
-    ProxyTunnel,
-    /// The TLS handshake.
-    Tls,
+crate::named_enum! {
+    /// A step of establishing a connection. The variants are in the order of execution.
+    #[derive(Default, PartialOrd, Ord)]
+    pub enum Step {
+        /// Asking the system's resolver for the addresses of a name.
+        #[default]
+        NameResolution = "name resolution",
+        /// The TCP handshake with one address.
+        Tcp = "the TCP connection",
+        /// Asking an HTTP proxy for a tunnel.
+        ProxyTunnel = "the request for a tunnel",
+        /// The TLS handshake.
+        Tls = "the TLS handshake",
+    }
 }
 
 impl Step {
@@ -31,17 +33,6 @@ impl Step {
             Self::Tcp | Self::Tls => 10,
             // The proxy resolves the name and connects before it responds.
             Self::ProxyTunnel => 30,
-        })
-    }
-}
-
-impl fmt::Display for Step {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::NameResolution => "name resolution",
-            Self::Tcp => "the TCP connection",
-            Self::ProxyTunnel => "the request for a tunnel",
-            Self::Tls => "the TLS handshake",
         })
     }
 }

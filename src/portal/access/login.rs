@@ -60,20 +60,12 @@ impl PendingLogin {
         let kept = cookie(headers, Cookie::Login)?;
         let mut parts = kept.split('.');
         let secret = LoginSecret::from_text(parts.next()?);
-        let kind = match parts.next()? {
-            "silent" => LoginKind::SilentRenewal,
-            "renewal" => LoginKind::Renewal,
-            _ => LoginKind::New,
-        };
+        let kind = LoginKind::parse(parts.next()?).unwrap_or(LoginKind::New);
         Some(Self { secret, kind, to: String::from_utf8(hex::decode(parts.next()?).ok()?).ok()? })
     }
 
     fn cookie(&self) -> HeaderValue {
-        let kind = match self.kind {
-            LoginKind::SilentRenewal => "silent",
-            LoginKind::Renewal => "renewal",
-            LoginKind::New => "new",
-        };
+        let kind = self.kind;
         Cookie::Login.set(&format!("{}.{kind}.{}", self.secret.as_text(), hex::encode(&self.to)))
     }
 }

@@ -29,31 +29,23 @@ const MAX_ROLE_AGE_FOR_FORM_MS: u64 = 15 * 60_000;
 /// in milliseconds. A refresh with wrong settings would end the session that can correct them.
 const MAX_ROLE_AGE_AFTER_CHANGE_MS: u64 = 2 * MAX_ROLE_AGE_FOR_FORM_MS;
 
-/// The portal's cookies. Each can be set only by this host, and only over TLS.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cookie {
-    Session,
-    /// The cookie that holds the secret and return path of an OIDC login in progress.
-    Login,
-    /// The cookie that holds the start time of an OIDC login until the provider returns from it.
-    LoginStart,
-    /// The cookie that holds the CSRF token, which every portal form must also carry.
-    Form,
-    /// The cookie that holds the ID token of the last login, for the logout at the provider.
-    IdToken,
+holdfast_core::named_enum! {
+    /// The portal's cookies. Each can be set only by this host, and only over TLS.
+    pub(crate) enum Cookie {
+        Session = "__Host-session",
+        /// The cookie that holds the secret and return path of an OIDC login in progress.
+        Login = "__Host-login",
+        /// The cookie that holds the start time of an OIDC login until the provider returns from
+        /// it.
+        LoginStart = "__Host-login-start",
+        /// The cookie that holds the CSRF token, which every portal form must also carry.
+        Form = "__Host-form",
+        /// The cookie that holds the ID token of the last login, for the logout at the provider.
+        IdToken = "__Host-id",
+    }
 }
 
 impl Cookie {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Session => "__Host-session",
-            Self::Login => "__Host-login",
-            Self::LoginStart => "__Host-login-start",
-            Self::Form => "__Host-form",
-            Self::IdToken => "__Host-id",
-        }
-    }
-
     /// Returns the `Set-Cookie` value that stores the cookie until the browser closes.
     pub(crate) fn set(self, value: &str) -> HeaderValue {
         self.header(value, "")
@@ -66,7 +58,8 @@ impl Cookie {
 
     fn header(self, value: &str, rest: &str) -> HeaderValue {
         // `SameSite=Lax`, so that a user who follows a link in a ticket is still logged in.
-        let text = format!("{}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{rest}", self.name());
+        let text =
+            format!("{}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{rest}", self.as_str());
         let mut header = HeaderValue::from_str(&text).unwrap_or(HeaderValue::from_static(""));
         header.set_sensitive(true);
         header
@@ -78,7 +71,7 @@ pub(crate) fn cookie(headers: &HeaderMap, which: Cookie) -> Option<String> {
     let all = headers.get_all(COOKIE).iter().filter_map(|header| header.to_str().ok());
     let mut values = all.flat_map(|header| header.split(';')).filter_map(|pair| {
         let (name, value) = pair.trim().split_once('=')?;
-        (name == which.name()).then_some(value)
+        (name == which.as_str()).then_some(value)
     });
     values.next().filter(|value| !value.is_empty() && values.next().is_none()).map(str::to_owned)
 }

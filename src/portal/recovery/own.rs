@@ -78,11 +78,11 @@ impl TypingPage<'_> {
         let mut all = Vec::new();
         for one in &self.keys {
             let texts = match one.key.protector_kind {
-                ProtectorKind::BitLocker => vec![&words.typing_bitlocker],
-                ProtectorKind::Snapd | ProtectorKind::Fleet => {
+                ProtectorKind::BitLockerRecoveryPassword => vec![&words.typing_bitlocker],
+                ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => {
                     vec![&words.typing_snapd, &words.keyboard]
                 }
-                ProtectorKind::Luks2 | ProtectorKind::Unknown => {
+                ProtectorKind::Luks2RecoveryKey | ProtectorKind::Unknown => {
                     vec![&words.typing_luks2, &words.keyboard, &words.keyboard_luks2]
                 }
             };

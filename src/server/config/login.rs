@@ -29,9 +29,7 @@ impl LoginConfig {
         let secret = reader.secret("portal.client_secret")?;
         let max_login_age_s = reader.number("portal.max_login_age_s", 300..=28_800)?;
         let key = "portal.reauthentication";
-        let reauthentication = Reauthentication::ALL
-            .into_iter()
-            .find(|one| one.as_str() == reader.settings.get_or_default(key))
+        let reauthentication = Reauthentication::parse(reader.settings.get_or_default(key))
             .ok_or_else(|| invalid_setting(key, "must be strict, max-age, prompt or off"))?;
         let client = reader.text("portal.client_id").map(|client_id| LoginClient {
             client_id,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use holdfast_core::faults::{FaultKind, Scope, Severity, StopEffect};
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 
 /// All occurrences of one kind of fault.
 #[derive(Debug, Default)]
@@ -98,7 +98,7 @@ impl FaultList {
             let (definition, node_ids) = (kind.definition(), Vec::from_iter(entry.nodes.clone()));
             v1::ClusterFault {
                 kind: kind.to_string(),
-                severity: encode_severity(definition.severity).into(),
+                severity: mirror!(definition.severity, Severity => v1::FaultSeverity).into(),
                 summary: kind.summary(&node_ids),
                 remedy: definition.remedy.to_owned(),
                 command: definition.command.to_owned(),
@@ -109,13 +109,5 @@ impl FaultList {
             }
         };
         self.entries.iter().map(encode).collect()
-    }
-}
-
-const fn encode_severity(severity: Severity) -> v1::FaultSeverity {
-    match severity {
-        Severity::Critical => v1::FaultSeverity::Critical,
-        Severity::Warning => v1::FaultSeverity::Warning,
-        Severity::Info => v1::FaultSeverity::Info,
     }
 }

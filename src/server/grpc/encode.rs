@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{GroupName, KeyStatus, Timestamp, User, VolumeCompliance};
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 use holdfast_state::query::ReportedKey;
 use holdfast_state::{AuditPosition, KeySummary, Mark, NamedKey, Position};
 
@@ -80,13 +80,7 @@ pub(super) fn mark(mark: &Mark) -> v1::Mark {
 
 /// Encodes a key's status. The time of a verification has a field of its own.
 pub(super) const fn key_status(status: KeyStatus) -> v1::KeyStatus {
-    match status {
-        KeyStatus::Verified(_) => v1::KeyStatus::Verified,
-        KeyStatus::NotVerified => v1::KeyStatus::NotVerified,
-        KeyStatus::Superseded => v1::KeyStatus::Superseded,
-        KeyStatus::NotOnVolume => v1::KeyStatus::NotOnVolume,
-        KeyStatus::Imported => v1::KeyStatus::Imported,
-    }
+    mirror!(status, KeyStatus => v1::KeyStatus)
 }
 
 /// Encodes a key that a device has reported, but that is not stored.

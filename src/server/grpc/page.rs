@@ -221,7 +221,7 @@ impl PageCursor for (Order, DeviceCursor) {
             status: *ComplianceStatus::ALL.get(usize::from(*status))?,
             host_name: std::str::from_utf8(host_name).ok()?.to_owned(),
         };
-        let orders = [Order::Name, Order::LastContact, Order::Status];
+        let orders = Order::ALL;
         Some((orders.into_iter().find(|one| *one as u8 == *order)?, mark))
     }
 }

@@ -150,7 +150,7 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
     match error {
         ServiceError::Unauthenticated(error) => map_identity_error(error),
         ServiceError::Field(error) => StatusBuilder::field("INVALID_FIELD", &error.field, &error.what),
-        ServiceError::Share(share_error) => StatusBuilder::field(share_error.kind.reason(), "share", &share_error.what),
+        ServiceError::Share(share_error) => StatusBuilder::field(share_error.kind.as_str(), "share", &share_error.what),
         ServiceError::Denied(denied) => {
             let status = StatusBuilder::new(Code::PermissionDenied, denied.reason, &denied.message);
             match denied.forbidden.as_deref() {

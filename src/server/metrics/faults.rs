@@ -35,7 +35,7 @@ impl Sources {
         for kind in FaultKind::ALL {
             let nodes = if kind.definition().scope == Scope::Server { &*members } else { &[0] };
             for node in nodes {
-                let value = ConstGauge::new(f64::from(list.has(*kind, *node)));
+                let value = ConstGauge::new(f64::from(list.has(kind, *node)));
                 value.encode(family.encode_family(&kind.labels(*node))?)?;
             }
         }

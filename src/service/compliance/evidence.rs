@@ -7,8 +7,8 @@ use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::EvidenceFields;
 use holdfast_core::domain::{
-    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, MatchKind, NodeId, ReasonCodes,
-    RequestId, Timestamp, limits,
+    AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId, ReasonCodes, RequestId,
+    Timestamp, limits,
 };
 use holdfast_state::query::{self, DeviceEvidence, SimilarRecord};
 use holdfast_state::{CommandBody, KeyRef, Mark, Volume};
@@ -138,13 +138,7 @@ fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
         "  statement does not cover their state. Obtain the evidence about them too.".to_owned(),
     ];
     for SimilarRecord { device, shared } in &facts.similar {
-        let shared = shared.iter().map(|kind| match kind {
-            MatchKind::HostName => "host name",
-            MatchKind::SerialNumber => "serial number",
-            MatchKind::FirmwareUuid => "firmware UUID",
-            MatchKind::VolumeId => "volume id",
-            MatchKind::FormerHostName => "former host name",
-        });
+        let shared = shared.iter().map(|kind| kind.phrase());
         lines.push(format!("  Device {}", device.id));
         let fields = [
             field("Host name", &device.host_name),
@@ -165,7 +159,7 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         vec![format!("  Volume {} ({})", volume.id, holdfast_report::kind(volume.kind))];
     let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
     if let Some((reported, at)) = &volume.compliance {
-        let methods: Vec<_> = reported.unlocks.iter().map(|method| method.as_str()).collect();
+        let methods: Vec<_> = reported.unlocks.iter().map(|method| method.phrase()).collect();
         let absent = if volume.gone { " (missing from the device's last report)" } else { "" };
         add("Reported", format!("{}{absent}", date(*at)));
         add("Mounted at", reported.mount_point.to_string());

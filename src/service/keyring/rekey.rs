@@ -54,7 +54,7 @@ impl RootKeyService {
                 "the root key given is not the current one: give the shares of the current one, or its file",
             );
             let action = permit.operation().name();
-            self.context.count_denied(permit.caller().origin(), action, share_error.kind.reason());
+            self.context.count_denied(permit.caller().origin(), action, share_error.kind.as_str());
             return Err(share_error.into());
         }
         let body = CommandBody::Rekey(self.rewrap(&keyring, &old, &new)?);

@@ -115,7 +115,7 @@ impl RootKeyService {
         // gets.
         let refuse = |share_error: ShareError| {
             let action = permit.operation().name();
-            self.context.count_denied(permit.caller().origin(), action, share_error.kind.reason());
+            self.context.count_denied(permit.caller().origin(), action, share_error.kind.as_str());
             ServiceError::from(share_error)
         };
         let _one_at_a_time = self.share_lock.lock().await;

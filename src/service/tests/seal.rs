@@ -221,7 +221,7 @@ async fn an_unsealed_node_refuses_a_wrong_share_too_and_leaves_a_record() {
         );
         split.bench.context.flush_refusals().await.unwrap();
         let CommandBody::Refusals(counts) = split.bench.last_proposal() else { panic!("none") };
-        assert_eq!(counts[0].reason.as_str(), expected.reason());
+        assert_eq!(counts[0].reason.as_str(), expected.as_str());
     }
     let right = split.give(22, 1).await.unwrap();
     assert!(right.unsealed && split.bench.sealing.sealed_because().is_none());

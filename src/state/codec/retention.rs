@@ -51,8 +51,7 @@ by_hand! {
     Destination = String {
         to |to| to.as_str().to_owned(),
         from |name, field| {
-            let known = Self::ALL.into_iter().find(|to| to.as_str() == name);
-            Ok(known.ok_or(FieldError::new(field, "is not a destination"))?)
+            Ok(Self::parse(&name).ok_or(FieldError::new(field, "is not a destination"))?)
         },
     }
     SettingEdit = pb::Setting {

@@ -14,6 +14,7 @@ use holdfast_core::domain::{
     Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure,
     VolumeId, VolumeKind, address_bytes, limits,
 };
+use holdfast_proto::mirror;
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
@@ -24,57 +25,20 @@ use crate::{AuditPosition, Digest, Position, StateVersion, Transition, Unusable,
 
 /// Generates conversions for enums whose variants have the same names in store.proto.
 macro_rules! enums {
-    ($($type:ident { $($variant:ident),+ $(,)? })+) => {$(
-        impl Codec<i32> for $type {
-            fn to_stored(&self) -> i32 {
-                i32::from(match self { $(Self::$variant => pb::$type::$variant),+ })
-            }
-
-            fn from_stored(value: i32, field: &'static str) -> Result<Self, CodecError> {
-                match pb::$type::try_from(value) {
-                    $(Ok(pb::$type::$variant) => Ok(Self::$variant),)+
-                    Ok(pb::$type::Unspecified) | Err(_) => {
-                        Err(CodecError::UnknownEnum { field, value })
-                    }
-                }
-            }
-        }
+    ($($type:ident),+ $(,)?) => {$(
+        by_hand! { $type = i32 {
+            to |value| mirror!(*value, $type => store::v1::$type).into(),
+            from |value, field| {
+                mirror!(pb::$type::try_from(value).unwrap_or_default(), store::v1::$type => $type)
+                    .ok_or(CodecError::UnknownEnum { field, value })
+            },
+        } }
     )+};
 }
 
 enums! {
-    ProtectorKind { BitLockerRecoveryPassword, Luks2RecoveryKey, SnapdRecoveryKey, FleetPassphrase }
-    CipherSuite { X25519, XWing }
-    MatchKind { HostName, SerialNumber, VolumeId, FormerHostName, FirmwareUuid }
-    VolumeKind { OperatingSystem, FixedData, RemovableData }
-    CipherStrength { Aes128, Aes256, XtsAes128, XtsAes256, Other }
-    UnlockMethod {
-        RecoveryKey, Tpm, TpmPin, TpmStartupKey, TpmPinStartupKey, Password, ExternalKey, SmartCard,
-        Fido2, Network, Other, ExposedKey, KnownPassword, StaleTpm,
-    }
-    EncryptionState { NotEncrypted, Encrypting, Encrypted, Decrypting, Unknown }
-    SyncOutcome { Succeeded, Failed, Denied }
-    Role { HelpDesk, AdvancedHelpDesk, ReportReader, Auditor, Administrator, DataMigration }
-    CallerKind { Unknown, Node, Agent, Operator, Oidc, Directory, SelfService, Service }
-    ErasureStage { Devices, AuditLog, Finished }
-    AuditAction {
-        Bootstrap, Escrow, Find, Disclose, Grant, Revoke, AuditRead, Refuse, Report, ClusterChange,
-        NodeAdmit, OperatorRenew, GrantConfirm, UserLink, MassRecoveryStart, ModeChange,
-        Deny, Allow, Seal, Unseal, Rotate, Reseal, Rekey, SignerRenew, AgentCa, TokenIssue,
-        TokenRevoke, Enrol, EnrolAgain, Renew, RenewExpired, IdConflict, IdConflictEnd, GroupAdd, GroupRemove,
-        GroupCreate, GroupDelete, DeviceRegister,
-        UserAssign, UserRemove, PrimaryUser, ApprovalRequest,
-        ApprovalGrant, ApprovalDeny, DisclosurePolicy, MassRecoveryPropose, MassRecoveryConfirm,
-        ChangePropose, ChangeApprove, ChangeCancel, ChangeDue,
-        SettingChange, DeletionSchedule, DeletionCancel, KeyDelete, DeviceDelete, AuditArchive,
-        MassRecoveryEnd, RotationOrder, CompliancePolicy, ExemptionRequest, ExemptionGrant,
-        TpmOrder, FindingsDismiss, ServiceTokenIssue, ServiceTokenRevoke,
-        UnlockChange,
-        ExemptionDeny, Login, Logout, LoginLink, LoginUnlock, Import, DeviceMerge, DeviceUnmerge,
-        InheritanceBegin, InheritanceEnd, UserErase, Erasure, Unreadable,
-        DeviceRetire, DeviceReturn, DeviceLost, DeviceFound, HoldPlace, HoldLift, DeviceEvidence,
-        DeviceUnplaced,
-    }
+    AuditAction, CallerKind, CipherStrength, CipherSuite, EncryptionState, ErasureStage, MatchKind,
+    ProtectorKind, Role, SyncOutcome, UnlockMethod, VolumeKind,
 }
 
 /// Generates conversions for enums that store.proto stores as plain numbers.
@@ -141,13 +105,7 @@ by_hand! {
     // Stored as the status and the time of the verification.
     KeyStatus = (i32, u64) {
         to |status| {
-            let stored = match status {
-                Self::Verified(_) => pb::KeyStatus::Verified,
-                Self::NotVerified => pb::KeyStatus::NotVerified,
-                Self::Superseded => pb::KeyStatus::Superseded,
-                Self::NotOnVolume => pb::KeyStatus::NotOnVolume,
-                Self::Imported => pb::KeyStatus::Imported,
-            };
+            let stored = mirror!(*status, KeyStatus => store::v1::KeyStatus);
             (stored.into(), status.verified_at().map_or(0, Timestamp::as_millis))
         },
         from |(value, at), _| match pb::KeyStatus::try_from(value) {

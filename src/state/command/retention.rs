@@ -44,29 +44,17 @@ pub struct AuditArchive {
     pub feeds: BTreeSet<Destination>,
 }
 
-/// A destination that audit records are forwarded to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Destination {
-    /// Audit records are appended to a file.
-    File,
-    /// Audit records are forwarded to a syslog server.
-    Syslog,
-    /// Audit records are posted to a webhook.
-    Webhook,
-    /// Disclosures in the audit log are notified by mail to the users of the affected devices.
-    Mail,
-}
-
-impl Destination {
-    pub(crate) const ALL: [Self; 4] = [Self::File, Self::Syslog, Self::Webhook, Self::Mail];
-
-    /// Returns the forwarding destination's name, as used in metrics and log lines.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::File => "file",
-            Self::Syslog => "syslog",
-            Self::Webhook => "webhook",
-            Self::Mail => "mail",
-        }
+holdfast_core::named_enum! {
+    /// A destination that audit records are forwarded to.
+    #[derive(PartialOrd, Ord)]
+    pub enum Destination {
+        /// Audit records are appended to a file.
+        File = "file",
+        /// Audit records are forwarded to a syslog server.
+        Syslog = "syslog",
+        /// Audit records are posted to a webhook.
+        Webhook = "webhook",
+        /// Disclosures in the audit log are notified by mail to the users of the affected devices.
+        Mail = "mail",
     }
 }

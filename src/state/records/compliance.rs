@@ -16,15 +16,16 @@ pub struct PolicyVersion {
     pub set_at: Timestamp,
 }
 
-/// The status of an exemption from the compliance policy: requested, approved or refused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExemptionState {
-    /// The exemption was requested and not yet decided; its subject is temporarily exempt.
-    Requested,
-    /// The exemption was approved: its subject is exempt from the policy until it expires.
-    Approved,
-    /// The subject is not exempt, and no request is accepted for it until the refusal expires.
-    Refused,
+holdfast_core::named_enum! {
+    /// The status of an exemption from the compliance policy: requested, approved or refused.
+    pub enum ExemptionState {
+        /// The exemption was requested and not yet decided; its subject is temporarily exempt.
+        Requested = "requested",
+        /// The exemption was approved: its subject is exempt from the policy until it expires.
+        Approved = "approved",
+        /// The subject is not exempt, and no request is accepted for it until the refusal expires.
+        Refused = "refused",
+    }
 }
 
 /// The current exemption of a user, a device or a volume, or the request for or refusal of one. Its

@@ -12,19 +12,19 @@ pub(crate) struct Inheritance {
     pub(crate) holders: BTreeSet<DeviceId>,
 }
 
-/// The keys of a device to which an [`Inheritance`] applies. The number is part of a record key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum Extent {
-    /// All keys of the device, because the disk is built into it.
-    Device = 1,
-    /// Only the keys of the volume, because it is removable.
-    Volume = 2,
+holdfast_core::listed_enum! {
+    /// The keys of a device to which an [`Inheritance`] applies. The number is part of a record
+    /// key.
+    #[repr(u8)]
+    pub(crate) enum Extent {
+        /// All keys of the device, because the disk is built into it.
+        Device = 1,
+        /// Only the keys of the volume, because it is removable.
+        Volume = 2,
+    }
 }
 
 impl Extent {
-    pub(crate) const ALL: [Self; 2] = [Self::Device, Self::Volume];
-
     pub(crate) const fn of(kind: VolumeKind) -> Self {
         match kind {
             VolumeKind::OperatingSystem | VolumeKind::FixedData => Self::Device,

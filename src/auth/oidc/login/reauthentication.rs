@@ -5,35 +5,23 @@ use crate::oidc::provider::Metadata;
 
 const ENABLE_PKCE: &str = "enable PKCE with the method S256 at the provider (in Glewlwyd, \"PKCE allowed\" in the OpenID Connect plugin)";
 
-/// The value of the setting `portal.reauthentication`: which of the parameters `prompt=login` and
-/// `max_age` a login sends. A provider has to return `auth_time` only in response to `max_age`, so
-/// that claim is verified exactly if `max_age` is sent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reauthentication {
-    /// Both parameters are sent.
-    Strict,
-    /// Only `max_age` is sent.
-    MaxAge,
-    /// Only `prompt=login` is sent.
-    Prompt,
-    /// Neither parameter is sent.
-    Off,
+holdfast_core::named_enum! {
+    /// The value of the setting `portal.reauthentication`: which of the parameters `prompt=login`
+    /// and `max_age` a login sends. A provider has to return `auth_time` only in response to
+    /// `max_age`, so that claim is verified exactly if `max_age` is sent.
+    pub enum Reauthentication {
+        /// Both parameters are sent.
+        Strict = "strict",
+        /// Only `max_age` is sent.
+        MaxAge = "max-age",
+        /// Only `prompt=login` is sent.
+        Prompt = "prompt",
+        /// Neither parameter is sent.
+        Off = "off",
+    }
 }
 
 impl Reauthentication {
-    /// All values, from the strictest to the weakest.
-    pub const ALL: [Self; 4] = [Self::Strict, Self::MaxAge, Self::Prompt, Self::Off];
-
-    /// Returns the value as it is written in the setting.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Strict => "strict",
-            Self::MaxAge => "max-age",
-            Self::Prompt => "prompt",
-            Self::Off => "off",
-        }
-    }
-
     /// Returns a clause that states what is lost in comparison with `Strict`.
     pub const fn cost(self) -> Option<&'static str> {
         match self {

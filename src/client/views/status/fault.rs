@@ -1,7 +1,7 @@
 //! One entry of the list of faults that the servers compute.
 
 use holdfast_core::faults::Severity;
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 use serde::Serialize;
 
 /// The output form of a fault. [`v1::ClusterFault`] describes the fields.
@@ -21,11 +21,8 @@ pub struct FaultView {
 impl From<v1::ClusterFault> for FaultView {
     fn from(fault: v1::ClusterFault) -> Self {
         Self {
-            severity: match fault.severity() {
-                v1::FaultSeverity::Critical => Severity::Critical,
-                v1::FaultSeverity::Warning | v1::FaultSeverity::Unspecified => Severity::Warning,
-                v1::FaultSeverity::Info => Severity::Info,
-            },
+            severity: mirror!(fault.severity(), v1::FaultSeverity => Severity)
+                .unwrap_or(Severity::Warning),
             kind: fault.kind,
             node_ids: fault.node_ids,
             summary: fault.summary,

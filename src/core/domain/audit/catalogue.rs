@@ -3,25 +3,24 @@
 //! The names, the kinds and the codes are part of the format (`docs/reference/formats-audit.md`).
 //! The English phrases and the order of the rows are not, and can be changed at any time.
 
-use std::fmt;
-
-/// The type of a detail's value, which also determines whether it is personal data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum DetailKind {
-    /// An unsigned 64-bit number.
-    Number,
-    /// A flag, which is absent unless it is set.
-    Flag,
-    /// An [`AuditCode`].
-    Code,
-    /// The name or the id of something other than a person.
-    Name,
-    /// An actor, such as `operator/alice`.
-    Login,
-    /// The name in an operator certificate, such as `alice`.
-    Operator,
-    /// Free text that a person typed, which may mention anyone.
-    Text,
+crate::named_enum! {
+    /// The type of a detail's value, which also determines whether it is personal data.
+    pub enum DetailKind {
+        /// An unsigned 64-bit number.
+        Number = "number",
+        /// A flag, which is absent unless it is set.
+        Flag = "flag",
+        /// An [`AuditCode`].
+        Code = "code",
+        /// The name or the id of something other than a person.
+        Name = "name",
+        /// An actor, such as `operator/alice`.
+        Login = "login",
+        /// The name in an operator certificate, such as `alice`.
+        Operator = "operator",
+        /// Free text that a person typed, which may mention anyone.
+        Text = "text",
+    }
 }
 
 impl DetailKind {
@@ -30,19 +29,6 @@ impl DetailKind {
         match self {
             Self::Login | Self::Operator | Self::Text => true,
             Self::Number | Self::Flag | Self::Code | Self::Name => false,
-        }
-    }
-
-    /// Returns the kind's name in the format's documentation.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Number => "number",
-            Self::Flag => "flag",
-            Self::Code => "code",
-            Self::Name => "name",
-            Self::Login => "login",
-            Self::Operator => "operator",
-            Self::Text => "text",
         }
     }
 }
@@ -321,105 +307,80 @@ details! {
     Omitted = "omitted", Number, "{} values omitted";
 }
 
-/// Defines [`AuditCode`] from rows of a variant, its code and its English phrase.
-macro_rules! codes {
-    ($($variant:ident = $code:literal, $phrase:literal;)+) => {
-        /// A value of [`Detail::Event`] or [`Detail::Cause`].
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum AuditCode { $(#[doc = $phrase] $variant),+ }
-
-        impl AuditCode {
-            /// Every code of the catalogue.
-            pub const ALL: &[Self] = &[$(Self::$variant),+];
-
-            /// Returns the code as it is stored, hashed and exported.
-            pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $code),+ }
-            }
-
-            /// Returns the English phrase.
-            pub const fn phrase(self) -> &'static str {
-                match self { $(Self::$variant => $phrase),+ }
-            }
-        }
-    };
-}
-
-codes! {
-    AddLearner = "add-learner", "add a learner";
-    PromoteNode = "promote-node", "promote a learner";
-    RemoveNode = "remove-node", "remove a member";
-    TransferLeadership = "transfer-leadership", "transfer leadership";
-    Backup = "backup", "a backup was requested";
-    BackupBegun = "backup-begun", "a scheduled backup was begun";
-    BackupStored = "backup-stored", "a scheduled backup was stored";
-    BackupFailed = "backup-failed", "a scheduled backup failed";
-    FileForgotten = "file-forgotten", "a backup or an archive has expired, or its loss was accepted";
-    Restore = "restore", "the cluster was restored from a backup";
-    RestoreConfirmed = "restore-confirmed", "the changes that the restore had undone were repeated";
-    Rollback = "rollback", "the cluster continues from the newest log after a start from disk copies";
-    ClockAccepted = "clock-accepted", "the servers' clocks were accepted as correct";
-    ConnectionTest = "connection-test", "the test of a connection was begun";
-    TestMailAccepted = "test-mail-accepted", "the mail server accepted a test mail";
-    RestoreRehearsed = "restore-rehearsed", "a restore was rehearsed";
-    FenceOrdered = "fence-ordered", "a former server was ordered to stop";
-    Fenced = "fenced", "a former server has accepted its fence order";
-    FenceUndone = "fence-undone", "a fenced server is running again";
-    AutoUnseal = "auto-unseal", "nodes may read the root key again";
-    RootKeyInFile = "root-key-in-file", "root key in a file";
-    LoginLinkUsed = "login-link-used", "a login link was used";
-    SelfServicePort = "self-service-port", "at the self-service port";
-    Comparison = "comparison", "keys were compared with the stored keys";
-    ImportFilledIn = "import-filled-in", "missing values were filled in";
-    ImportCorrected = "import-corrected", "stored values were corrected";
-    KeyReplaced = "key-replaced", "the disclosed key was replaced on its device";
-    SyncStatus = "sync-status", "a sync status was reported";
-    SyncForgotten = "sync-forgotten", "a sync source was forgotten";
-    ReportExport = "report-export", "all records, for an export of reports";
-    Superseded = "superseded", "superseded by a later command";
-    AdministratorRevoked = "administrator-revoked", "the administrator was revoked or denied";
-    ModeChanged = "mode-changed", "the mode was switched";
-    ReviewOutdated = "review-outdated", "a grant, a link, a denial or a reviewed setting was changed";
-    ProviderChanged = "provider-changed", "the identity provider was changed";
-    UserErased = "user-erased", "the change named a user who was erased";
-    DeviceMerged = "device-merged", "the device was merged with another record";
-    Cancelled = "cancelled", "cancelled by an administrator";
-    KeyDisclosed = "key-disclosed", "a key was disclosed";
-    KeyEscrowed = "key-escrowed", "a key was escrowed";
-    KeyImported = "key-imported", "a key was imported";
-    CheckedIn = "checked-in", "the device checked in";
-    StateChanged = "state-changed", "the device's state was changed";
-    Undeletable = "undeletable", "the device can no longer be deleted";
-    RetentionExtended = "retention-extended", "the retention period no longer covers the device";
-    RetentionEnded = "retention-ended", "the device has been retired";
-    NoContact = "no-contact", "no contact";
-    PrimaryUserAnnounced = "primary-user-announced", "the user is due to become the primary user";
-    PrimaryUserNotice = "primary-user-notice",
-        "another user is due to become the first primary user";
-    PrimaryUserEnding = "primary-user-ending",
-        "the user is due to be replaced as the primary user";
-    PrimaryUserWithdrawn = "primary-user-withdrawn",
-        "the user is no longer due to become the primary user";
-    PrimaryUserBegan = "primary-user-began", "the user became the primary user";
-    PrimaryUserEnded = "primary-user-ended", "the user was replaced as the primary user";
-    OlderCertificate = "older-certificate", "the device did not present its newest certificate";
-    OtherCa = "other-ca", "the device presented a certificate of another CA";
-    SharedId = "shared-id", "several machines use one device id";
-    AlternatingReports = "alternating-reports", "several running machines report as this device";
-    NoAlternatingReports = "no-alternating-reports", "no machines have reported alternately";
-    MergedDevicesActive = "merged-devices-active",
-        "the device is merged into the other device, and both check in";
-    TooManyHolders = "too-many-holders", "more devices have had the volume than are tracked";
-}
-
-impl AuditCode {
-    pub(super) fn parse(text: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|code| code.as_str() == text)
-    }
-}
-
-impl fmt::Display for AuditCode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
+crate::named_enum! {
+    /// A value of [`Detail::Event`] or [`Detail::Cause`].
+    pub enum AuditCode {
+        AddLearner = "add-learner" => "add a learner",
+        PromoteNode = "promote-node" => "promote a learner",
+        RemoveNode = "remove-node" => "remove a member",
+        TransferLeadership = "transfer-leadership" => "transfer leadership",
+        Backup = "backup" => "a backup was requested",
+        BackupBegun = "backup-begun" => "a scheduled backup was begun",
+        BackupStored = "backup-stored" => "a scheduled backup was stored",
+        BackupFailed = "backup-failed" => "a scheduled backup failed",
+        FileForgotten = "file-forgotten"
+            => "a backup or an archive has expired, or its loss was accepted",
+        Restore = "restore" => "the cluster was restored from a backup",
+        RestoreConfirmed = "restore-confirmed"
+            => "the changes that the restore had undone were repeated",
+        Rollback = "rollback"
+            => "the cluster continues from the newest log after a start from disk copies",
+        ClockAccepted = "clock-accepted" => "the servers' clocks were accepted as correct",
+        ConnectionTest = "connection-test" => "the test of a connection was begun",
+        TestMailAccepted = "test-mail-accepted" => "the mail server accepted a test mail",
+        RestoreRehearsed = "restore-rehearsed" => "a restore was rehearsed",
+        FenceOrdered = "fence-ordered" => "a former server was ordered to stop",
+        Fenced = "fenced" => "a former server has accepted its fence order",
+        FenceUndone = "fence-undone" => "a fenced server is running again",
+        AutoUnseal = "auto-unseal" => "nodes may read the root key again",
+        RootKeyInFile = "root-key-in-file" => "root key in a file",
+        LoginLinkUsed = "login-link-used" => "a login link was used",
+        SelfServicePort = "self-service-port" => "at the self-service port",
+        Comparison = "comparison" => "keys were compared with the stored keys",
+        ImportFilledIn = "import-filled-in" => "missing values were filled in",
+        ImportCorrected = "import-corrected" => "stored values were corrected",
+        KeyReplaced = "key-replaced" => "the disclosed key was replaced on its device",
+        SyncStatus = "sync-status" => "a sync status was reported",
+        SyncForgotten = "sync-forgotten" => "a sync source was forgotten",
+        ReportExport = "report-export" => "all records, for an export of reports",
+        Superseded = "superseded" => "superseded by a later command",
+        AdministratorRevoked = "administrator-revoked" => "the administrator was revoked or denied",
+        ModeChanged = "mode-changed" => "the mode was switched",
+        ReviewOutdated = "review-outdated"
+            => "a grant, a link, a denial or a reviewed setting was changed",
+        ProviderChanged = "provider-changed" => "the identity provider was changed",
+        UserErased = "user-erased" => "the change named a user who was erased",
+        DeviceMerged = "device-merged" => "the device was merged with another record",
+        Cancelled = "cancelled" => "cancelled by an administrator",
+        KeyDisclosed = "key-disclosed" => "a key was disclosed",
+        KeyEscrowed = "key-escrowed" => "a key was escrowed",
+        KeyImported = "key-imported" => "a key was imported",
+        CheckedIn = "checked-in" => "the device checked in",
+        StateChanged = "state-changed" => "the device's state was changed",
+        Undeletable = "undeletable" => "the device can no longer be deleted",
+        RetentionExtended = "retention-extended"
+            => "the retention period no longer covers the device",
+        RetentionEnded = "retention-ended" => "the device has been retired",
+        NoContact = "no-contact" => "no contact",
+        PrimaryUserAnnounced = "primary-user-announced"
+            => "the user is due to become the primary user",
+        PrimaryUserNotice = "primary-user-notice"
+            => "another user is due to become the first primary user",
+        PrimaryUserEnding = "primary-user-ending"
+            => "the user is due to be replaced as the primary user",
+        PrimaryUserWithdrawn = "primary-user-withdrawn"
+            => "the user is no longer due to become the primary user",
+        PrimaryUserBegan = "primary-user-began" => "the user became the primary user",
+        PrimaryUserEnded = "primary-user-ended" => "the user was replaced as the primary user",
+        OlderCertificate = "older-certificate"
+            => "the device did not present its newest certificate",
+        OtherCa = "other-ca" => "the device presented a certificate of another CA",
+        SharedId = "shared-id" => "several machines use one device id",
+        AlternatingReports = "alternating-reports"
+            => "several running machines report as this device",
+        NoAlternatingReports = "no-alternating-reports" => "no machines have reported alternately",
+        MergedDevicesActive = "merged-devices-active"
+            => "the device is merged into the other device, and both check in",
+        TooManyHolders = "too-many-holders" => "more devices have had the volume than are tracked",
     }
 }

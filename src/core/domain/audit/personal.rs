@@ -30,25 +30,15 @@ impl Salt {
     }
 }
 
-/// A group of an audit record's fields that is erased as a whole.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PersonalPart {
-    /// Who made the request: the actor, the display name and the client address.
-    Caller,
-    /// Whom the request concerned: the user, host name, reason text, ticket and personal details.
-    Subject,
-}
-
-impl PersonalPart {
-    /// Both parts, in the order in which they are hashed.
-    pub const ALL: [Self; 2] = [Self::Caller, Self::Subject];
-
-    /// Returns `caller` or `subject`.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Caller => "caller",
-            Self::Subject => "subject",
-        }
+crate::named_enum! {
+    /// A group of an audit record's fields that is erased as a whole.
+    #[derive(PartialOrd, Ord)]
+    pub enum PersonalPart {
+        /// Who made the request: the actor, the display name and the client address.
+        Caller = "caller",
+        /// Whom the request concerned: the user, host name, reason text, ticket and personal
+        /// details.
+        Subject = "subject",
     }
 }
 
@@ -128,26 +118,28 @@ impl ErasedParts {
     }
 }
 
-/// The kind of an audit record's caller. It identifies nobody, so it outlasts an erasure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum CallerKind {
-    /// The command could not be decoded.
-    #[default]
-    Unknown,
-    /// A server of the cluster.
-    Node,
-    /// The agent of a device.
-    Agent,
-    /// A person with an operator certificate.
-    Operator,
-    /// A person who logged in through an OIDC provider.
-    Oidc,
-    /// A person who logged in with Active Directory.
-    Directory,
-    /// A person who logged in and requested their own device's key.
-    SelfService,
-    /// A program with the token of a service account.
-    Service,
+crate::named_enum! {
+    /// The kind of an audit record's caller. It identifies nobody, so it outlasts an erasure.
+    #[derive(Default)]
+    pub enum CallerKind {
+        /// The command could not be decoded.
+        #[default]
+        Unknown = "unknown",
+        /// A server of the cluster.
+        Node = "node",
+        /// The agent of a device.
+        Agent = "agent",
+        /// A person with an operator certificate.
+        Operator = "operator",
+        /// A person who logged in through an OIDC provider.
+        Oidc = "oidc",
+        /// A person who logged in with Active Directory.
+        Directory = "directory",
+        /// A person who logged in and requested their own device's key.
+        SelfService = "self-service",
+        /// A program with the token of a service account.
+        Service = "service",
+    }
 }
 
 impl CallerKind {
@@ -162,30 +154,13 @@ impl CallerKind {
             Actor::Service(_) => Self::Service,
         }
     }
-
-    /// Returns the kind's name as it appears in audit records.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Unknown => "unknown",
-            Self::Node => "node",
-            Self::Agent => "agent",
-            Self::Operator => "operator",
-            Self::Oidc => "oidc",
-            Self::Directory => "directory",
-            Self::SelfService => "self-service",
-            Self::Service => "service",
-        }
-    }
 }
 
 impl FromStr for CallerKind {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        use CallerKind::{Agent, Directory, Node, Oidc, Operator, SelfService, Service, Unknown};
-        [Unknown, Node, Agent, Operator, Oidc, Directory, SelfService, Service]
-            .into_iter()
-            .find(|kind| kind.as_str() == text)
+        Self::parse(text)
             .ok_or_else(|| FieldError::new("caller_kind", "is not the name of a kind of caller"))
     }
 }

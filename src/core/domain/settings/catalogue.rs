@@ -5,53 +5,25 @@ use std::fmt;
 
 use crate::domain::limits;
 
-/// A set of settings that is validated, stored and applied together. No rule relates the settings
-/// of two groups, except that a login needs `portal.url`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SettingGroup {
-    Device,
-    Retention,
-    User,
-    RecordsFile,
-    Syslog,
-    Webhook,
-    Mail,
-    Backup,
-    Login,
-    Portal,
+crate::named_enum! {
+    /// A set of settings that is validated, stored and applied together. No rule relates the
+    /// settings of two groups, except that a login needs `portal.url`.
+    #[derive(PartialOrd, Ord)]
+    pub enum SettingGroup {
+        Device = "device",
+        Retention = "retention",
+        User = "user",
+        RecordsFile = "records-file",
+        Syslog = "syslog",
+        Webhook = "webhook",
+        Mail = "mail",
+        Backup = "backup",
+        Login = "login",
+        Portal = "portal",
+    }
 }
 
 impl SettingGroup {
-    /// All groups, in the order in which they are shown.
-    pub const ALL: [Self; 10] = [
-        Self::Device,
-        Self::Retention,
-        Self::User,
-        Self::RecordsFile,
-        Self::Syslog,
-        Self::Webhook,
-        Self::Mail,
-        Self::Backup,
-        Self::Login,
-        Self::Portal,
-    ];
-
-    /// Returns the group's name in record keys, metrics and messages.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Device => "device",
-            Self::Retention => "retention",
-            Self::User => "user",
-            Self::RecordsFile => "records-file",
-            Self::Syslog => "syslog",
-            Self::Webhook => "webhook",
-            Self::Mail => "mail",
-            Self::Backup => "backup",
-            Self::Login => "login",
-            Self::Portal => "portal",
-        }
-    }
-
     /// Returns whether the state machine itself applies the group. Its settings are then always in
     /// force, are independent of each other, and are validated by their kinds alone.
     pub const fn is_applied_by_state_machine(self) -> bool {

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use holdfast_core::domain::{NodeId, Timestamp};
-use holdfast_proto::v1::{IncomingSnapshot, SnapshotPhase, SnapshotProgress};
+use holdfast_proto::mirror;
+use holdfast_proto::v1::{IncomingSnapshot, SnapshotProgress};
 use holdfast_state::{ClockStatus, StateMeta};
 
 use crate::raft::api::{
@@ -111,10 +112,7 @@ impl Node {
     /// Returns the progress of the snapshot that this node is receiving from the leader, if any.
     pub fn incoming_snapshot(&self) -> Option<IncomingSnapshot> {
         let IncomingProgress { phase, done_bytes, size_bytes } = self.0.snapshots.incoming()?;
-        let phase = match phase {
-            IncomingPhase::Receiving => SnapshotPhase::Receiving,
-            IncomingPhase::Installing => SnapshotPhase::Installing,
-        };
+        let phase = mirror!(phase, IncomingPhase => v1::SnapshotPhase);
         Some(IncomingSnapshot { phase: phase.into(), done_bytes, size_bytes })
     }
 

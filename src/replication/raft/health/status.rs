@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use holdfast_core::faults::{Fault, FaultKind};
+use holdfast_proto::mirror;
 use holdfast_proto::peer::v1 as pb;
 use holdfast_proto::v1 as api;
 use holdfast_state::{AuditPosition, StateVersion};
@@ -47,13 +48,7 @@ pub(crate) fn encode(report: &MemberReport) -> Bytes {
 
 /// Converts a report to the API's message, without the fields of the member's configuration.
 pub fn encode_report(report: &MemberReport) -> api::MemberStatus {
-    let role = match report.role {
-        MemberRole::Leader => api::MemberRole::Leader,
-        MemberRole::Follower => api::MemberRole::Follower,
-        MemberRole::Candidate => api::MemberRole::Candidate,
-        MemberRole::Learner => api::MemberRole::Learner,
-        MemberRole::IsolatedLeader => api::MemberRole::IsolatedLeader,
-    };
+    let role = mirror!(report.role, MemberRole => v1::MemberRole);
     let fault = |fault: &Fault| api::Fault {
         kind: fault.kind.to_string(),
         peer_id: fault.peer.unwrap_or(0),
@@ -133,13 +128,7 @@ pub(in crate::raft) fn decode(
     };
     Ok(MemberReport {
         faults: status.faults.iter().map(fault).collect(),
-        role: match status.role() {
-            api::MemberRole::Leader => MemberRole::Leader,
-            api::MemberRole::Candidate => MemberRole::Candidate,
-            api::MemberRole::Learner => MemberRole::Learner,
-            api::MemberRole::IsolatedLeader => MemberRole::IsolatedLeader,
-            api::MemberRole::Follower | api::MemberRole::Unspecified => MemberRole::Follower,
-        },
+        role: mirror!(status.role(), v1::MemberRole => MemberRole).unwrap_or(MemberRole::Follower),
         term: status.term,
         last_log_index: status.last_log_index,
         applied_index: status.applied_index,

@@ -5,7 +5,7 @@ use holdfast_auth::Permit;
 use holdfast_core::domain::{
     DenialSubject, DeviceId, FieldError, GroupName, RequestId, SearchTerm, Text,
 };
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 use holdfast_report::{GroupSummary, HostNameMatch};
 use holdfast_state::query::{self, DeviceEvaluation, NamePurpose};
 use holdfast_state::{CommandBody, Denial, Registration, Volume};
@@ -261,14 +261,8 @@ parser!(v1::CreateGroupRequest, ChangeRequest, |request| {
 });
 
 parser!(v1::ResolveDeviceRequest, (SearchTerm, NamePurpose), |request| {
-    let purpose = match request.purpose() {
-        v1::NamePurpose::Change => NamePurpose::Change,
-        v1::NamePurpose::Read => NamePurpose::Read,
-        v1::NamePurpose::Unmerge => NamePurpose::Unmerge,
-        v1::NamePurpose::Unspecified => {
-            return Err(FieldError::new("purpose", "must be one of the named values").into());
-        }
-    };
+    let purpose = mirror!(request.purpose(), v1::NamePurpose => NamePurpose)
+        .ok_or_else(|| FieldError::new("purpose", "must be one of the named values"))?;
     Ok((SearchTerm::new("name", &request.name)?, purpose))
 });
 

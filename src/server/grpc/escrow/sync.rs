@@ -1,7 +1,7 @@
 //! The requests and the status of `holdfast key sync`.
 
 use holdfast_core::domain::{FieldError, Text, Timestamp};
-use holdfast_proto::v1;
+use holdfast_proto::{mirror, v1};
 use holdfast_state::{CommandBody, SyncOutcome, SyncReport, SyncStatus};
 
 use crate::grpc::authorizer::{ChangeRequest, parser};
@@ -10,14 +10,8 @@ use crate::grpc::{decode, encode};
 parser!(v1::ReportSyncRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let report = decode::required("report", request.report)?;
-    let outcome = match report.outcome() {
-        v1::SyncOutcome::Succeeded => SyncOutcome::Succeeded,
-        v1::SyncOutcome::Failed => SyncOutcome::Failed,
-        v1::SyncOutcome::Denied => SyncOutcome::Denied,
-        v1::SyncOutcome::Unspecified => {
-            return Err(FieldError::new("report.outcome", "is missing or unknown").into());
-        }
-    };
+    let outcome = mirror!(report.outcome(), v1::SyncOutcome => SyncOutcome)
+        .ok_or_else(|| FieldError::new("report.outcome", "is missing or unknown"))?;
     let report = SyncReport {
         source: source("report.source", report.source)?,
         outcome,
@@ -45,11 +39,7 @@ fn source(field: &'static str, text: String) -> Result<Text, FieldError> {
 
 pub(in crate::grpc) fn encode_status(status: &SyncStatus, now: Timestamp) -> v1::SyncStatus {
     let report = &status.report;
-    let outcome = match report.outcome {
-        SyncOutcome::Succeeded => v1::SyncOutcome::Succeeded,
-        SyncOutcome::Failed => v1::SyncOutcome::Failed,
-        SyncOutcome::Denied => v1::SyncOutcome::Denied,
-    };
+    let outcome = mirror!(report.outcome, SyncOutcome => v1::SyncOutcome);
     v1::SyncStatus {
         service: status.service.to_string(),
         report: Some(v1::SyncReport {

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
     AuditCode, AuditDetails, DenialSubject, Detail, DeviceId, DisclosurePolicy, ErasedParts,
-    ExemptionSubject, Grantee, KeyVersion, ProtectorId, ProtectorKind, Reason, Role, SettingEdit,
-    Text, TokenBinding, User, VolumeId, VolumeKind,
+    ExemptionSubject, Grantee, KeyVersion, ProtectorId, Reason, Role, SettingEdit, Text,
+    TokenBinding, User, VolumeId,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -109,26 +109,16 @@ pub(in crate::apply) fn escrow(escrow: &Escrow) -> AuditFields {
 
 /// Returns the kinds of an escrowed key and of its volume.
 pub(in crate::apply) fn kinds(escrow: &Escrow) -> AuditDetails {
-    let key = match escrow.protector_kind {
-        ProtectorKind::BitLockerRecoveryPassword => "bitlocker",
-        ProtectorKind::Luks2RecoveryKey => "luks2",
-        ProtectorKind::SnapdRecoveryKey => "snapd",
-        ProtectorKind::FleetPassphrase => "fleet",
-    };
-    let volume = match escrow.volume_kind {
-        VolumeKind::OperatingSystem => "operating-system",
-        VolumeKind::FixedData => "fixed-data",
-        VolumeKind::RemovableData => "removable-data",
-    };
-    AuditDetails::of(Detail::KeyKind, key).with(Detail::VolumeKind, volume)
+    AuditDetails::of(Detail::KeyKind, escrow.protector_kind)
+        .with(Detail::VolumeKind, escrow.volume_kind)
 }
 
 pub(in crate::apply) fn unlock_change(change: &UnlockChange) -> AuditFields {
     let (added, removed) = (change.added.iter(), change.removed.iter());
     let details = AuditDetails::of(Detail::DetectedMs, change.detected_at.as_millis())
-        .with_all(Detail::AddedMethods, added.clone().map(|slot| slot.method.code()))
+        .with_all(Detail::AddedMethods, added.clone().map(|slot| slot.method))
         .with_all(Detail::AddedSlots, added.filter_map(|slot| slot.number))
-        .with_all(Detail::RemovedMethods, removed.clone().map(|slot| slot.method.code()))
+        .with_all(Detail::RemovedMethods, removed.clone().map(|slot| slot.method))
         .with_all(Detail::RemovedSlots, removed.filter_map(|slot| slot.number))
         .with_flag(Detail::Automatic, change.is_automatic);
     let (volume, user) = (Some(change.volume), change.account.clone());

@@ -11,38 +11,21 @@ use crate::query::{Source, device_from, device_of_key, key_record, user_domains_
 use crate::records::KeyRecord;
 use crate::{ImportAmendment, StateMeta, Store, StoreError};
 
-/// A part of an imported key's metadata.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ImportField {
-    /// The machine. Changing it moves the key to another device record.
-    Computer,
-    /// The full name of the same machine.
-    HostName,
-    Serial,
-    Id,
-    Kind,
-    Volume,
-    Time,
-    User,
-    Disclosed,
-    Package,
-}
-
-impl ImportField {
-    /// Returns the field's name in the audit log and in the report of an import.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Computer => "computer",
-            Self::HostName => "name",
-            Self::Serial => "serial",
-            Self::Id => "id",
-            Self::Kind => "kind",
-            Self::Volume => "volume",
-            Self::Time => "time",
-            Self::User => "user",
-            Self::Disclosed => "disclosed",
-            Self::Package => "package",
-        }
+holdfast_core::named_enum! {
+    /// A part of an imported key's metadata.
+    pub enum ImportField {
+        /// The machine. Changing it moves the key to another device record.
+        Computer = "computer",
+        /// The full name of the same machine.
+        HostName = "name",
+        Serial = "serial",
+        Id = "id",
+        Kind = "kind",
+        Volume = "volume",
+        Time = "time",
+        User = "user",
+        Disclosed = "disclosed",
+        Package = "package",
     }
 }
 
@@ -125,13 +108,7 @@ fn volume_differences(key: &KeyRecord, new: &ImportAmendment) -> Vec<ImportDiffe
     let volume = new.source_volume.filter(|id| stored.is_none_or(|old| contradicts(old, *id)));
     // "Operating system" is also the default of a source that records no kind.
     let is_known = |kind: &VolumeKind| *kind != VolumeKind::OperatingSystem;
-    let name = |kind: VolumeKind| {
-        String::from(match kind {
-            VolumeKind::OperatingSystem => "operating system",
-            VolumeKind::FixedData => "fixed data",
-            VolumeKind::RemovableData => "removable data",
-        })
-    };
+    let name = |kind: VolumeKind| kind.phrase().to_owned();
     let mut found = Vec::new();
     if new.volume_kind != key.volume_kind
         && (is_known(&new.volume_kind) || volume.is_some_and(is_label))
