@@ -28,7 +28,7 @@ use anyhow::Context as _;
 use holdfast_client::Client;
 use holdfast_core::domain::{DisclosurePolicy, Role, limits};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

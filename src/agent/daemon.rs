@@ -15,7 +15,7 @@ use holdfast_client::console::{CliError, CommandResult, Exit};
 use holdfast_core::backoff::Backoff;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{FieldError, Timestamp};
-use rand::Rng as _;
+use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 

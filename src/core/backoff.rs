@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 /// Exponential backoff. The nominal delay doubles with each failure, up to a maximum.
 ///

@@ -23,7 +23,6 @@ mod keyring;
 pub mod pem;
 mod possession;
 mod renewal;
-mod rng_adapter;
 mod root;
 mod root_key_transfer;
 mod seal;
@@ -76,10 +75,10 @@ pub use webhook::WebhookKey;
 
 /// The operating system's RNG, queried for each value. No RNG state is kept in the process, so a
 /// forked or restored process never repeats output.
-pub type SystemRng = rand::rand_core::UnwrapErr<rand::rngs::OsRng>;
+pub type SystemRng = rand::rand_core::UnwrapErr<rand::rngs::SysRng>;
 
 /// Returns the operating system's RNG. It panics if the operating system fails to supply
 /// randomness, because there is no safe fallback.
 pub const fn system_rng() -> SystemRng {
-    rand::rand_core::UnwrapErr(rand::rngs::OsRng)
+    rand::rand_core::UnwrapErr(rand::rngs::SysRng)
 }

@@ -10,7 +10,7 @@
 use std::cell::{Cell, RefCell};
 
 use rand::rngs::StdRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use uuid::Uuid;
 
 /// Maximum delay of a write to a simulated slow disk, in milliseconds.

@@ -30,7 +30,7 @@ pub(super) fn parse(text: &str) -> Option<CellTime> {
     let read = |date: &str| {
         let parse = |time| jiff::civil::DateTime::strptime(format!("{date} {time}"), &text).ok();
         let time = TIMES_OF_DAY.into_iter().find_map(parse)?;
-        let time = time.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp();
+        let time = time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp();
         u64::try_from(time.as_millisecond()).ok().map(Timestamp::from_millis)
     };
     match (read("%m/%d/%Y"), read("%d/%m/%Y")) {

@@ -219,7 +219,7 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
     let text = text.split('{').next()?.trim().replace('\u{202f}', " ").replace("\\+", "+");
     let text = text.as_str();
     let civil = |time: jiff::civil::DateTime| {
-        time.to_zoned(jiff::tz::TimeZone::UTC).ok().map(|time| time.timestamp())
+        time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok().map(|time| time.timestamp())
     };
     let date = || text.trim_start_matches(['/', '\\']).strip_prefix("Date(")?.split(')').next();
     let time = if let Some(ms) = date() {

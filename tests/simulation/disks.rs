@@ -5,7 +5,7 @@ use std::path::Path;
 use holdfast_core::fs::FileSystem as _;
 use holdfast_core::fs::sim::{SimFs, Survivors};
 use holdfast_replication::storage::wal::{Payload, Wal, WalOptions};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::cluster::{DATA_DIR, wal_dir};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_core::fs::sim::{SimFs, Survivors};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use turmoil::Sim;
 
 use super::cluster::process;

@@ -12,7 +12,7 @@ use holdfast_proto::v1::admin_service_client::AdminServiceClient;
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_core::fs::sim::Survivors;
-use rand::Rng as _;
+use rand::RngExt as _;
 use turmoil::Sim;
 
 use super::credentials::host;

@@ -19,7 +19,7 @@ use holdfast_proto::v1::audit_service_client::AuditServiceClient;
 use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
 use holdfast_proto::v1::recovery_service_client::RecoveryServiceClient;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};

@@ -1,7 +1,7 @@
 //! Another fault, while the servers are in two or three sites at the greatest supported distance.
 
 use anyhow::Context as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::process::Child;
 

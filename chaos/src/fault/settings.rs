@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use holdfast_proto::v1;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::{Fault, Injection, Step, poll_until};

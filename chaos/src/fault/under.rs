@@ -7,7 +7,7 @@
 use std::time::Instant;
 
 use anyhow::Context as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::{Fault, Injection, LEADER_TIMEOUT, Step};

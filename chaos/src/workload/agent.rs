@@ -11,7 +11,7 @@ use holdfast_core::domain::{
 };
 use holdfast_proto::v1;
 use prost::Message as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use uuid::Uuid;

@@ -1,7 +1,7 @@
 //! The auditor's workload: read the head of the audit log, and list the whole log.
 
 use holdfast_client::{AuditFilter, ChainVerifier, Client, ClientError};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::agent::missing;

@@ -6,7 +6,7 @@ use holdfast_client::{Client, ClientError, ErrorKind, Method};
 use holdfast_proto::v1;
 use holdfast_proto::v1::find_keys_request::Query;
 use prost::Message as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use uuid::Uuid;
 

@@ -16,7 +16,7 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use holdfast_core::crypto::system_rng;
-use rand::RngCore as _;
+use rand::Rng as _;
 
 use super::metadata::MovedHead;
 use super::{Luks2, Luks2Volume, header};

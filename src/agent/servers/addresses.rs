@@ -5,8 +5,8 @@
 //! names the address's host.
 
 use holdfast_client::Address;
-use rand::Rng;
 use rand::seq::SliceRandom as _;
+use rand::{Rng, RngExt as _};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of addresses that the agent learns.

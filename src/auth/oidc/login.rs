@@ -18,7 +18,7 @@ use openidconnect::{
     AuthUrl, AuthenticationContextClass, ClientId, ClientSecret, CsrfToken, EndSessionUrl,
     IssuerUrl, LogoutRequest, Nonce, PkceCodeChallenge, PkceCodeVerifier, RedirectUrl, Scope, url,
 };
-use rand::RngCore as _;
+use rand::Rng as _;
 use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use subtle::ConstantTimeEq as _;

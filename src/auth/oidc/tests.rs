@@ -118,7 +118,7 @@ fn a_token_that_is_not_signed_by_a_pinned_algorithm_is_refused() {
     for secret in [public.as_bytes(), bench.key.jwk()["x"].as_str().unwrap().as_bytes()] {
         let header = json!({ "alg": "HS256", "kid": "k1" });
         let message = unsigned(&header, &good());
-        let secret = EncodingKey::from_secret(secret);
+        let secret = EncodingKey::from_secret(secret).unwrap();
         let signed =
             jsonwebtoken::crypto::sign(message.as_bytes(), &secret, jsonwebtoken::Algorithm::HS256);
         let token = format!("{message}.{}", signed.unwrap());

@@ -14,7 +14,7 @@ use holdfast_auth::fetch::Fetcher;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_core::crypto::system_rng;
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde::Serialize;
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;

@@ -4,7 +4,7 @@
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::Fingerprint;
 use p12_keystore::{Certificate, KeyStore, KeyStoreEntry, PrivateKey, PrivateKeyChain};
-use rand::RngCore as _;
+use rand::Rng as _;
 use zeroize::Zeroizing;
 
 use super::PkiError;

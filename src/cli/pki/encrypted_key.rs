@@ -7,7 +7,7 @@ use der::{Document, SecretDocument};
 use holdfast_core::crypto::system_rng;
 use pkcs5::pbes2::{Parameters, ScryptParams};
 use pkcs5::{EncryptionScheme, scrypt};
-use rand::RngCore as _;
+use rand::Rng as _;
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::Fingerprint;
 use holdfast_proto::v1;
-use rand::Rng as _;
+use rand::RngExt as _;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 

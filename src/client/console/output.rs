@@ -219,7 +219,7 @@ pub fn time(ms: u64) -> String {
 pub fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
     let day = text.parse::<jiff::civil::Date>().ok().filter(|_| !text.contains(['T', 't', ' ']));
     let time = match day {
-        Some(day) => day.to_zoned(jiff::tz::TimeZone::UTC).map(|begin| begin.timestamp()),
+        Some(day) => day.to_zoned_datetime(jiff::tz::TimeZone::UTC).map(|begin| begin.timestamp()),
         None => text.parse(),
     };
     time.map_err(|_| "write 2026-11-22T08:00:00Z or 2026-11-22".to_owned())

@@ -17,7 +17,6 @@ use zeroize::Zeroizing;
 use crate::domain::{CipherSuite, KemPublicKey};
 
 use super::CryptoError;
-use super::rng_adapter::RngAdapter;
 
 /// Length of AES-GCM's authentication tag, in bytes.
 pub(super) const TAG_BYTES: usize = 16;
@@ -116,7 +115,7 @@ pub(super) fn encrypt(
     aad: &[u8],
     rng: &mut (impl CryptoRng + ?Sized),
 ) -> Result<Bytes, CryptoError> {
-    let (key, rng) = (public_key.bytes(), &mut RngAdapter(rng));
+    let key = public_key.bytes();
     let encapsulated = match public_key.suite() {
         CipherSuite::X25519 => encrypt_with::<X25519>(key, buffer, info, aad, rng),
         CipherSuite::XWing => encrypt_with::<XWing>(key, buffer, info, aad, rng),
@@ -129,7 +128,7 @@ fn encrypt_with<K: Kem>(
     buffer: &mut Vec<u8>,
     info: &[u8],
     aad: &[u8],
-    rng: &mut impl rand_core::CryptoRng,
+    mut rng: &mut (impl CryptoRng + ?Sized),
 ) -> Result<Bytes, HpkeError> {
     let (encapsulated, tag) =
         hpke::single_shot_seal_inout_detached_with_rng::<AesGcm256, HkdfSha256, K>(
@@ -138,7 +137,7 @@ fn encrypt_with<K: Kem>(
             info,
             InOutBuf::from(buffer.as_mut_slice()),
             aad,
-            rng,
+            &mut rng,
         )?;
     buffer.extend_from_slice(&tag.to_bytes());
     Ok(Bytes::copy_from_slice(&encapsulated.to_bytes()))

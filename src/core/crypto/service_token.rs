@@ -1,6 +1,6 @@
 //! The bearer tokens of service accounts.
 
-use rand::{CryptoRng, Rng as _};
+use rand::{CryptoRng, RngExt as _};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 

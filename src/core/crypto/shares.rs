@@ -14,7 +14,6 @@ use zeroize::Zeroizing;
 
 use crate::domain::{ClusterId, ShareSet, ShareSetId};
 
-use super::rng_adapter::RngAdapter;
 use super::root::ROOT_KEY_BYTES;
 use super::{CryptoError, RootKey};
 
@@ -77,14 +76,13 @@ impl Share {
         root: &RootKey,
         cluster: ClusterId,
         (shares, threshold): (u8, u8),
-        rng: &mut (impl CryptoRng + ?Sized),
+        mut rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<Vec<Self>, CryptoError> {
         let mut id = [0; 8];
         rng.fill_bytes(&mut id);
         let set = ShareSet::new(ShareSetId::from_bytes(id), shares, threshold)
             .map_err(CryptoError::InvalidShareParameters)?;
-        let mut newer = RngAdapter(rng);
-        let dealer = Sharks(threshold).dealer_rng(root.bytes(), &mut newer);
+        let dealer = Sharks(threshold).dealer_rng(root.bytes(), &mut rng);
         dealer
             .zip(1..=shares)
             .map(|(dealt, number)| Self::dealt(&dealt, cluster, set, number))

@@ -1,9 +1,11 @@
 //! Generates the test vectors of `docs/reference/formats-sealing.md` and compares them with the
 //! document.
 
+use std::convert::Infallible;
 use std::fmt::Write as _;
 
-use rand::{CryptoRng, RngCore};
+use rand::rand_core::utils::next_word_via_fill;
+use rand::{TryCryptoRng, TryRng};
 use sha2::{Digest as _, Sha256};
 
 use super::seal::hpke_info;
@@ -27,44 +29,50 @@ const PROTECTOR: ProtectorId =
 /// An RNG that always returns the same byte.
 struct FixedRng(u8);
 
-impl RngCore for FixedRng {
-    fn next_u32(&mut self) -> u32 {
-        u32::from_le_bytes([self.0; 4])
+impl TryRng for FixedRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(u32::from_le_bytes([self.0; 4]))
     }
 
-    fn next_u64(&mut self) -> u64 {
-        u64::from_le_bytes([self.0; 8])
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(u64::from_le_bytes([self.0; 8]))
     }
 
-    fn fill_bytes(&mut self, out: &mut [u8]) {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
         out.fill(self.0);
+        Ok(())
     }
 }
 
-impl CryptoRng for FixedRng {}
+impl TryCryptoRng for FixedRng {}
 
 /// An RNG that returns the bytes 0, 1, 2 and so on, so that the two halves of X-Wing's randomness
 /// differ.
 struct CountingBytes(u8);
 
-impl RngCore for CountingBytes {
-    fn next_u32(&mut self) -> u32 {
-        rand::rand_core::impls::next_u32_via_fill(self)
+impl TryRng for CountingBytes {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        next_word_via_fill(self)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        rand::rand_core::impls::next_u64_via_fill(self)
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        next_word_via_fill(self)
     }
 
-    fn fill_bytes(&mut self, out: &mut [u8]) {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
         for byte in out {
             *byte = self.0;
             self.0 = self.0.wrapping_add(1);
         }
+        Ok(())
     }
 }
 
-impl CryptoRng for CountingBytes {}
+impl TryCryptoRng for CountingBytes {}
 
 fn check(block: &str) {
     assert!(DOCUMENT.contains(block), "not in docs/reference/formats-sealing.md:\n{block}");
@@ -235,23 +243,26 @@ fn documented_checkpoint_statement_matches_the_code() {
 /// A counting RNG, so that every coefficient of the sharing polynomial is different.
 struct CountingRng(u8);
 
-impl RngCore for CountingRng {
-    fn next_u32(&mut self) -> u32 {
+impl TryRng for CountingRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
         self.0 = self.0.wrapping_add(1);
-        u32::from_be_bytes([self.0; 4])
+        Ok(u32::from_be_bytes([self.0; 4]))
     }
 
-    fn next_u64(&mut self) -> u64 {
-        let half = u64::from(self.next_u32());
-        half << 32 | half
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        let half = u64::from(self.try_next_u32()?);
+        Ok(half << 32 | half)
     }
 
-    fn fill_bytes(&mut self, out: &mut [u8]) {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
         out.fill(0x55);
+        Ok(())
     }
 }
 
-impl CryptoRng for CountingRng {}
+impl TryCryptoRng for CountingRng {}
 
 #[test]
 fn documented_shares_match_the_code_and_reconstruct_the_root_key() {

@@ -25,7 +25,7 @@ use holdfast_client::{NewToken, with_causes};
 use holdfast_core::crypto::{EnrolmentToken, system_rng};
 use holdfast_core::domain::TokenBinding;
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::runtime::Handle;

@@ -11,7 +11,7 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DeviceId, ProtectorId, ProtectorKind, RecoveryKey, Role, limits};
 use holdfast_proto::v1;
 use prost::Message as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use uuid::Uuid;
 
 use super::load::{Measurements, Step, Worker, run};

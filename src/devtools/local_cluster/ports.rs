@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixListener};
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::error::LocalError;
 use super::files::NodePorts;

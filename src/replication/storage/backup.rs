@@ -304,7 +304,7 @@ fn read_up_to(from: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use holdfast_core::crypto::testing::{CLUSTER, rng};
-    use rand::RngCore as _;
+    use rand::Rng as _;
 
     use super::*;
 

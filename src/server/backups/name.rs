@@ -93,7 +93,7 @@ impl FromStr for BackupName {
             let (rest, node) = rest.rsplit_once('-')?;
             let (cluster, time) = rest.rsplit_once('-')?;
             let time = jiff::civil::DateTime::strptime(TIME_FORMAT, time).ok()?;
-            let time = time.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp();
+            let time = time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp();
             Some(Self {
                 cluster: cluster.parse().ok()?,
                 taken_at: Timestamp::from_millis(time.as_millisecond().try_into().ok()?),

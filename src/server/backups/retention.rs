@@ -76,7 +76,7 @@ impl RetentionPolicy {
 fn date(time: Timestamp) -> jiff::civil::Date {
     let ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
     let time = jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX);
-    time.to_zoned(jiff::tz::TimeZone::UTC).date()
+    time.to_zoned_datetime(jiff::tz::TimeZone::UTC).date()
 }
 
 #[cfg(test)]

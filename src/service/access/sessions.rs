@@ -7,7 +7,7 @@ use holdfast_auth::{CODE_BYTES, Caller, KeyKind, LoggedIn, SessionKey, command_l
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{Actor, LoginClaims, Timestamp, limits};
 use holdfast_state::{Accepted, CommandBody, KeepSession, Session, query};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use crate::context::new_request_id;
 use crate::proposing::Proposer;

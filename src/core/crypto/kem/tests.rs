@@ -1,5 +1,8 @@
+use std::convert::Infallible;
+
 use curve25519_dalek::MontgomeryPoint;
-use rand::RngCore;
+use rand::rand_core::utils::next_word_via_fill;
+use rand::{TryCryptoRng, TryRng};
 
 use super::*;
 use crate::crypto::testing::rng;
@@ -10,21 +13,24 @@ const ML_KEM_BYTES: usize = 1088;
 /// An RNG that returns the given bytes, and panics if more are drawn.
 struct ScriptedRng<'a>(&'a [u8]);
 
-impl RngCore for ScriptedRng<'_> {
-    fn next_u32(&mut self) -> u32 {
-        rand::rand_core::impls::next_u32_via_fill(self)
+impl TryRng for ScriptedRng<'_> {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        next_word_via_fill(self)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        rand::rand_core::impls::next_u64_via_fill(self)
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        next_word_via_fill(self)
     }
 
-    fn fill_bytes(&mut self, out: &mut [u8]) {
+    fn try_fill_bytes(&mut self, out: &mut [u8]) -> Result<(), Infallible> {
         out.copy_from_slice(self.0.split_off(..out.len()).unwrap());
+        Ok(())
     }
 }
 
-impl CryptoRng for ScriptedRng<'_> {}
+impl TryCryptoRng for ScriptedRng<'_> {}
 
 /// Every implementation decrypts a ciphertext whose X25519 key was derived from ML-KEM's message,
 /// so neither a round trip nor a test against another library can replace this test.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use rand::Rng;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::{SECTOR, Survivors};

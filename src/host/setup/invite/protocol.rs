@@ -12,7 +12,7 @@ use holdfast_core::crypto::system_rng;
 use holdfast_core::fs::text;
 use holdfast_proto::setup::v1 as pb;
 use prost::Message as _;
-use rand::RngCore as _;
+use rand::Rng as _;
 use sha2::{Digest as _, Sha256};
 
 /// The prefix of an invitation's text form, which makes it recognisable.

@@ -27,7 +27,7 @@ pub(crate) fn draw() -> u64 {
     }
 }
 
-impl rand_core::TryRng for RuntimeRng {
+impl rand::TryRng for RuntimeRng {
     type Error = Infallible;
 
     fn try_next_u32(&mut self) -> Result<u32, Infallible> {

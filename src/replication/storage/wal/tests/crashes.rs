@@ -1,7 +1,7 @@
 //! I1, I6: compares the WAL with a model after a crash at every disk operation.
 
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::super::recover;
 use super::*;

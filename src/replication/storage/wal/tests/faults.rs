@@ -2,7 +2,7 @@
 
 use holdfast_core::fs::OpenMode;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::super::format::{BatchBuilder, SegmentHeader};
 use super::super::recover;
