@@ -202,7 +202,7 @@ boot() {
     mkdir dev/pts dev/shm && mount -t devpts -o newinstance devpts dev/pts && ln -s pts/ptmx dev/ptmx
     mkdir old && pivot_root . old
     # systemd mounts the credentials of a service in a namespace, from which they must propagate.
-    exec chroot . sh -c "umount -l /old && mount --make-rshared / && exec env -i container=other SYSTEMD_TPM2_DEVICE=$TPM /lib/systemd/systemd --unit=test.service"
+    exec chroot . sh -c "umount -l /old && rmdir /old && mount --make-rshared / && exec env -i container=other SYSTEMD_TPM2_DEVICE=$TPM /lib/systemd/systemd --unit=test.service"
 }
 
 contain() {

@@ -36,7 +36,7 @@ ADDRESSES = {"keys1": 1, "keys2": 2, "keys3": 3, "keys4": 4, "the laptop": 9}
 PASSPHRASE, CA_PASSPHRASE = "correct horse battery staple", "five random words are enough"
 BACKUPS, FEED = Path("/mnt/backup/holdfast"), "/var/log/holdfast/audit.jsonl"
 PATH = "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"
-PROGRAM, AGENT, WORK = map(Path, sys.argv[1:4])
+PROGRAM, AGENT, WORK = (Path(path).absolute() for path in sys.argv[1:4])
 hosts = {}
 # Seconds without output after which a command counts as hung.
 SILENCE_TIMEOUT = 180
@@ -136,9 +136,9 @@ class Terminal:
         return self.shown
 
 
-def commands(page, *headings):
+def commands(page, *headings, sources=REPOSITORY):
     """Returns each command in the code blocks of these sections, with the machine that it is for."""
-    sections = re.split(r"^#{2,} (.*)\n", (REPOSITORY / "docs" / page).read_text(), flags=re.M)
+    sections = re.split(r"^#{2,} (.*)\n", (sources / "docs" / page).read_text(), flags=re.M)
     sections, found = dict(zip(sections[1::2], sections[2::2])), []
     for block in re.findall(r"```sh\n(.*?)```", "".join(sections[heading] for heading in headings), re.S):
         machine = None
@@ -186,6 +186,17 @@ def follow(steps, disk=""):
     return output + (inviter.finish() if inviter else "")
 
 
+def build_package(sources, program, scripts, file):
+    """Writes NAME_VERSION_all.deb, with the unit and the scripts in `sources`, and a link to the program."""
+    name, version, _ = file.name.split("_")
+    linked = f"/mnt/packages/bin/{version}/{name}"
+    sh(f"""umask 022; mkdir {WORK}/{file.stem}; cd {WORK}/{file.stem}; mkdir -p DEBIAN usr/bin usr/lib/systemd/system
+        install -D /dev/null {linked}; mount --bind {program} {linked}; ln -s {linked} usr/bin/
+        cp {sources}/deploy/systemd/{name}.service usr/lib/systemd/system/; install {sources}/deploy/package/{scripts}/{{post,pre}}* DEBIAN/
+        printf '%s\\n' 'Package: {name}' 'Version: {version}' 'Architecture: all' 'Maintainer: test' 'Description: test' >DEBIAN/control
+        dpkg-deb -Znone --build . {file}""")
+
+
 def prepare():
     """Creates the network, the shared directories, the packages and the administrator's tools."""
     names = "".join(f"10.231.78.{number} keys{number}.example.org\n" for number in range(1, 5))
@@ -198,12 +209,8 @@ def prepare():
     for name, program, scripts in ("holdfast", PROGRAM, "server"), ("holdfast-agent", AGENT, "agent"):
         if packages := os.environ.get("HOLDFAST_TEST_PACKAGES"):
             sh(f"cp {packages}/{name}_*.deb /mnt/packages/")
-            continue
-        sh(f"""cd {WORK}; umask 022; mkdir -p {name}/{{DEBIAN,usr/bin,usr/lib/systemd/system}}
-            touch /mnt/packages/bin/{name}; mount --bind {program} /mnt/packages/bin/{name}; ln -s /mnt/packages/bin/{name} {name}/usr/bin/
-            cp {REPOSITORY}/deploy/systemd/{name}.service {name}/usr/lib/systemd/system/; install {REPOSITORY}/deploy/package/{scripts}/* {name}/DEBIAN/
-            printf '%s\\n' 'Package: {name}' 'Version: 1' 'Architecture: all' 'Maintainer: test' 'Description: test' >{name}/DEBIAN/control
-            dpkg-deb -Znone --build {name} /mnt/packages/{name}_0.1.0-1_all.deb""")
+        else:
+            build_package(REPOSITORY, program, scripts, Path(f"/mnt/packages/{name}_1_all.deb"))
     scripts = {
         "scp": f'exec /usr/bin/scp -O -S {WORK}/bin/ssh "$@"',
         "ssh": f'host=${{@: -2:1}}; exec nsenter --target=$(cat {WORK}/${{host%%.*}}.pid) --all --root --wd sh -c "${{@: -1}}"',
