@@ -42,6 +42,14 @@ fn other_libraries_read_operator_keys() {
 }
 
 #[test]
+fn release_checks_resume_and_hide_no_failure() {
+    require::tools(&["python3", "git", "pgrep"]);
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release/test_run.py");
+    let ran = Command::new("python3").arg(script).output().unwrap();
+    assert!(ran.status.success(), "{}", String::from_utf8_lossy(&ran.stderr));
+}
+
+#[test]
 fn files_of_every_release_are_still_usable() {
     check_archives("releases.py", "releases");
 }

@@ -47,7 +47,7 @@ struct Decade {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "it takes several minutes: see docs/develop/testing.md"]
+#[ignore = "it takes several minutes: see docs/develop/releases.md"]
 async fn cluster_and_agent_work_for_ten_years_and_every_backup_can_be_restored() {
     require_encryption();
     require::faketime();
