@@ -10,6 +10,9 @@ use super::{FieldError, SettingEdit, SettingGroup, Settings};
 
 /// Size of the digest of one group, in bytes.
 const DIGEST_BYTES: usize = 8;
+/// Maximum number of digests in a version. It is not the number of groups, because a version may
+/// come from a program with more or fewer of them. New groups come last.
+const MAX_DIGESTS: usize = 64;
 
 /// A digest of each group's values and pending changes. Changes of different groups therefore do
 /// not conflict. The empty version conflicts with nothing.
@@ -45,8 +48,9 @@ impl FromStr for SettingsVersion {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let sizes = [0, DIGEST_BYTES * SettingGroup::ALL.len()];
-        let bytes = hex::decode(text).ok().filter(|bytes| sizes.contains(&bytes.len()));
+        let fits =
+            |size: usize| size.is_multiple_of(DIGEST_BYTES) && size <= MAX_DIGESTS * DIGEST_BYTES;
+        let bytes = hex::decode(text).ok().filter(|bytes| fits(bytes.len()));
         let what = "is not a version of the settings: read them again";
         bytes.map(Self).ok_or(FieldError::new("based_on", what))
     }
