@@ -6,7 +6,9 @@ use std::path::Path;
 
 use prost::Message as _;
 use protox::prost_reflect::prost_types::FileDescriptorSet;
+use protox::prost_reflect::prost_types::field_descriptor_proto::{Label, Type};
 
+#[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "holdfast/v1/common.proto",
@@ -39,12 +41,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         source.location.retain(|location| location.leading_comments.is_some());
     }
     let out = std::env::var("OUT_DIR")?;
-    #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
     std::fs::write(Path::new(&out).join("holdfast.bin"), reflected.encode_to_vec())?;
-    #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
     std::fs::write(Path::new(&out).join("rpcs.rs"), rpc_impls(&descriptors))?;
-    #[allow(clippy::disallowed_methods, reason = "a build script's output needs no fsync")]
     std::fs::write(Path::new(&out).join("mirror.rs"), mirror_macro(&descriptors))?;
+    std::fs::write(Path::new(&out).join("schema.rs"), store_schema(&descriptors))?;
     tonic_prost_build::configure()
         .btree_map(".")
         .bytes(".")
@@ -136,4 +136,59 @@ fn mirror_macro(descriptors: &FileDescriptorSet) -> String {
 fn upper_camel_case(name: &str) -> String {
     let words = name.split('_').filter_map(|word| word.split_at_checked(1));
     words.map(|(first, rest)| first.to_owned() + &rest.to_ascii_lowercase()).collect()
+}
+
+/// Returns the source code of the module `store::schema`, with a static for each stored message and
+/// enum. A nested declaration, such as a map, has none and fails to compile.
+fn store_schema(descriptors: &FileDescriptorSet) -> String {
+    let (mut code, mut all) = (String::new(), String::new());
+    for file in descriptors.file.iter().filter(|file| file.package() == "holdfast.store.v1") {
+        for declared in &file.enum_type {
+            let values = Vec::from_iter(declared.value.iter().map(|v| (v.number(), v.name())));
+            let (id, count) = (static_name(declared.name()), values.len());
+            code += &format!("pub static {id}: [(i32, &str); {count}] = {values:?};\n");
+        }
+        for message in &file.message_type {
+            let (name, id) = (message.name(), static_name(message.name()));
+            all += &format!("&{id}, ");
+            code += &format!("pub static {id}: Message = Message {{ name: {name:?}, fields: &[\n");
+            for field in &message.field {
+                let named = field.type_name().trim_start_matches(".holdfast.store.v1.");
+                let kind = match field.r#type() {
+                    Type::Message => format!("Message(&{})", static_name(named)),
+                    Type::Enum => format!("Enum(&{})", static_name(named)),
+                    Type::Uint32 | Type::Uint64 => "Number".to_owned(),
+                    Type::String => "Text".to_owned(),
+                    _ => "Other".to_owned(),
+                };
+                let label = match field.label() {
+                    Label::Repeated => "repeated ",
+                    _ if field.oneof_index.is_some() => "optional ",
+                    _ => "",
+                };
+                let scalar = format!("{:?}", field.r#type()).to_lowercase();
+                let declared = if named.is_empty() { scalar.as_str() } else { named };
+                code += &format!(
+                    "Field {{ name: \"{name}.{}\", number: {}, kind: Kind::{kind}, \
+                     declared_type: \"{label}{declared}\" }},\n",
+                    field.name(),
+                    field.number(),
+                );
+            }
+            code += "] };\n";
+        }
+    }
+    format!("{code}pub static MESSAGES: &[&Message] = &[{all}];\n")
+}
+
+/// Converts a name such as `CommandBody` to `COMMAND_BODY`.
+fn static_name(name: &str) -> String {
+    let mut converted = String::new();
+    for letter in name.chars() {
+        if letter.is_ascii_uppercase() && !converted.is_empty() {
+            converted.push('_');
+        }
+        converted.push(letter.to_ascii_uppercase());
+    }
+    converted
 }

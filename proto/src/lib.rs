@@ -131,6 +131,46 @@ pub mod store {
     pub mod v1 {
         tonic::include_proto!("holdfast.store.v1");
     }
+
+    /// The declarations of store.proto as static data. `MESSAGES` lists all messages.
+    pub mod schema {
+        /// The declaration of a message.
+        pub struct Message {
+            /// The name without the package.
+            pub name: &'static str,
+            /// All fields, including those of each `oneof`.
+            pub fields: &'static [Field],
+        }
+
+        /// The declaration of a field.
+        pub struct Field {
+            /// The name with that of the message, such as `Command.actor`.
+            pub name: &'static str,
+            /// The number that identifies the field in an encoded message.
+            pub number: u32,
+            /// How the field's values are read.
+            pub kind: Kind,
+            /// The label and the type, such as `repeated uint64`.
+            pub declared_type: &'static str,
+        }
+
+        /// The kind of the values of a field.
+        #[derive(Clone, Copy)]
+        pub enum Kind {
+            /// A nested message.
+            Message(&'static Message),
+            /// An enum with these numbers and names.
+            Enum(&'static [(i32, &'static str)]),
+            /// A `uint32` or a `uint64`.
+            Number,
+            /// A `string`.
+            Text,
+            /// Any other scalar, such as `bytes`.
+            Other,
+        }
+
+        include!(concat!(env!("OUT_DIR"), "/schema.rs"));
+    }
 }
 
 /// The encoded file descriptor set, for gRPC reflection.

@@ -31,7 +31,7 @@ use super::records::Device;
 use super::txn::Txn;
 use super::{
     Accepted, Applied, ClockReading, Command, CommandBody, Outcome, Position, Rejection, StateMeta,
-    StateVersion, Store, StoreError,
+    StateVersion, Store, StoreError, codec,
 };
 use audit::fields::AuditFields;
 use audit::{AuditState, DeviceName};
@@ -155,16 +155,15 @@ impl<'a, S: Store> Batch<'a, S> {
                 self.meta.set_membership(Bytes::copy_from_slice(&bytes), members);
                 Ok(Accepted::Nothing)
             }
-            Entry::Command(bytes) => match self.decode_command(&bytes) {
-                Ok((command, body_digest, reading)) => {
-                    self.apply_command(position, &command, body_digest, reading)?
-                }
-                Err(error) => {
-                    tracing::debug!(index = position.index, %error, "unreadable command");
-                    self.record_unreadable(position);
-                    Err(Rejection::Unreadable)
-                }
-            },
+            Entry::Command(bytes) => {
+                // The leader has decoded this entry, so skipping it would fork the state.
+                let index = position.index;
+                let (command, body_digest, reading) =
+                    codec::decode_entry(&bytes, self.meta.version).map_err(|why| {
+                        StoreError::UnsupportedEntry { index, why: why.to_string() }
+                    })?;
+                self.apply_command(position, &command, body_digest, reading)?
+            }
         };
         if let Some(fault) = self.auditing.fault.take() {
             return Err(fault);

@@ -15,6 +15,7 @@ mod fields;
 
 mod applied;
 mod command;
+mod content;
 mod erasure;
 mod fence;
 mod records;
@@ -30,13 +31,15 @@ use holdfast_core::domain::FieldError;
 use super::StateVersion;
 
 pub use applied::{decode_applied, encode_applied};
-pub use command::{
-    command_time, command_version, decode_command, encode_command, with_clock_reading,
-};
+pub use command::{check_entry, command_time, decode_command, encode_command, with_clock_reading};
 
 pub(super) use command::{DecodedEntry, decode_entry};
+#[cfg(test)]
+pub(super) use content::check_content;
 pub(super) use fields::TableValue;
 pub(super) use records::{grant_key, sequence_from};
+#[cfg(test)]
+pub(super) use values::NUMBERED_VALUES;
 
 /// Encodes the value of a state table record as protobuf.
 pub(super) fn encode(value: &impl TableValue) -> Bytes {
@@ -60,6 +63,12 @@ pub enum CodecError {
     /// An enum has a value that this program version does not know.
     #[error("{field} has the unknown value {value}")]
     UnknownEnum { field: &'static str, value: i32 },
+    /// A command has a field that this program version does not know.
+    #[error("{message} has the unknown field {number}")]
+    UnknownField { message: &'static str, number: u32 },
+    /// A command changes a setting that this program version does not know.
+    #[error("it changes an unknown setting")]
+    UnknownSetting,
     /// A command requires a newer state version than the current one.
     #[error("it needs version {needs} of the state, which has version {has}")]
     NewerState {
@@ -71,4 +80,17 @@ pub enum CodecError {
     /// A field of the decoded message has an invalid value.
     #[error("a field is not well-formed")]
     Invalid(#[from] FieldError),
+}
+
+impl CodecError {
+    /// Returns whether the bytes contain something of a later state version, and are not merely
+    /// invalid.
+    pub const fn is_newer(&self) -> bool {
+        match self {
+            Self::UnknownField { .. } | Self::UnknownSetting | Self::NewerState { .. } => true,
+            // Zero is the value of a missing field.
+            Self::UnknownEnum { value, .. } => *value != 0,
+            Self::Malformed(_) | Self::Missing(_) | Self::Invalid(_) => false,
+        }
+    }
 }

@@ -26,7 +26,7 @@ pub fn entries(bytes: &[u8]) -> bool {
     let Ok(machine) = Machine::open(Arc::new(MemoryStore::default())) else { return false };
     let mut machine = machine.with_supported_version(StateVersion::new(u32::MAX));
     let mut taken = false;
-    for (index, part) in (1..).zip(parts(bytes).into_iter().take(MAX_ITEMS)) {
+    for part in parts(bytes).into_iter().take(MAX_ITEMS) {
         let entry = match part.split_first() {
             None => Entry::Blank,
             Some((&MEMBERSHIP, rest)) => Entry::Membership {
@@ -35,6 +35,13 @@ pub fn entries(bytes: &[u8]) -> bool {
             },
             Some(_) => Entry::Command(Bytes::copy_from_slice(part)),
         };
+        // The leader does not propose such a command. No other one may stop the state machine.
+        let is_refused = matches!(&entry, Entry::Command(command)
+            if codec::check_entry(command, machine.meta().version).is_err());
+        if is_refused {
+            continue;
+        }
+        let index = machine.meta().position.map_or(1, |last| last.index + 1);
         let applied = machine.apply([(Position { term: 1, index }, entry)]);
         // An error would be a local fault, which the in-memory store never has.
         assert!(applied.is_ok(), "{applied:?}");
@@ -61,7 +68,7 @@ pub fn entries(bytes: &[u8]) -> bool {
 pub fn records(bytes: &[u8]) -> bool {
     let store = Arc::new(MemoryStore::default());
     let mut records = WriteSet::default();
-    let mut commands = vec![Bytes::from_static(b"no command")];
+    let mut commands = Vec::new();
     for record in parts(bytes).chunks_exact(2).take(MAX_ITEMS) {
         let [key, value] = record else { continue };
         let (value, Some((tag, key))) = (Bytes::copy_from_slice(value), key.split_first()) else {

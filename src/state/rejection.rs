@@ -547,9 +547,6 @@ rejections! {
     /// The archive does not match the oldest audit records, or those must be kept.
     #[error("the archived audit records can't be dropped: the log, a hold or a setting has changed")]
     ArchiveNotDroppable => "ARCHIVE_NOT_DROPPABLE", Precondition("archive");
-    /// The log entry's command cannot be decoded, or requires a newer state version.
-    #[error("the command can't be read by this version")]
-    Unreadable => "UNREADABLE", Precondition("version");
 }
 
 fn fmt_denied(actor: &Actor, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -180,6 +180,16 @@ pub enum StoreError {
         /// The newest state version that this program supports.
         knows: StateVersion,
     },
+    /// A committed log entry is invalid for this program, or above the active state version.
+    #[error(
+        "this program can't apply log entry {index} ({why}). The data is intact: install the program of the server that was the leader, and start this server again"
+    )]
+    UnsupportedEntry {
+        /// The index of the log entry, which was not applied.
+        index: u64,
+        /// What this program does not accept in the entry.
+        why: String,
+    },
     /// An earlier batch failed, so the state machine's in-memory state cannot be trusted and it
     /// must be reopened.
     #[error("the state machine failed before; open it again")]

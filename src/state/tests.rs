@@ -13,6 +13,7 @@ mod access;
 mod audit;
 mod cluster;
 mod compliance;
+mod content;
 mod controls;
 mod devices;
 mod enrolment;

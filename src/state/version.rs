@@ -4,19 +4,57 @@ use std::fmt;
 
 use super::StoreError;
 
-/// The version of the replicated state. It determines which commands and fields may be written, and
-/// is raised by one when all members support the next version (docs/decisions, "The state has a
-/// version").
+/// The items that each version after the first has added, as in
+/// `(StateVersion::SECOND, &[Item::Setting("portal.banner")])`. A command that contains an item
+/// needs its version. The tests compare this list with those of the releases, and print what it
+/// lacks.
+pub(crate) const ADDITIONS: &Additions = &[];
+
+/// State versions in ascending order, each with the items that it has added.
+pub(crate) type Additions = [(StateVersion, &'static [Item<'static>])];
+
+/// Something that a command or a record can contain, and that every server must therefore know.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Item<'a> {
+    /// A field of store.proto, such as `Device.model`. A command is a field of `CommandBody`.
+    Field(&'a str),
+    /// A value of an enum of store.proto, such as `ROLE_AUDITOR`.
+    Value(&'a str),
+    /// A field that stores an enum as a number, and one of those numbers.
+    Number(&'a str, u64),
+    /// A field that stores an enum as a name, and one of those names.
+    Text(&'a str, &'a str),
+    /// A setting, or a table of settings with all its entries.
+    Setting(&'a str),
+    /// A rule of the compliance policy.
+    PolicyRule(&'a str),
+    /// A setting or a rule of the compliance policy, and one of the words that it allows.
+    Choice(&'a str, &'a str),
+    /// The tag of a table of the state.
+    #[allow(dead_code, reason = "no command names a table, and no version has added one yet")]
+    Table(u8),
+}
+
+impl Item<'_> {
+    /// Returns the version that has added the item.
+    pub(crate) fn version(self, additions: &Additions) -> StateVersion {
+        let row = additions.iter().find(|(_, items)| items.contains(&self));
+        row.map_or(StateVersion::FIRST, |(version, _)| *version)
+    }
+}
+
+/// The version of the replicated state. It determines what a command may contain and what it does
+/// (docs/develop/state-versions.md).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StateVersion(u32);
 
 impl StateVersion {
-    /// The state version of the first release.
+    /// The state version of the release 0.2.0.
     pub const FIRST: Self = Self(1);
     /// The newest version that this program supports. After a release, any change to the effect of
     /// a log entry on the state (a command, a field, an enum value, a limit, a rule, or a text in a
     /// record) must raise this by one, keep the old behaviour while the state has an older version,
-    /// and give new commands that version in `apply/command_table.rs`.
+    /// and list what is new in `ADDITIONS`.
     pub const NEWEST: Self = Self::FIRST;
 
     /// Creates a state version from its number. 0, the value of an absent field, means the first

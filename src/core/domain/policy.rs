@@ -37,8 +37,8 @@ const MAX_DISCLOSED_KEY_HOURS: u16 = 720;
 
 /// The compliance rules for a device. An omitted rule imposes no requirement.
 ///
-/// Older servers cannot parse a policy with an unknown rule. When adding a rule, raise the state
-/// version and reject the rule below that version.
+/// Older servers cannot parse a policy with an unknown rule. A new rule or word therefore needs a
+/// state version (docs/develop/state-versions.md).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Rules {
@@ -200,6 +200,17 @@ impl fmt::Display for CompliancePolicy {
 }
 
 impl Rules {
+    /// Returns the name of each rule with `None` if it is omitted, and else with its value if that
+    /// is a word such as `required`, or with an empty text.
+    pub fn words(&self) -> BTreeMap<String, Option<String>> {
+        let word = |value: &serde_json::Value| {
+            (!value.is_null()).then(|| value.as_str().unwrap_or_default().to_owned())
+        };
+        let rules = serde_json::json!(self);
+        let rules = rules.as_object().into_iter().flatten();
+        rules.map(|(name, value)| (name.clone(), word(value))).collect()
+    }
+
     /// Returns the encryption requirement for volumes of this kind.
     pub const fn encryption(&self, kind: VolumeKind) -> Option<Requirement> {
         match kind {

@@ -239,6 +239,16 @@ pub enum Refusal {
     /// produces such a command.
     #[error("the command is too large for a log entry")]
     TooLarge,
+    /// The command contains something that the active state version lacks.
+    #[error(
+        "this needs a newer state version than the cluster has: upgrade all servers, then run `holdfast cluster finish-upgrade`"
+    )]
+    UpgradeUnfinished,
+    /// The leader cannot decode the command.
+    #[error(
+        "the leader can't decode the command: finish any upgrade that `holdfast cluster status` shows, or else report a bug"
+    )]
+    Unreadable,
     /// The command needs a newer state version than the given member is known to support.
     #[error(
         "node {0} does not answer, or its program is too old for this: start or upgrade that server, and remove it only if it is lost"

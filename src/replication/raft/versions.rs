@@ -37,20 +37,25 @@ impl LeaderLink {
         }
     }
 
-    /// Refuses a command that needs a newer version than the current state version, and names a
-    /// member that blocks the upgrade.
-    pub(super) async fn check_version(&self, command: &Bytes) -> Result<(), AttemptError> {
-        let needs = codec::command_version(command).unwrap_or_default();
-        if needs <= self.applied.version() {
-            return Ok(());
+    /// Refuses a log entry at which a server would stop. The state version never decreases, so an
+    /// entry that passes here also passes when it is applied.
+    pub(crate) async fn check_entry(&self, entry: &Bytes) -> Result<(), AttemptError> {
+        let active = self.applied.version();
+        let Err(error) = codec::check_entry(entry, active) else { return Ok(()) };
+        // A new leader may not have applied the entry with which its predecessor raised the version.
+        let read = Box::pin(self.read_index_as_leader()).await.ok_or(AttemptError::NotProposed)?;
+        let mut applied = self.applied.subscribe();
+        let is_current = applied.wait_for(|applied| *applied >= Some(read.index)).await.is_ok();
+        if !is_current || self.applied.version() != active {
+            return Err(AttemptError::NotProposed);
         }
-        Err(match self.member_without_support(needs).await {
-            // The version was upgraded in the meantime.
-            _ if needs <= self.applied.version() => AttemptError::NotProposed,
-            Some(node) => AttemptError::Final(RaftError::Refused(Refusal::OldMember(node))),
-            // The version is about to be upgraded.
-            None => AttemptError::NotProposed,
-        })
+        let refusal = if error.is_newer() {
+            Refusal::UpgradeUnfinished
+        } else {
+            tracing::warn!(%error, event = "raft.command_unreadable", "a command can't be decoded, and was not proposed");
+            Refusal::Unreadable
+        };
+        Err(AttemptError::Final(RaftError::Refused(refusal)))
     }
 
     /// Returns a member that does not support `version`, or that does not respond.

@@ -288,6 +288,10 @@ fn map_raft_error(error: &RaftError) -> StatusBuilder {
             Refusal::DiskLow => {
                 StatusBuilder::new(Code::Unavailable, "DISK_LOW", error).retry(LONG_RETRY_DELAY)
             }
+            Refusal::UpgradeUnfinished => {
+                StatusBuilder::precondition("UPGRADE_UNFINISHED", "version", error)
+            }
+            Refusal::Unreadable => StatusBuilder::precondition("UNREADABLE", "version", error),
             Refusal::NotMember => {
                 StatusBuilder::new(Code::Unavailable, "NOT_A_MEMBER", error).retry(LONG_RETRY_DELAY)
             }

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use holdfast_auth::Origin;
 use holdfast_core::domain::{Actor, DeviceId, RequestId, Text, limits};
+use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{CommandBody, RefusalCount};
 use parking_lot::Mutex;
 
@@ -166,8 +167,12 @@ impl Context {
         let proposed =
             self.propose_as(self.node_proposer(), request_id, CommandBody::Refusals(counts)).await;
         match proposed {
-            // The state machine rejected the batch, so a retry would not help.
-            Ok(_) | Err(ServiceError::Rejected(_)) => self.refusals.done(),
+            // A retry of a rejected or invalid batch would not help, and would block all later ones.
+            Ok(_)
+            | Err(
+                ServiceError::Rejected(_)
+                | ServiceError::Raft(RaftError::Refused(Refusal::Unreadable)),
+            ) => self.refusals.done(),
             Err(_) => {}
         }
         proposed.map(drop)

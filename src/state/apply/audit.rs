@@ -54,9 +54,9 @@ impl DeviceName {
 
 /// The input of an audit record: the actor, the action and its outcome.
 struct AuditEvent {
-    /// The actor, the kind of caller and the display name; `None` if the command could not be decoded.
-    caller: Option<(Actor, CallerKind, Text)>,
-    request_id: Option<RequestId>,
+    /// The actor, the kind of caller and the display name.
+    caller: (Actor, CallerKind, Text),
+    request_id: RequestId,
     action: AuditAction,
     outcome: AuditOutcome,
     count: u64,
@@ -103,24 +103,12 @@ impl<S: Store> Batch<'_, S> {
             false => CallerKind::of(&context.command.actor),
         };
         let name = context.command.claims.display_name.clone();
-        let caller = Some((context.command.actor.clone(), kind, name));
-        let (request_id, address) = (Some(context.command.request_id), context.command.address);
+        let caller = (context.command.actor.clone(), kind, name);
+        let (request_id, address) = (context.command.request_id, context.command.address);
         self.append(
             context.position,
             AuditEvent { caller, request_id, action, outcome, count: 1, audit_fields, address },
         );
-    }
-
-    /// Appends the audit record of a command that cannot be decoded. The record contains nothing
-    /// from the command, because different program versions could decode different parts of it.
-    pub(super) fn record_unreadable(&mut self, position: Position) {
-        let action = AuditAction::Unreadable;
-        let outcome = AuditOutcome::Refused("UNREADABLE".into());
-        let audit_fields = AuditFields::default();
-        let (caller, request_id, address) = (None, None, None);
-        let event =
-            AuditEvent { caller, request_id, action, outcome, count: 1, audit_fields, address };
-        self.append(position, event);
     }
 
     /// Appends the audit record of requests that a node refused itself, without proposing them.
@@ -131,12 +119,12 @@ impl<S: Store> Batch<'_, S> {
         refusal: &RefusalCount,
     ) {
         let event = AuditEvent {
-            caller: Some((
+            caller: (
                 refusal.actor.clone(),
                 CallerKind::of(&refusal.actor),
                 refusal.actor_name.clone(),
-            )),
-            request_id: Some(context.command.request_id),
+            ),
+            request_id: context.command.request_id,
             action: AuditAction::Refuse,
             outcome: AuditOutcome::Refused(refusal.reason.as_str().to_owned().into()),
             count: refusal.count,
@@ -160,12 +148,8 @@ impl<S: Store> Batch<'_, S> {
         audit_fields: AuditFields,
     ) {
         let event = AuditEvent {
-            caller: Some((
-                failed.requester.clone(),
-                CallerKind::of(&failed.requester),
-                Text::default(),
-            )),
-            request_id: Some(failed.request),
+            caller: (failed.requester.clone(), CallerKind::of(&failed.requester), Text::default()),
+            request_id: failed.request,
             action: AuditAction::Disclose,
             outcome: AuditOutcome::Refused(DECRYPTION_FAILED_REASON.into()),
             count: 1,
@@ -230,8 +214,7 @@ impl<S: Store> Batch<'_, S> {
             self.auditing.fault = Some(fault);
             Text::default()
         });
-        let (actor, caller_kind, actor_name) =
-            caller.map(|(actor, kind, name)| (Some(actor), kind, name)).unwrap_or_default();
+        let (actor, caller_kind, actor_name) = caller;
         let sequence = self.meta.audit.sequence + 1;
         let [caller, subject] = PersonalPart::ALL
             .map(|part| Commitment::Salted(self.auditing.salt.derive(sequence, part)));
@@ -242,12 +225,12 @@ impl<S: Store> Batch<'_, S> {
             log_term: position.term,
             log_index: position.index,
             count,
-            actor,
+            actor: Some(actor),
             actor_name,
             caller_kind,
             action,
             outcome,
-            request_id,
+            request_id: Some(request_id),
             device: audit_fields.device,
             host_name,
             volume: audit_fields.volume,

@@ -9,8 +9,10 @@ use holdfast_proto::store::v1 as pb;
 use sha2::{Digest as _, Sha256};
 
 use super::CodecError;
+use super::content::check_content;
 use super::fields::*;
 use crate::records::{Grant, Person};
+use crate::version::ADDITIONS;
 use crate::{
     AgentCa, Appointment, Bootstrap, CheckIn, ClockReading, Command, CommandBody, DayTotal,
     DecideApproval, DecideExemption, DeviceCertificate, Disclose, DiscloseOwn, DisclosureFailed,
@@ -35,14 +37,13 @@ pub fn encode_command(command: &Command) -> Bytes {
         agent_ca,
         claims: command.claims.to_stored(),
         salt: command.salt.to_stored(),
-        state_version: command.body.required_version().to_stored(),
         leader_clock: None,
     })
 }
 
 /// Decodes the command of a log entry. Its byte fields share the entry's memory.
 pub fn decode_command(bytes: &Bytes) -> Result<Command, CodecError> {
-    decode_entry(bytes).map(|(command, ..)| command)
+    decode_parts(bytes).map(|(command, ..)| command)
 }
 
 /// Adds the leader's clocks to an encoded command. A protobuf decoder merges concatenated messages,
@@ -71,14 +72,11 @@ struct ExplicitReading {
     elapsed_ms: Option<u64>,
 }
 
-/// The fields that the leader checks in a command that it may not be able to decode fully. All
-/// other fields are skipped.
+/// The time of a command. All other fields are skipped.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 struct CommandHeader {
     #[prost(uint64, tag = "3")]
     time_ms: u64,
-    #[prost(uint32, tag = "6")]
-    state_version: u32,
 }
 
 /// Returns the time of a log entry without decoding the rest, or `None` if it cannot be decoded.
@@ -86,21 +84,31 @@ pub fn command_time(bytes: &Bytes) -> Option<Timestamp> {
     from_bytes::<CommandHeader>(bytes).ok().map(|stamp| Timestamp::from_millis(stamp.time_ms))
 }
 
-/// Returns the state version that a log entry requires without decoding the rest, or `None` if it
-/// cannot be decoded.
-pub fn command_version(bytes: &Bytes) -> Option<StateVersion> {
-    from_bytes::<CommandHeader>(bytes).ok().map(|stamp| StateVersion::new(stamp.state_version))
-}
-
 /// A command, the SHA-256 of its body as encoded in the log entry, and the leader's clocks.
 pub(crate) type DecodedEntry = (Command, [u8; 32], Option<ClockReading>);
 
-/// Decodes a log entry that holds a command.
-pub(crate) fn decode_entry(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
+/// Checks that a state of the version `active` can apply a log entry. The leader proposes only
+/// entries that pass, and the state machine stops at exactly those that fail.
+///
+/// # Errors
+/// Fails if any part of the command is invalid, unknown, or of a later state version.
+pub fn check_entry(bytes: &Bytes, active: StateVersion) -> Result<(), CodecError> {
+    decode_entry(bytes, active).map(drop)
+}
+
+/// Decodes the command of a log entry for a state of the version `active`.
+pub(crate) fn decode_entry(
+    bytes: &Bytes,
+    active: StateVersion,
+) -> Result<DecodedEntry, CodecError> {
+    check_content(bytes, active, ADDITIONS)?;
+    decode_parts(bytes)
+}
+
+fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
     let reading = Codec::from_stored(command.leader_clock, "leader_clock")?;
     let digest = Sha256::digest(&command.body).into();
-    let state_version = StateVersion::new(command.state_version);
     let command = Command {
         actor: Codec::from_stored(command.actor, "actor")?,
         request_id: Codec::from_stored(command.request_id, "request_id")?,
@@ -111,8 +119,6 @@ pub(crate) fn decode_entry(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
         salt: Codec::from_stored(command.salt, "salt")?,
         body: Codec::from_stored(from_bytes::<pb::CommandBody>(&command.body)?, "body")?,
     };
-    let right = command.body.required_version() == state_version;
-    ensure(right, "state_version", "is not the one that the body needs")?;
     // The portal fetches a key package by repeating the disclosure, which must not use a second
     // approval or count against the quota again.
     if let CommandBody::Disclose(disclose) = &command.body

@@ -43,8 +43,13 @@ enums! {
 
 /// Generates conversions for enums that store.proto stores as plain numbers.
 macro_rules! numbered {
-    ($($type:ident { $($variant:ident = $number:literal),+ })+) => {$(
-        impl Codec<u32> for $type {
+    ($($type:ident in $stored:literal { $($variant:ident = $number:literal),+ })+) => {
+        /// The field, the number and the name of each value.
+        #[cfg(test)]
+        pub(crate) const NUMBERED_VALUES: &[(&str, u64, &str)] =
+            &[$($(($stored, $number, stringify!($variant)),)+)+];
+
+        $(impl Codec<u32> for $type {
             fn to_stored(&self) -> u32 {
                 match self { $(Self::$variant => $number),+ }
             }
@@ -55,15 +60,19 @@ macro_rules! numbered {
                     _ => Err(FieldError::new(field, "is not known").into()),
                 }
             }
-        }
-    )+};
+        })+
+    };
 }
 
 numbered! {
-    QuotaScope { RequesterHour = 0, RequesterDay = 1, ClusterHour = 2 }
-    ExemptionState { Requested = 1, Approved = 2, Refused = 3 }
-    Unusable { Mismatch = 1, Pending = 2, Denied = 3, Used = 4, Decided = 5 }
-    Transition { Retire = 1, MarkLost = 2, MarkFound = 3, PlaceHold = 4, LiftHold = 5 }
+    QuotaScope in "QuotaExceeded.scope" { RequesterHour = 0, RequesterDay = 1, ClusterHour = 2 }
+    ExemptionState in "ExemptionRecord.state" { Requested = 1, Approved = 2, Refused = 3 }
+    Unusable in "Rejection.approval_unusable" {
+        Mismatch = 1, Pending = 2, Denied = 3, Used = 4, Decided = 5
+    }
+    Transition in "StateChange.transition" {
+        Retire = 1, MarkLost = 2, MarkFound = 3, PlaceHold = 4, LiftHold = 5
+    }
 }
 
 /// Generates conversions for fixed-length byte values, which name themselves in errors.

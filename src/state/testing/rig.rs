@@ -193,6 +193,37 @@ impl Rig {
         rejection
     }
 
+    /// Encodes a command without applying it.
+    pub fn encode(&self, actor: Actor, body: CommandBody) -> Bytes {
+        codec::encode_command(&Command {
+            salt: Default::default(),
+            address: None,
+            actor,
+            certificate: None,
+            claims: Default::default(),
+            request_id: request(self.next_request + 1),
+            time: at(self.now),
+            body,
+        })
+    }
+
+    /// Asserts that a leader refuses to propose `entry`, and that a state machine stops at it
+    /// without a change. Returns the leader's reason.
+    pub fn assert_stops_at(&self, entry: Bytes) -> CodecError {
+        let error = codec::check_entry(&entry, self.machine.meta().version).unwrap_err();
+        let (mut fork, next) = (self.fork(), Position { term: 1, index: self.next_index });
+        let stopped = fork.machine.apply([(next, Entry::Command(entry))]);
+        assert!(matches!(stopped, Err(StoreError::UnsupportedEntry { .. })), "{stopped:?}");
+        assert_eq!(fork.store().records(), self.store().records());
+        error
+    }
+
+    /// Like [`Rig::assert_stops_at`], for a command with an invalid field.
+    pub fn assert_undecodable(&self, actor: Actor, body: CommandBody) {
+        let error = self.assert_stops_at(self.encode(actor, body));
+        assert!(matches!(error, CodecError::Invalid(_)), "{error}");
+    }
+
     pub fn escrow(&mut self, escrow: Escrow) -> ReceiptBody {
         let actor = Actor::Agent(escrow.device);
         match self.accept(actor, CommandBody::Escrow(escrow)) {

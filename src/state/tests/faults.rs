@@ -1,4 +1,4 @@
-//! Tests of unreadable entries, out-of-order entries and corrupt stores.
+//! Tests of out-of-order entries and corrupt stores.
 
 use std::sync::Arc;
 
@@ -7,19 +7,6 @@ use holdfast_core::domain::*;
 
 use crate::testing::*;
 use crate::*;
-
-#[test]
-fn an_unreadable_command_is_refused_and_recorded_and_the_next_one_works() {
-    let mut rig = Rig::ready();
-    for garbage in [&b""[..], b"\xff\xff\xff", b"\x0a\x02\x08\x01", &[0x22; 40]] {
-        let applied = rig.entry(Entry::Command(Bytes::copy_from_slice(garbage)));
-        assert_eq!(applied.outcome, Err(Rejection::Unreadable));
-        let last = rig.last_audit();
-        assert_eq!((last.action, last.actor.as_ref()), (AuditAction::Unreadable, None));
-        assert_eq!(last.head(), applied.audit);
-    }
-    rig.escrow(escrow_of(1, 1, 1, 0, 1));
-}
 
 #[test]
 fn blanks_and_memberships_move_the_position_only() {
@@ -67,7 +54,7 @@ fn an_entry_out_of_order_stops_the_machine_and_leaves_nothing_of_its_batch() {
         let mut machine = Machine::open(Arc::clone(&store)).unwrap();
         let next = Position { index: last.index + 1, ..last };
         let bad = Position { index: next.index + skip, ..last };
-        let batch = [next, bad].map(|position| (position, Entry::Command(Bytes::new())));
+        let batch = [next, bad].map(|position| (position, Entry::Blank));
         assert!(matches!(machine.apply(batch), Err(StoreError::OutOfOrder { .. })));
         assert!(matches!(machine.apply([(next, Entry::Blank)]), Err(StoreError::Failed)));
         assert_eq!(store.records(), records);

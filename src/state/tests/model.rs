@@ -140,20 +140,6 @@ impl Model {
         of_volume.map(|k| k.version).max().unwrap_or(0)
     }
 
-    pub(super) fn unreadable(&mut self, position: Position) -> Outcome {
-        self.audit.push(ModelRecord {
-            time: self.time,
-            index: position.index,
-            actor: String::new(),
-            action: "unreadable",
-            outcome: "UNREADABLE".into(),
-            count: 1,
-            key: None,
-            user: None,
-        });
-        Err(Rejection::Unreadable)
-    }
-
     #[expect(clippy::too_many_lines, reason = "an exhaustive match with one arm for each command")]
     pub(super) fn apply(&mut self, position: Position, command: &Command) -> Outcome {
         self.time = self.time.max(command.time.as_millis());

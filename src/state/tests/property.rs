@@ -151,13 +151,8 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
                 model.members.clone_from(&members);
                 Entry::Membership { bytes: Bytes::from(vec![*n; 3]), members }
             }
-            Step::Garbage(bytes) => Entry::Command(Bytes::from(bytes.clone())),
         };
-        let outcome = match &entry {
-            Entry::Command(_) => model.unreadable(position),
-            Entry::Blank | Entry::Membership { .. } => Ok(Accepted::Nothing),
-        };
-        others.insert(log.len(), outcome);
+        others.insert(log.len(), Ok(Accepted::Nothing));
         log.push((position, entry));
     }
     for (at, outcome) in others {
@@ -475,7 +470,6 @@ fn random_sequences_reach_every_answer_and_nearly_every_refusal() {
         ("LAST_AGENT_CA", 1),
         ("UNKNOWN_CERTIFICATE", 5),
         ("SEALED_AGAIN", 5),
-        ("UNREADABLE", 20),
         ("OUTSIDE_GROUPS", 20),
         ("ESCROWED_BY_DEVICE", 5),
     ] {

@@ -14,7 +14,6 @@ use crate::*;
 pub(super) enum Step {
     Blank,
     Membership(u8),
-    Garbage(Vec<u8>),
     /// A command of an actor with a request id.
     Command {
         actor: ActorChoice,
@@ -267,7 +266,6 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         1 => Just(Step::Blank),
         1 => any::<u8>().prop_map(Step::Membership),
-        1 => prop::collection::vec(any::<u8>(), 0..9).prop_map(Step::Garbage),
         28 => command,
         5 => any::<prop::sample::Index>().prop_map(Step::Retry),
     ]

@@ -253,8 +253,14 @@ async fn stolen_node_key_cannot_stop_other_nodes_or_elections() {
         let channel = dial(&harness, &harness.node_identity(thief), to).await.unwrap();
         let mut client =
             PeerServiceClient::with_interceptor(channel, move |request| Ok(claim.stamp(request)));
-        if to == leader {
-            let command = Bytes::from(vec![0; 3 * 1024 * 1024]);
+        let poison = [
+            (vec![0; 3 * 1024 * 1024], pb::forward_error::Refusal::TooLarge),
+            (Vec::new(), pb::forward_error::Refusal::Unreadable),
+            // The field 2047, which no version has.
+            (vec![0xf8, 0x7f, 1], pb::forward_error::Refusal::UpgradeUnfinished),
+        ];
+        for (command, refusal) in poison.into_iter().filter(|_| to == leader) {
+            let command = Bytes::from(command);
             let asked = futures::stream::iter([pb::ForwardRequest { sequence: 7, command }]);
             let asked = asked.chain(futures::stream::pending());
             let mut answers = client.forward(asked).await.unwrap().into_inner();
@@ -262,7 +268,7 @@ async fn stolen_node_key_cannot_stop_other_nodes_or_elections() {
             let Some(pb::forward_response::Result::Error(error)) = answer.result else {
                 panic!("{answer:?}");
             };
-            assert_eq!(error.refusal(), pb::forward_error::Refusal::TooLarge);
+            assert_eq!(error.refusal(), refusal);
         }
         client
             .hello(pb::HelloRequest { acknowledged: last, term: u64::MAX, discarded: true })

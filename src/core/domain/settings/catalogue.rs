@@ -1,5 +1,8 @@
 //! The catalogue of the settings, with one row for each: its name, kind, default, class and
 //! description.
+//!
+//! A new row needs a state version, and only the description of a released row may change
+//! (docs/develop/state-versions.md).
 
 use std::fmt;
 

@@ -195,6 +195,8 @@ impl Node {
         surveyed: Position,
         command: &Command,
     ) -> Result<(), RaftError> {
+        let entry = encode_unproposed(command);
+        holdfast_state::codec::check_entry(&entry, self.0.applied.version()).map_err(stopped)?;
         let vote = Some(pb::RaftVote { term, node_id: Some(NO_LEADER), committed: true });
         let empty = pb::AppendRequest { vote, ..Default::default() };
         // The new term comes first, so that no leader, not even this node, extends the log further.
@@ -205,7 +207,7 @@ impl Node {
         *self.0.link.peers.disk_copy.appended.lock() = Some(discarded);
         let entries = vec![pb::Entry {
             log_id: Some(pb::LogId { term, index: after.index.saturating_add(1) }),
-            payload: Some(pb::entry::Payload::Command(encode_unproposed(command))),
+            payload: Some(pb::entry::Payload::Command(entry)),
         }];
         let prev_log_id = Some(pb::LogId { term: after.term, index: after.index });
         self.append_locally(pb::AppendRequest { prev_log_id, entries, ..empty }).await

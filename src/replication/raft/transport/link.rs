@@ -129,7 +129,6 @@ impl LeaderLink {
     }
 
     async fn propose_here(&self, command: Bytes) -> Result<Applied, AttemptError> {
-        self.check_version(&command).await?;
         self.propose_supported(command).await
     }
 
@@ -153,6 +152,7 @@ impl LeaderLink {
         if command.len() > MAX_ENTRY_BYTES {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::TooLarge)));
         }
+        self.check_entry(&command).await?;
         #[cfg(any(test, feature = "testing"))]
         if let Some(answer) = Box::pin(self.staged.write(self, &command)).await {
             return answer;

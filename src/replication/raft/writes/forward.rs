@@ -151,6 +151,8 @@ pub(crate) const fn refusal_to_wire(refusal: Refusal) -> (pb::forward_error::Ref
     use pb::forward_error::Refusal as Wire;
     let kind = match refusal {
         Refusal::DiskLow => Wire::DiskLow,
+        Refusal::UpgradeUnfinished => Wire::UpgradeUnfinished,
+        Refusal::Unreadable => Wire::Unreadable,
         Refusal::NotMember => Wire::NotMember,
         Refusal::Draining => Wire::Draining,
         Refusal::ClockAhead => Wire::ClockAhead,
@@ -165,6 +167,8 @@ const fn refusal_from_wire(refusal: pb::forward_error::Refusal, old_member: u64)
     let refusal = match refusal {
         Wire::Unspecified => return ForwardFailure::Unknown,
         Wire::DiskLow => Refusal::DiskLow,
+        Wire::UpgradeUnfinished => Refusal::UpgradeUnfinished,
+        Wire::Unreadable => Refusal::Unreadable,
         Wire::NotMember => Refusal::NotMember,
         Wire::Draining => Refusal::Draining,
         Wire::ClockAhead => Refusal::ClockAhead,
@@ -210,6 +214,8 @@ mod tests {
     fn refusal_round_trips_through_the_wire_format() {
         for refusal in [
             Refusal::DiskLow,
+            Refusal::UpgradeUnfinished,
+            Refusal::Unreadable,
             Refusal::NotMember,
             Refusal::Draining,
             Refusal::ClockAhead,

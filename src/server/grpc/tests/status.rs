@@ -70,6 +70,8 @@ fn errors() -> Vec<ServiceError> {
         RaftError::NoLeader,
         RaftError::OutcomeUnknown,
         RaftError::Refused(Refusal::DiskLow),
+        RaftError::Refused(Refusal::UpgradeUnfinished),
+        RaftError::Refused(Refusal::Unreadable),
         RaftError::Refused(Refusal::NotMember),
         RaftError::Refused(Refusal::Draining),
         RaftError::Refused(Refusal::ClockAhead),

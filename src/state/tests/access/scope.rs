@@ -191,21 +191,7 @@ fn the_longest_grant_is_audited_with_all_its_groups() {
 
 #[test]
 fn scoped_grant_of_a_non_device_role_is_unreadable() {
-    let mut rig = Rig::ready();
-    let good = Command {
-        salt: Default::default(),
-        address: None,
-        actor: operator(ROOT),
-        certificate: None,
-        claims: Default::default(),
-        request_id: request(1),
-        time: at(rig.now),
-        body: CommandBody::Grant {
-            grantee: BEA.parse().unwrap(),
-            role: Role::Auditor,
-            reach: reach(&["berlin"]),
-        },
-    };
-    let entry = Entry::Command(codec::encode_command(&good));
-    assert_eq!(rig.entry(entry).outcome, Err(Rejection::Unreadable));
+    let (grantee, reach) = (BEA.parse().unwrap(), reach(&["berlin"]));
+    let grant = CommandBody::Grant { grantee, role: Role::Auditor, reach };
+    Rig::ready().assert_undecodable(operator(ROOT), grant);
 }

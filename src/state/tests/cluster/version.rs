@@ -69,27 +69,3 @@ fn server_stops_at_an_unsupported_version_and_names_it() {
     let reopened = Machine::open(rig.machine.store().clone()).unwrap();
     assert_eq!(reopened.meta().version, StateVersion::FIRST, "nothing of it was applied");
 }
-
-#[test]
-fn command_above_the_state_version_is_unreadable_on_all_servers() {
-    let (mut old, mut new) = (rig_supporting(StateVersion::FIRST), rig_supporting(SECOND.next()));
-    let escrow = Command {
-        salt: Default::default(),
-        address: None,
-        actor: agent(1),
-        certificate: None,
-        claims: Default::default(),
-        request_id: request(1),
-        time: at(old.now),
-        body: CommandBody::Escrow(escrow_of(1, 1, 1, 0, 1)),
-    };
-    // An escrow with a field of the second version, which old servers skip.
-    let escrow = [&codec::encode_command(&escrow)[..], &[6 << 3, 2]].concat();
-    let two_at_once = CommandBody::RaiseVersion(SECOND.next());
-    for rig in [&mut old, &mut new] {
-        let applied = rig.entry(Entry::Command(escrow.clone().into()));
-        assert_eq!(applied.outcome, Err(Rejection::Unreadable));
-        assert_eq!(rig.run(node(1), two_at_once.clone()).outcome, Err(Rejection::Unreadable));
-    }
-    assert_eq!(old.machine.meta().state_digest(), new.machine.meta().state_digest());
-}

@@ -125,6 +125,5 @@ fn only_a_node_proposes_check_ins_and_at_most_128_in_one_entry() {
     let rejection = rig.refuse(agent(2), check_ins(&[(1, digest)], None));
     assert!(matches!(rejection, Rejection::NotGranted { .. }), "{rejection:?}");
     assert_eq!(send(&mut rig, check_ins(&[(3, 1); 128], None)).len(), 128);
-    let too_many = rig.run(node(1), check_ins(&[(3, 1); 129], None));
-    assert_eq!(too_many.outcome, Err(Rejection::Unreadable));
+    rig.assert_undecodable(node(1), check_ins(&[(3, 1); 129], None));
 }

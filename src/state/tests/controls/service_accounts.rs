@@ -43,7 +43,7 @@ fn account_is_neither_granted_nor_linked_to_nor_appointed_as_an_administrator() 
         link(&[operator(ROOT), account]),
         CommandBody::AppointAdministrator(appointment),
     ] {
-        assert_eq!(rig.run(operator(ROOT), body).outcome, Err(Rejection::Unreadable));
+        rig.assert_undecodable(operator(ROOT), body);
     }
 }
 

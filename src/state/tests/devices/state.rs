@@ -79,8 +79,7 @@ fn one_command_retires_at_most_100_devices() {
     let mut rig = rig();
     let sweep = |count| CommandBody::RetireSilentDevices(vec![device(1); count]);
     rig.accept(node(1), sweep(limits::MAX_RETIREMENTS_PER_STEP));
-    let refused = rig.run(node(1), sweep(limits::MAX_RETIREMENTS_PER_STEP + 1));
-    assert_eq!(refused.outcome, Err(Rejection::Unreadable));
+    rig.assert_undecodable(node(1), sweep(limits::MAX_RETIREMENTS_PER_STEP + 1));
 }
 
 #[test]

@@ -81,8 +81,6 @@ fn only_administrators_renew_the_signer_even_while_sealed() {
 #[test]
 fn a_renewal_without_a_certificate_can_not_be_read() {
     let CommandBody::RenewSigner(renew) = renew_signer("leaf", "next") else { unreachable!() };
-    let mut rig = Rig::ready();
     let empty = CommandBody::RenewSigner(RenewSigner { chain: Vec::new(), ..renew });
-    assert_eq!(rig.run(operator(ROOT), empty).outcome, Err(Rejection::Unreadable));
-    assert_eq!(signer(&rig).chain.len(), 2);
+    Rig::ready().assert_undecodable(operator(ROOT), empty);
 }
