@@ -399,8 +399,8 @@ fn manual_stays_within_the_page_limit() {
 
 #[test]
 fn packages_install_every_page_and_every_file_that_it_links_to() {
-    let manifest = read("Cargo.toml");
     for package in ["holdfast", "holdfast-agent"] {
+        let manifest = read("deploy/package/packages.toml").replace("{name}", package);
         let is_installed = |path: &str| {
             let (directory, name) = path.rsplit_once('/').unwrap();
             let pattern = format!("*.{}", name.rsplit('.').next().unwrap());

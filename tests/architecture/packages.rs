@@ -6,11 +6,11 @@ use std::path::Path;
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Returns the sources of a package's assets. Debian and RPM packages share one list.
-fn asset_sources(variant: Option<&str>) -> BTreeSet<String> {
-    let manifest: toml::Table = toml::from_str(include_str!("../../Cargo.toml")).unwrap();
-    let base = &manifest["package"]["metadata"]["deb"];
-    let package = variant.map_or(base, |name| &base["variants"][name]);
-    let assets = package["assets"].as_array().unwrap().iter();
+fn asset_sources(name: &str) -> BTreeSet<String> {
+    let text = include_str!("../../deploy/package/packages.toml").replace("{name}", name);
+    let tables: toml::Table = text.parse().unwrap();
+    let assets =
+        ["common", name].into_iter().flat_map(|table| tables[table]["assets"].as_array().unwrap());
     assets.map(|asset| asset[0].as_str().unwrap().to_owned()).collect()
 }
 
@@ -28,8 +28,8 @@ fn matches_a_file(pattern: &str) -> bool {
 
 #[test]
 fn packages_have_the_licences_and_only_existing_pages_for_users() {
-    for (variant, program) in [(None, "holdfast"), (Some("agent"), "holdfast-agent")] {
-        let sources = asset_sources(variant);
+    for program in ["holdfast", "holdfast-agent"] {
+        let sources = asset_sources(program);
         assert!(sources.contains("LICENSE") && matches_a_file("LICENSE"), "{program}");
         assert!(sources.contains(&format!("target/package/{program}.notices")), "{program}");
         for source in sources.iter().filter(|source| source.starts_with("docs/")) {

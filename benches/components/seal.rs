@@ -4,7 +4,6 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, missing_docs, reason = "a benchmark")]
 
-#[path = "common/timing.rs"]
 mod timing;
 
 use std::hint::black_box;

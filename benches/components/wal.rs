@@ -6,7 +6,6 @@
 
 #![forbid(unsafe_code)]
 
-#[path = "common/timing.rs"]
 mod timing;
 
 use std::sync::mpsc;

@@ -5,7 +5,6 @@
 
 #![forbid(unsafe_code)]
 
-#[path = "common/timing.rs"]
 mod timing;
 
 use std::hint::black_box;
