@@ -388,6 +388,15 @@ fn every_page_is_in_the_summary() {
 }
 
 #[test]
+fn every_design_decision_is_in_the_index() {
+    let index = "docs/decisions/index.md";
+    let listed = linked_files(&File { path: index.to_owned(), text: read(index) });
+    let paths = files("docs/decisions", &["md"]).into_iter().map(|page| page.path);
+    let missing: Vec<_> = paths.filter(|path| path != index && !listed.contains(path)).collect();
+    assert!(missing.is_empty(), "{index} does not list {missing:?} under a subject");
+}
+
+#[test]
 fn manual_stays_within_the_page_limit() {
     let generated =
         ["agent-configuration", "commands", "configuration", "faults", "metrics", "settings"]
@@ -439,7 +448,7 @@ fn messages_name_headings_of_the_manual_instead_of_repository_paths() {
 
 #[test]
 fn guides_stay_within_the_word_limit() {
-    let exempt = ["docs/reference/", "docs/decisions/", EVENTS];
+    let exempt = ["docs/reference/", EVENTS];
     let mut guides = pages();
     guides.retain(|page| !exempt.iter().any(|prefix| page.path.starts_with(prefix)));
     assert_no_findings(&guides, "split these pages", |page| {

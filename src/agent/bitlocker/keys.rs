@@ -3,7 +3,7 @@
 //! BitLocker assigns the id of a recovery password when it is added, and shows that id on the
 //! recovery screen. A key is therefore added to the volume before it is escrowed, so that it is
 //! escrowed under the id that the help desk will be asked for.
-//! `docs/decisions/2026-12-17-bitlocker-key-ids.md` explains why this is safe.
+//! `docs/decisions/windows.md` explains why this is safe.
 
 use holdfast_core::crypto::{Secret, system_rng};
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey};

@@ -5,7 +5,7 @@
 //! the device that it is mounted from, which is then an unencrypted volume. What cannot be followed
 //! is [`UnknownStorage`].
 //!
-//! `docs/decisions/2026-12-27-block-device-graph.md` explains why the kernel is read directly.
+//! `docs/decisions/linux-assessment.md` explains why the kernel is read directly.
 
 mod graph;
 mod kernel;

@@ -2,7 +2,7 @@
 //!
 //! The server runs `unwrap` as its `auto_unseal_command`, so the vendor's library is never loaded
 //! into the server's process. RSA-OAEP without a label is the only mechanism that all tested tokens
-//! have (docs/decisions/2026-12-28-root-key-custody.md).
+//! have (docs/decisions/root-key.md).
 
 use std::fs::File;
 use std::io::IsTerminal as _;
