@@ -189,9 +189,13 @@ if (header["line"], header["format"]) != ("header", "holdfast audit export v1"):
 if header["cluster_id"] != checkpoint["cluster_id"]:
     fail("another cluster")
 before, sequence, known = header["previous_hash"], header["first"], {}
+time_ms = 0
 for record in records:
     if (record["line"], record["sequence"], record["previous_hash"]) != ("record", sequence, before):
         fail(f"record {sequence} does not continue the chain")
+    if record["time_ms"] < time_ms and "clock_set_back" not in record["details"]:
+        fail(f"record {sequence} is older than its predecessor")
+    time_ms = record["time_ms"]
     before = hashlib.sha256(bytes.fromhex(before) + canonical(record)).hexdigest()
     if record["hash"] != before:
         fail(f"record {sequence} has not its hash")

@@ -140,6 +140,8 @@ fn chain() -> Vec<AuditRecord> {
     };
     let full = AuditRecord {
         sequence: 2,
+        // The details include `clock_set_back`, which permits an earlier time.
+        time: Timestamp::from_millis(bare.time.as_millis() - 1),
         actor_name: Text::name("actor_name", "Hugo Müller (hugo)").unwrap(),
         log_index: 5,
         host_name: Text::name("host_name", "PC-7").unwrap(),
@@ -205,6 +207,7 @@ fn independent_verifier_agrees_on_receipts_checkpoints_and_exports() {
         ("receipt", "\"version\": 7", "\"version\": 8", "the signature is wrong"),
         ("receipt", "\"node_id\": 2", "\"node_id\": 3", "signed by"),
         ("checkpoint", "\"term\":3", "\"term\":4", "the signature is wrong"),
+        ("export", "\"clock_set_back\":true,", "", "record 2 is older"),
         ("export", "INC-7", "INC-8", "record 2 has not its hash"),
         ("export", "\"count\":4", "\"count\":5", "another end"),
         ("export", "\"erased_by\":4", "\"erased_by\":2", "record 3 was blanked"),
