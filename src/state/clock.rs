@@ -15,14 +15,10 @@ use std::time::Duration;
 use holdfast_core::domain::{DAY_MS, Timestamp};
 
 use crate::StateMeta;
+use crate::bounds::{ACCEPTANCE_DELAY_MS, MAX_CLOCK_STEPS};
 
 /// Maximum tolerated difference between two clocks, in milliseconds.
 pub const MAX_CLOCK_SKEW_MS: u64 = 600_000;
-/// Maximum time for which a clock that is ahead stays in doubt, and the interval at which a
-/// tolerated difference is accepted, in milliseconds of elapsed time.
-const ACCEPTANCE_DELAY_MS: u64 = DAY_MS;
-/// Maximum number of accepted forward steps that are stored separately.
-pub(crate) const MAX_CLOCK_STEPS: usize = 8;
 
 /// Simultaneous readings of a server's wall clock and of the cluster's elapsed time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,6 +8,7 @@
 #![deny(clippy::wildcard_enum_match_arm)]
 
 mod apply;
+mod bounds;
 mod clock;
 pub mod codec;
 mod command;

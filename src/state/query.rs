@@ -105,11 +105,10 @@ pub(super) use devices::users::{
 };
 pub use devices::volumes::{ReportedKey, reported_keys};
 pub(super) use devices::volumes::{all_keys_of, condition_of, volume_from, volumes_of_device};
-pub(super) use enrolment::placement::{
-    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, has_known_certificate,
-    unknown_certificates_from,
-};
 pub use enrolment::placement::{adopted_certificate, is_device_unplaced, unknown_certificates};
+pub(super) use enrolment::placement::{
+    adopted_certificate_from, has_known_certificate, unknown_certificates_from,
+};
 pub(super) use enrolment::renewal::expired_renewal_refusal_from;
 pub use enrolment::renewal::{ExpiredCertificate, expired_renewal_refusal};
 pub(super) use enrolment::{

@@ -43,7 +43,7 @@ use super::{
 pub use backups::{BackupFailure, BackupRecord};
 pub(super) use claims::{Claim, DeviceClaims, LastUnlockChange};
 pub use clones::RunKey;
-pub(super) use clones::{CONFLICT_DAYS, record_run_key};
+pub(super) use clones::record_run_key;
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
 pub use controls::{Approval, ApprovalState, Decision, MassRecovery, PolicyRecord};
 pub(super) use controls::{QuotaWindow, Tallies, Tally};

@@ -9,7 +9,8 @@ use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::clock::{ClockReading, ClockStep, ClusterClock, MAX_CLOCK_STEPS};
+use crate::bounds::MAX_CLOCK_STEPS;
+use crate::clock::{ClockReading, ClockStep, ClusterClock};
 use crate::records::{
     AgentRun, Approval, ApprovalState, AttemptCounter, BackupFailure, BackupRecord, Decision,
     Denial, Device, DeviceClaims, DeviceGroups, Enrolment, ExemptionRecord, FindingRecord, Grant,

@@ -6,12 +6,7 @@
 use holdfast_core::domain::{DAY_MS, Timestamp, VerifiedKey, VolumeCompliance};
 
 use super::Device;
-
-/// Number of days without alternating reports after which a conflict ends. A week covers a second
-/// machine that runs only on some days.
-pub(crate) const CONFLICT_DAYS: u64 = 7;
-/// Maximum number of keys of other runs that are tracked for a volume.
-pub(crate) const MAX_RUN_KEYS: usize = 16;
+use crate::bounds::{CONFLICT_DAYS, MAX_RUN_KEYS};
 
 /// The key that one run of an agent last verified on a volume, before another run reported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

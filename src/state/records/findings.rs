@@ -3,14 +3,12 @@
 
 use holdfast_core::domain::{
     EncryptionState, Finding, ReasonCodes, Timestamp, UnlockMethod, UnlockMethodSet,
-    VolumeCompliance, VolumeKind, VolumeNote, limits,
+    VolumeCompliance, VolumeKind, VolumeNote,
 };
 
 use super::Volume;
+use crate::bounds::MAX_FINDING_RECORDS;
 
-/// The number of a volume's finding records beyond which those of ended findings are dropped. They
-/// are kept until then because a finding can return, such as the key on a USB stick.
-const MAX_FINDING_RECORDS: usize = 2 * limits::MAX_VOLUME_FINDINGS;
 /// The unlock methods that are findings.
 const FINDING_METHODS: [UnlockMethod; 3] =
     [UnlockMethod::ExposedKey, UnlockMethod::KnownPassword, UnlockMethod::Other];

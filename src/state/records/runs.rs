@@ -6,14 +6,7 @@
 
 use holdfast_core::domain::Timestamp;
 
-/// Maximum number of runs that are tracked for a device. Two are enough to prove a conflict,
-/// however many machines there are.
-pub(crate) const MAX_RUNS: usize = 8;
-/// Time without a report after which a run may be forgotten, in milliseconds. It exceeds two
-/// default report intervals.
-pub(crate) const RUN_TIMEOUT_MS: u64 = 4 * 3_600_000;
-/// Number of alternations of each of two runs that proves a conflict: A, B, A, B, A, B.
-const CONFLICT_ALTERNATIONS: u32 = 2;
+use crate::bounds::{CONFLICT_ALTERNATIONS, MAX_RUNS, RUN_TIMEOUT_MS};
 
 /// An uninterrupted run of an agent that has reported for a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

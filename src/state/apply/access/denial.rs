@@ -7,12 +7,10 @@ use holdfast_core::domain::{
 };
 
 use crate::apply::{Batch, Context, RuleResult};
+use crate::bounds::MIN_MEMBERS_FOR_DENIAL;
 use crate::query::{agent_ca_count, credentials_from, denied_by};
 use crate::records::{Denial, MarkKind, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
-
-/// Minimum number of cluster members at which one of them may be put on the deny-list.
-const MIN_MEMBERS_FOR_DENIAL: usize = 3;
 
 impl<S: Store> Batch<'_, S> {
     /// Returns the deny-list entry that blocks an actor or its certificate at the current log

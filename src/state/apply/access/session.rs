@@ -8,18 +8,13 @@ use holdfast_core::domain::{
 
 use crate::apply::audit::fields::AuditFields;
 use crate::apply::{Batch, Context, RuleResult, require_node};
+use crate::bounds::{MAX_SESSIONS_PER_SWEEP, UNLOCK_TTL_MS};
 use crate::query::{
     SCAN_RECORDS, Source as _, credentials_from, granted_from, key_successor, login_attempts_from,
     session_from,
 };
 use crate::records::{LoginAttempts, Session, keys};
 use crate::{Accepted, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table, codec};
-
-/// Maximum number of expired sessions that each new session deletes. It is greater than one, so
-/// that the backlog shrinks.
-const MAX_SESSIONS_PER_SWEEP: usize = 2;
-/// How long an administrator's unlock gives the self-service port more attempts, in milliseconds.
-const UNLOCK_TTL_MS: u64 = 3_600_000;
 
 impl<S: Store> Batch<'_, S> {
     /// Creates a portal session, or renews one with the current roles. `changed` in the response

@@ -12,12 +12,10 @@ use bytes::Bytes;
 use holdfast_core::domain::{DeviceId, Right, VolumeCompliance, VolumeId, VolumeKind};
 
 use crate::apply::{Batch, Context, RuleResult};
+use crate::bounds::MAX_KEY_HOLDERS;
 use crate::query::Source as _;
 use crate::records::{Device, Volume};
 use crate::{Accepted, Rejection, Store, StoreError, Table};
-
-/// Maximum number of devices with the same volume key that one report examines.
-const MAX_KEY_HOLDERS: usize = 16;
 
 fn index_key(hash: u64, device: DeviceId) -> Bytes {
     [&hash.to_be_bytes()[..], device.as_bytes()].concat().into()

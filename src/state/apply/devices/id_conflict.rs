@@ -9,8 +9,9 @@ use holdfast_core::domain::{
 
 use crate::apply::audit::fields::cause;
 use crate::apply::{Batch, Context};
+use crate::bounds::CONFLICT_DAYS;
 use crate::query::key_record;
-use crate::records::{CONFLICT_DAYS, Device, KeyRef, RunKey, record_run, record_run_key};
+use crate::records::{Device, KeyRef, RunKey, record_run, record_run_key};
 use crate::{ReportCompliance, Store, StoreError};
 
 impl<S: Store> Batch<'_, S> {

@@ -6,6 +6,7 @@ use holdfast_core::domain::{
 
 use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
+use crate::bounds::{MAX_OBSERVED_DOMAINS, NETBIOS_NAME_BYTES};
 use crate::query::{
     claims_from, device_restrictions, groups_without_self_service, heirs, merge_family,
     observed_domains_from, removed_users_from, setting_from, user_domains_from, users_and_removals,
@@ -15,11 +16,6 @@ use crate::{
     Accepted, CommandBody, Escrow, Rejection, ReportCompliance, Store, StoreError, Table,
     UserChange, UserRemoval, codec,
 };
-
-/// Maximum length of a computer's NetBIOS name, which Windows uses as the domain of local accounts.
-const NETBIOS_NAME_BYTES: usize = 15;
-/// Number of observed domains that is enough to show that the company has more than one.
-const MAX_OBSERVED_DOMAINS: usize = 3;
 
 impl<S: Store> Batch<'_, S> {
     /// Assigns a user to a device, which gives that user its keys through self-service.

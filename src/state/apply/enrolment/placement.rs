@@ -12,9 +12,10 @@ use holdfast_core::domain::{
 
 use crate::apply::audit::fields::cause;
 use crate::apply::{Batch, Context, RuleResult};
+use crate::bounds::MAX_UNKNOWN_CERTIFICATES;
 use crate::query::{
-    MAX_UNKNOWN_CERTIFICATES, adopted_certificate_from, enrolment_from, has_known_certificate,
-    is_unplaced, unknown_certificates_from,
+    adopted_certificate_from, enrolment_from, has_known_certificate, is_unplaced,
+    unknown_certificates_from,
 };
 use crate::records::{Device, keys};
 use crate::{Accepted, Registration, Rejection, Store, StoreError, Table};

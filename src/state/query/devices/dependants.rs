@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use holdfast_core::domain::limits::{MAX_EXAMINED_KEYS, MAX_IMPORT_CLAIMANTS};
 use holdfast_core::domain::{DeviceId, FirmwareUuid, GroupName, VolumeId};
 
+use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::controls::restrictions::{Restrictions, is_unplaced};
 use crate::query::escrow::ownership::{claimants, claims_from, possible_holders};
 use crate::query::{
@@ -16,9 +17,6 @@ use crate::query::{
 };
 use crate::records::{Claim, Device, Extent, Inheritance, KeyRecord};
 use crate::{Rejection, StoreError, Table};
-
-/// Maximum number of links to other devices that one search follows.
-const MAX_EXAMINED_LINKS: usize = 1000;
 
 /// The result of a bounded search for other devices.
 #[derive(Default)]

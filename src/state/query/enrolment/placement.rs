@@ -2,15 +2,12 @@
 
 use holdfast_core::domain::{Actor, DeviceId, Fingerprint};
 
+use crate::bounds::MAX_UNKNOWN_CERTIFICATES;
 use crate::query::access::denials::denied_by;
 use crate::query::controls::restrictions::is_unplaced;
 use crate::query::devices::links::malformed_key;
 use crate::query::{Source, enrolment_from, keys};
 use crate::{Store, StoreError, Table};
-
-/// Maximum number of unknown certificates that are recorded for one device id. A thief of the agent
-/// CA's key could otherwise add records without limit.
-pub(crate) const MAX_UNKNOWN_CERTIFICATES: usize = 8;
 
 /// Returns true if the device's new keys need an approval until it is added to a group.
 pub fn is_device_unplaced(store: &impl Store, device: DeviceId) -> Result<bool, StoreError> {

@@ -5,12 +5,10 @@
 
 use holdfast_core::domain::{Text, VolumeCompliance, VolumeId, limits};
 
+use crate::bounds::MAX_SCANNED_VERSIONS;
 use crate::query::{Source, referenced_key, volume_from};
 use crate::records::{Device, KeyRecord, KeyRef, Volume};
 use crate::{NamedKey, StoreError};
-
-/// Maximum number of a volume's key versions that are searched for its current key.
-const MAX_SCANNED_VERSIONS: usize = 8;
 
 /// What the device that escrowed a key has reported about its volumes.
 pub(crate) struct BootLayout<'a> {

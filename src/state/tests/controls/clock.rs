@@ -5,7 +5,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::*;
-use crate::clock::MAX_CLOCK_STEPS;
+use crate::bounds::MAX_CLOCK_STEPS;
 use crate::tests::access::oidc::{person, send_with_roles};
 use CommandBody::{AcceptClock, ApplyDueChanges, ApproveChange};
 
