@@ -6,9 +6,8 @@
 //! list, one in store.proto and one in the type.
 //!
 //! Decoding is strict: a missing field, an out-of-range value or an unknown enum value is a
-//! [`CodecError`], never a default. Messages may only gain fields; the golden tests in
-//! `src/state/tests/golden.rs` fail on any other change. This module contains no rule of the state
-//! machine.
+//! [`CodecError`], never a default. Messages may only gain fields; the tests in
+//! `tests/releases.rs` fail on any other change. This module contains no rule of the state machine.
 
 #[macro_use]
 mod fields;

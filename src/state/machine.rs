@@ -71,6 +71,8 @@ pub struct Machine<S: Store> {
     max_remembered_requests: u64,
     supported_version: StateVersion,
     failed: bool,
+    #[cfg(test)]
+    recorder: crate::tests::Recorder,
 }
 
 impl<S: Store> Machine<S> {
@@ -82,6 +84,8 @@ impl<S: Store> Machine<S> {
         let max_remembered_requests = limits::MAX_REMEMBERED_REQUESTS;
         let supported_version = StateVersion::NEWEST;
         Ok(Self {
+            #[cfg(test)]
+            recorder: crate::tests::Recorder::new(store.as_ref()),
             store,
             meta,
             requests,
@@ -102,9 +106,8 @@ impl<S: Store> Machine<S> {
     /// Lowers the number of remembered requests. This is for tests only, because all nodes of a
     /// cluster must agree on the number.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) const fn with_max_remembered_requests(mut self, requests: u64) -> Self {
+    pub(super) const fn set_max_remembered_requests(&mut self, requests: u64) {
         self.max_remembered_requests = requests;
-        self
     }
 
     /// Creates groups without a log entry, so that a test's log indexes and audit records are only
@@ -117,6 +120,8 @@ impl<S: Store> Machine<S> {
         if groups.is_empty() {
             return Ok(());
         }
+        #[cfg(test)]
+        self.recorder.capture_groups(&groups);
         let mut txn = crate::txn::Txn::new(self.store.as_ref());
         for group in &groups {
             txn.put(Table::Controls, &crate::records::keys::group(group), Bytes::new())?;
@@ -163,6 +168,8 @@ impl<S: Store> Machine<S> {
         if std::mem::replace(&mut self.failed, true) {
             return Err(StoreError::Failed);
         }
+        #[cfg(test)]
+        let batch = self.recorder.capture(batch, &self.meta, self.max_remembered_requests);
         let meta = self.meta.clone();
         let mut work = Batch::new(
             &*self.store,

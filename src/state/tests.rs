@@ -11,6 +11,7 @@
 
 mod access;
 mod audit;
+mod boundaries;
 mod cluster;
 mod compliance;
 mod content;
@@ -19,14 +20,15 @@ mod devices;
 mod enrolment;
 mod escrow;
 mod faults;
-mod golden;
 mod hostile;
 mod keyring;
 mod model;
 mod property;
 mod recovery;
+mod releases;
 mod requests;
 mod retention;
 mod steps;
 
 pub(super) use hostile::fuzzing_seeds;
+pub(super) use releases::Recorder;

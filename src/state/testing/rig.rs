@@ -49,7 +49,7 @@ impl Rig {
     }
 
     pub fn remembering(mut self, requests: u64) -> Self {
-        self.machine = self.machine.with_max_remembered_requests(requests);
+        self.machine.set_max_remembered_requests(requests);
         self
     }
 

@@ -1,6 +1,7 @@
 //! Tests of the compliance policy, exemptions, and the evaluation of devices.
 
 pub(super) mod check_in;
+mod findings;
 mod report;
 pub(super) mod tpm_order;
 pub(super) mod unlock_change;
@@ -48,25 +49,6 @@ fn exemption(rig: &Rig, users: &[&str]) -> Exemption {
 fn total(day: u32, index: u64) -> CommandBody {
     let counts = vec![1, 2, 3, 4, 5, 6, 7];
     CommandBody::NoteTotal(DayTotal { day, counts, policy_version: 1, index })
-}
-
-/// Returns a history with one command of each kind, for the golden files.
-pub(super) fn history() -> Vec<(Actor, CommandBody)> {
-    let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);
-    vec![
-        (operator(ROOT), bootstrap()),
-        (operator(ROOT), set(0, POLICY)),
-        (operator(ROOT), set(0, "[all]\n")),
-        (agent(1), CommandBody::ReportCompliance(report)),
-        (agent(1), request("eve", Some(device(1)))),
-        (agent(1), request("bob", Some(device(1)))),
-        (operator(ROOT), request("bob", None)),
-        (operator(ROOT), decide("eve", true)),
-        (operator(ROOT), decide("bob", false)),
-        (operator(ROOT), request_device_exemption(1, ExemptionSubject::Device)),
-        (operator(ROOT), decide_device_exemption(1, 1, true)),
-        (node(1), total(20_000, 7)),
-    ]
 }
 
 #[test]

@@ -164,7 +164,8 @@ fn run_model(steps: &[(Step, i64)], ready: bool) -> (Model, Vec<(Position, Entry
 fn machine(store: MemoryStore) -> Machine<MemoryStore> {
     let mut machine = Machine::open(Arc::new(store)).unwrap();
     machine.seed_groups(super::steps::GROUPS.map(group_name).into()).unwrap();
-    machine.with_max_remembered_requests(MAX_REMEMBERED_REQUESTS)
+    machine.set_max_remembered_requests(MAX_REMEMBERED_REQUESTS);
+    machine
 }
 
 /// Returns a store with the same records, as if a snapshot had been installed.

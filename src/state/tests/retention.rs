@@ -51,36 +51,6 @@ fn step(rig: &mut Rig, step: RetentionStep) -> Accepted {
     rig.accept(node(1), CommandBody::Retention(step))
 }
 
-/// Returns the commands for the golden file, each with its day: a deletion that is cancelled, one
-/// that is carried out, one that stays scheduled, and an archive that does not match.
-pub(super) fn history() -> Vec<(u64, Actor, CommandBody)> {
-    let retention = |day, step| (day, node(1), CommandBody::Retention(step));
-    let (root, ruth) = (|body| (0, operator(ROOT), body), |body| (0, operator(RUTH), body));
-    let mut history = vec![root(bootstrap()), root(grant(RUTH, Role::Administrator))];
-    for d in 1..=3 {
-        history.push((0, agent(d), CommandBody::Escrow(escrow_of(d, d, 2 * d, 0, 1))));
-        history.extend([root(mark(d, Transition::Retire)), root(delete(d))]);
-    }
-    history.extend([
-        ruth(CommandBody::CancelDeletion(device(2))),
-        root(set("device.retire_after_days", "90")),
-    ]);
-    history.extend((1..=30).map(|day| retention(day, RetentionStep::CountDay)));
-    let last = AuditPosition { sequence: 1, hash: [7; 32] };
-    let archive = AuditArchive {
-        first: 1,
-        last,
-        file: stored_file("a", 1),
-        feeds: [Destination::File].into(),
-    };
-    history.extend([
-        retention(30, RetentionStep::AdvanceDeletion(device(1))),
-        retention(30, RetentionStep::ScheduleDeletion(device(2))),
-        retention(30, RetentionStep::DropAudit(archive)),
-    ]);
-    history
-}
-
 #[test]
 fn a_setting_applies_at_once_and_is_audited_with_both_values() {
     let mut rig = rig_with_keys();

@@ -1,7 +1,8 @@
 //! Tests of the settings: their approval, the audit records and the history.
 
 use holdfast_core::domain::{
-    Actor, AuditAction, DAY_MS, Mode, Role, SettingEdit, SettingGroup, limits,
+    Actor, AuditAction, DAY_MS, Mode, Role, SETTINGS, SettingEdit, SettingGroup, SettingKind,
+    limits,
 };
 
 use crate::CommandBody::{ApplyDueChanges, ApproveChange};
@@ -15,21 +16,6 @@ pub(in crate::tests) fn edit(words: &str) -> CommandBody {
     CommandBody::EditSettings(
         pairs.map(|(key, value)| SettingEdit::new(key, value).unwrap()).collect(),
     )
-}
-
-/// Returns the commands of the golden file: a change, an approved one, and one that stays pending.
-pub(in crate::tests) fn history() -> Vec<(Actor, CommandBody)> {
-    vec![
-        (operator(ROOT), bootstrap()),
-        (operator(ROOT), grant(RUTH, Role::Administrator)),
-        (operator(ROOT), edit("mail.server=a mail.password=1.a.b portal.url=u portal.logo=YWJj")),
-        (agent(1), CommandBody::Escrow(escrow_of(1, 1, 1, 0, 0x11))),
-        (operator(ROOT), CommandBody::SetMode(Mode::TwoPerson)),
-        (operator(RUTH), ApproveChange(1)),
-        (operator(ROOT), edit("portal.logo= oidc.issuer=a self_service.claims.CORP=account")),
-        (operator(RUTH), ApproveChange(2)),
-        (operator(ROOT), edit("mail.from=b")),
-    ]
 }
 
 /// Returns a cluster in two-person mode with these settings.
@@ -236,4 +222,33 @@ fn other_edits_cannot_carry_a_deletion_of_keys_past_the_approval() {
     assert_eq!(query::pending_changes(rig.store(), 0, 1).unwrap(), []);
     assert_eq!(value(&rig, "retention.retired_device_days"), "off");
     assert_eq!(value(&rig, "mail.server"), "a");
+}
+
+#[test]
+fn every_setting_is_stored_and_removed_in_two_person_mode() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), grant_to_group(Role::HelpDesk));
+    rig.enter_two_person_mode();
+    rig.store_backup();
+    for row in SETTINGS {
+        // The recording then shows which settings end a session.
+        let keep = KeepSession { number: 0, digest: [1; 32], accounts: vec![user("eve")] };
+        rig.run_with_claims(
+            person("1"),
+            in_groups([Role::HelpDesk]),
+            CommandBody::KeepSession(keep),
+        )
+        .unwrap();
+        let (entry, value) = match row.kind {
+            SettingKind::Table => (".corp", "a"),
+            SettingKind::Days(..) => ("", "100"),
+            SettingKind::Choice(words) => ("", words[words.len() - 1]),
+            _ => ("", "abcd"),
+        };
+        let key = format!("{}{entry}", row.name);
+        for value in [Some(value), None] {
+            rig.enact(edit(&format!("{key}={}", value.unwrap_or_default())));
+            assert_eq!(query::settings(rig.store(), &[row.group]).unwrap().get(&key), value);
+        }
+    }
 }

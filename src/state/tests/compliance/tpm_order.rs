@@ -25,16 +25,6 @@ fn report(rig: &mut Rig, digests: [u64; 2]) -> Vec<u64> {
     }
 }
 
-/// Returns a history that ends with a delivered order, for the golden files.
-pub(in crate::tests) fn history() -> Vec<(Actor, CommandBody)> {
-    vec![
-        (operator(ROOT), bootstrap()),
-        (agent(1), report_body([7, 0])),
-        (operator(ROOT), order(Some(volume(1)))),
-        (agent(1), report_body([7, 0])),
-    ]
-}
-
 #[test]
 fn tpm_order_is_audited_and_ends_with_the_first_report_of_another_state() {
     let mut rig = Rig::ready();

@@ -114,4 +114,6 @@ fn token_needs_an_account_and_room_which_expired_tokens_give_up() {
     rig.now += DAY_MS;
     rig.accept(operator(ROOT), issue_service_token("tickets", u8::MAX));
     assert_eq!(query::service_tokens(rig.store()).unwrap().len(), 1);
+    let expired = CommandBody::RevokeServiceToken(token_id(1));
+    assert_eq!(rig.refuse(operator(ROOT), expired).reason(), "UNKNOWN_SERVICE_TOKEN");
 }

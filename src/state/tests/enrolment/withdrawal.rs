@@ -93,32 +93,3 @@ fn enrolment_signed_by_a_withdrawn_ca_is_rejected() {
     assert_eq!(rig.refuse(node(1), enrol_of(1, 1, 1, 1)), Rejection::UnknownAgentCa(1));
     rig.accept(node(1), enrol_into_newest(1, 2));
 }
-
-/// Returns a history in which CAs are created and withdrawn, devices present their certificates,
-/// and nodes request the root key.
-pub(in crate::tests) fn history() -> Vec<Command> {
-    let bodies = [
-        (operator(ROOT), None, bootstrap()),
-        (operator(ROOT), None, agent_ca(1, 1)),
-        (operator(ROOT), None, agent_ca(2, 2)),
-        (agent(1), certificate_by(0, 7), escrow(1)),
-        (agent(1), certificate_by(0, 7), renew_of(1, 1, 1, START_MS)),
-        (operator(ROOT), certificate(6), deny("agent-ca/2")),
-        (operator(ROOT), certificate(6), deny("agent-ca/1")),
-        (agent(1), certificate_by(1, 7), escrow(2)),
-        (node(2), certificate(8), unseal_by_peer(0, 2, 1)),
-        (node(2), certificate(8), unseal_by_peer(0, 2, 3)),
-    ];
-    let numbered = bodies.into_iter().zip(1..);
-    let commands = numbered.map(|((actor, certificate, body), id)| Command {
-        salt: Default::default(),
-        address: None,
-        actor,
-        certificate,
-        claims: Default::default(),
-        request_id: request(id),
-        time: at(START_MS + id),
-        body,
-    });
-    commands.collect()
-}

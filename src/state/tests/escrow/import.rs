@@ -167,46 +167,6 @@ fn import_all(rig: &mut Rig, keys: Vec<ImportedKey>) -> bool {
     rig.accept(operator(MIA), CommandBody::ImportKeys(keys)) == Accepted::Done { changed: true }
 }
 
-/// Returns a history in which a key is imported by host name, merged into the reporting device, and
-/// disclosed.
-pub(in crate::tests) fn history() -> Vec<(Actor, CommandBody)> {
-    let volume = VolumeCompliance {
-        recovery_keys: [protector(2), protector(9)].into(),
-        ..compliance(1, EncryptionState::Encrypted)
-    };
-    let report = || (agent(1), CommandBody::ReportCompliance(report_of(1, vec![volume.clone()])));
-    let key = ImportedKey { package: Some(sealed(1, 3)), ..of_source_volume(2, 7, 1) };
-    let end_inheritance = |device| CommandBody::EndInheritance { volume: volume.volume, device };
-    vec![
-        (operator(ROOT), bootstrap()),
-        (operator(ROOT), grant(RUTH, Role::Administrator)),
-        (operator(ROOT), grant(MIA, Role::DataMigration)),
-        (operator(ROOT), grant(ADA, Role::AdvancedHelpDesk)),
-        (agent(1), CommandBody::Escrow(escrow_of(1, 1, 9, 0, 9))),
-        report(),
-        (operator(MIA), CommandBody::ImportKeys(vec![key])),
-        (operator(ROOT), merge(1)),
-        (operator(ADA), disclose_of(2, 0, None)),
-        report(),
-        (operator(ROOT), merge(7)),
-        (operator(ROOT), CommandBody::UnmergeDevice { old: DeviceId::of_name("pc-1") }),
-        // The disk moves on to two other devices, and both kinds of inheritance are ended.
-        (agent(2), CommandBody::ReportCompliance(report_of(2, vec![volume.clone()]))),
-        (agent(3), CommandBody::ReportCompliance(report_of(3, vec![volume.clone()]))),
-        (operator(ROOT), end_inheritance(Some(device(2)))),
-        (operator(ROOT), end_inheritance(None)),
-        (
-            operator(ROOT),
-            CommandBody::MergeDevice { old: device(2), new: device(3), automatic: false },
-        ),
-        (operator(MIA), CommandBody::ImportKeys(vec![of_source_volume(5, 7, 2)])),
-        (operator(MIA), sync_report("dc1", SyncOutcome::Succeeded)),
-        (operator(MIA), sync_report("dc2", SyncOutcome::Denied)),
-        (operator(ROOT), CommandBody::ForgetSync(name("dc2"))),
-        (operator(ROOT), CommandBody::ForgetSync(name("dc2"))),
-    ]
-}
-
 fn merge(device_of: u8) -> CommandBody {
     CommandBody::MergeDevice {
         old: DeviceId::of_name("PC-1"),
@@ -381,5 +341,7 @@ fn sync_status_keeps_the_last_success_and_is_limited() {
     let more = || sync_report("more", SyncOutcome::Failed);
     assert_eq!(rig.refuse(operator(MIA), more()), Rejection::TooManySyncs(MAX_SYNC_STATUSES));
     rig.accept(operator(ROOT), CommandBody::ForgetSync(name("dc")));
+    let again = rig.refuse(operator(ROOT), CommandBody::ForgetSync(name("dc")));
+    assert_eq!(again, Rejection::UnknownSyncSource);
     rig.accept(operator(MIA), more());
 }

@@ -40,8 +40,8 @@ fn rotation_order_persists_until_a_new_key_is_escrowed() {
     assert_eq!(due(&rig), [volume(2)]);
 }
 
-/// Returns a history that ends with a deferred rotation, for the golden files.
-pub(in crate::tests) fn history() -> Vec<(Actor, CommandBody)> {
+/// Returns a history that ends with a deferred rotation.
+fn history() -> Vec<(Actor, CommandBody)> {
     let text = PolicyText::new("[all]\ndisclosed_key_hours = 8\n".to_owned()).unwrap();
     let protector_kind = ProtectorKind::Luks2RecoveryKey;
     let report = report_of(1, vec![compliance(1, EncryptionState::Encrypted)]);

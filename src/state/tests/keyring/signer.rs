@@ -9,21 +9,6 @@ fn signer(rig: &Rig) -> Signer {
     query::keyring(rig.store()).unwrap().unwrap().signer
 }
 
-/// Returns a history of certificate renewals: a repeated one, and one after a rekey while the
-/// cluster is sealed. Some are rejected.
-pub(in crate::tests) fn history() -> Vec<(Actor, CommandBody)> {
-    vec![
-        (operator(ROOT), bootstrap()),
-        (operator(HUGO), renew_signer("leaf", "next")),
-        (operator(ROOT), renew_signer("leaf", "next")),
-        (operator(ROOT), renew_signer("leaf", "next")),
-        (operator(ROOT), renew_signer("leaf", "late")),
-        (operator(ROOT), rekey(1, 7, 1)),
-        (operator(ROOT), seal("incident")),
-        (operator(ROOT), renew_signer("next", "third")),
-    ]
-}
-
 #[test]
 fn a_renewal_replaces_the_certificate_and_keeps_the_key_and_every_epoch() {
     let mut rig = Rig::ready();

@@ -23,7 +23,7 @@ pub(in crate::tests) fn step() -> CommandBody {
 }
 
 /// Returns how much later than the others a command is sent, so that an erasure is then due.
-pub(in crate::tests) fn delay_ms(body: &CommandBody) -> u64 {
+fn delay_ms(body: &CommandBody) -> u64 {
     if *body == CommandBody::ApplyDueChanges { 8 * DAY_MS } else { 0 }
 }
 
@@ -46,19 +46,6 @@ fn set_up() -> Vec<(Actor, CommandBody)> {
         commands.push((agent(d), CommandBody::Escrow(escrow_of(d, d, d, 0, 1))));
         commands.push((agent(d), CommandBody::ReportCompliance(report)));
     }
-    commands
-}
-
-/// Returns the commands of the golden file.
-pub(in crate::tests) fn history() -> Vec<(Actor, CommandBody)> {
-    let mut commands = set_up();
-    commands.extend([
-        (operator(HUGO), disclose_of(1, 0, Some("eve"))),
-        (person("s-1"), self_service_request(1, "eve", &[])),
-        (operator(ROOT), erase("eve", &[person("s-1")])),
-        (node(1), CommandBody::ApplyDueChanges),
-    ]);
-    commands.extend(std::iter::repeat_n((node(1), step()), 20));
     commands
 }
 
