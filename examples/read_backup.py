@@ -87,7 +87,7 @@ def read_root_key(paths):
     log = powers.index
     for x, share in shares.items():
         weight = sum(log(other) - log(other ^ x) for other in shares if other != x)
-        root = bytes(r ^ (y and powers[(log(y) + weight) % 255]) for r, y in zip(root, share))
+        root = bytes(r ^ (y and powers[(log(y) + weight) % 255]) for r, y in zip(root, share, strict=True))
     return root
 
 

@@ -12,13 +12,14 @@ python3 -m venv "$dir/venv"
 cd "$dir"
 openssl genrsa -out key 2048
 venv/bin/python - <<'PYTHON'
+from pathlib import Path
 from urllib.parse import parse_qsl, urlsplit
 
 import django
 from django.conf import settings
 
 settings.configure(
-    SECRET_KEY="x", ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, STATIC_URL="/", IDP_OIDC_PRIVATE_KEY=open("key").read(),
+    SECRET_KEY="x", ALLOWED_HOSTS=["*"], ROOT_URLCONF=__name__, STATIC_URL="/", IDP_OIDC_PRIVATE_KEY=Path("key").read_text(),
     INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "django.contrib.sessions", "allauth", "allauth.account", "allauth.idp.oidc"],
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware", "django.contrib.auth.middleware.AuthenticationMiddleware", "allauth.account.middleware.AccountMiddleware"],
     DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},

@@ -9,7 +9,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 . "$here/unpack"
 work=$(mktemp -d)
 trap 'rm -f "$work"/hold-*; kill $(jobs -p) $(cat "$work"/*.pid) || true; wait; rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 unpack bookworm "$work/debian" bacula-director bacula-director-sqlite3 bacula-sd bacula-fd bacula-console
 ln -s "$work"/debian/usr/lib/bacula/*.so "$work/debian/usr/lib/x86_64-linux-gnu"
 cd "$work"
@@ -19,7 +19,9 @@ sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(3)]
 print(*(one.getsockname()[1] for one in sockets))')
 
 # What is run before and after: it writes that down, and before a job it takes until a file is gone.
-echo 'echo "$1 $2" >>log; while [ -e "hold-$1-$2" ]; do sleep 0.1; done' >script
+cat >script <<'SCRIPT'
+echo "$1 $2" >>log; while [ -e "hold-$1-$2" ]; do sleep 0.1; done
+SCRIPT
 touch log hold-before-{1,2}
 own="WorkingDirectory = $work; PidDirectory = $work"
 messages="Messages { Name = all; Append = $work/messages = all }"

@@ -25,6 +25,7 @@ import socket
 import ssl
 import sys
 import threading
+from pathlib import Path
 
 import grpc
 
@@ -47,7 +48,7 @@ def handshake(name):
 
     server = threading.Thread(target=serve)
     server.start()
-    trusted = grpc.ssl_channel_credentials(open(name + ".pem", "rb").read())
+    trusted = grpc.ssl_channel_credentials(Path(name + ".pem").read_bytes())
     with grpc.secure_channel(f"localhost:{listener.getsockname()[1]}", trusted) as channel:
         try:
             channel.unary_unary("/a.B/C")(b"", timeout=10)

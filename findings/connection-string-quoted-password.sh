@@ -12,7 +12,7 @@ trap 'rm -rf "$work"' EXIT
 unpack bookworm "$work/debian" mono-csharp-shell libmono-system-data4.0-cil
 cd "$work"
 
-cat >strings <<'STRINGS'
+cat >strings.txt <<'STRINGS'
 password='it''s'
 password="say ""so"""
 password=a{b}c
@@ -38,7 +38,7 @@ fn main() {
 }
 RUST
 cargo build --quiet --manifest-path rust/Cargo.toml --target-dir rust/target
-rust/target/debug/read <strings >by-crate
+rust/target/debug/read <strings.txt >by-crate
 
 cat >read.cs <<'CSHARP'
 string line;
@@ -46,9 +46,9 @@ while ((line = Console.ReadLine()) != null) Console.WriteLine(new System.Data.Sq
 CSHARP
 sed -i "s|\$mono_libdir|$work/debian/usr/lib|" debian/etc/mono/config
 export MONO_PATH=$work/debian/usr/lib/mono/4.5 MONO_CFG_DIR=$work/debian/etc
-within debian bin/mono "$MONO_PATH/csharp.exe" -r:System.Data.dll read.cs <strings >by-mono
+within debian bin/mono "$MONO_PATH/csharp.exe" -r:System.Data.dll read.cs <strings.txt >by-mono
 
-paste -d '|' strings by-crate by-mono | column -t -s '|' -N "string,connection-string 0.2.0,Mono" | tee seen
+paste -d '|' strings.txt by-crate by-mono | column -t -s '|' -N "string,connection-string 0.2.0,Mono" | tee seen
 diff -b seen - <<'SEEN' || { echo "CHANGED: this is not what was seen before"; exit 1; }
 string                 connection-string 0.2.0  Mono
 password='it''s'       it''s                    it's

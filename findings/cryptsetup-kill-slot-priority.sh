@@ -7,7 +7,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 . "$here/unpack"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 cryptsetup() { within "$work/$suite" sbin/cryptsetup "$@"; }
 tried() { printf two | cryptsetup --debug --key-file - "$@" | sed -n 's/^# Trying to open LUKS2 keyslot \([0-9]*\).*/\1/p' | xargs; }
 

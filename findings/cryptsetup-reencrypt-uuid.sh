@@ -11,7 +11,7 @@ work=$(mktemp -d)
 truncate -s 20M "$work/volume"
 loop=$(losetup --find --show "$work/volume")
 trap 'losetup --detach "$loop"; rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 cryptsetup() { printf one | within "$work/trixie" sbin/cryptsetup -q --key-file - "$@" 2>&1 && echo works; }
 
 unpack trixie "$work/trixie" cryptsetup-bin

@@ -10,7 +10,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 unpack bookworm "$work/debian" cryptsetup-bin
 cryptsetup() { within "$work/debian" sbin/cryptsetup "$@"; }
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 # With so many KiB of address space.
 opens() {
     local ended=0

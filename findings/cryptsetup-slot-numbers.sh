@@ -23,7 +23,7 @@ header = json.load(sys.stdin)
 others = [other for other in header["keyslots"] if other != slot]
 print("token:", slot, "priority:", header["keyslots"][slot].get("priority", "none"), "other:", *others)'
 }
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 
 try() {
     local version=$1

@@ -10,7 +10,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 . "$here/unpack"
 work=$(mktemp -d)
 trap 'kill "${server:-}" 2>/dev/null; rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 unpack bookworm "$work/debian" glewlwyd
 cd "$work"
 port=$(python3 -c 'import socket; print(socket.create_server(("127.0.0.1", 0)).getsockname()[1])')

@@ -48,7 +48,7 @@ system/usr/sbin/slapd -f slapd.conf -h "$socket" -d 0 &
 server=$!
 
 search() { system/usr/bin/ldapsearch -x -LLL -H "$socket" -b o=example "$@" '(cn=key)' msFVE-RecoveryPassword; }
-for _ in $(seq 100); do search >folded 2>/dev/null && break || sleep 0.1; done
+for _ in $(seq 100); do search >folded 2>/dev/null && break; sleep 0.1; done
 found=$(grep RecoveryPassword folded | cut -d ' ' -f 2)
 whole=$(search -o ldif-wrap=no | grep RecoveryPassword | cut -d ' ' -f 2)
 

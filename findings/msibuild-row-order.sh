@@ -8,7 +8,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 . "$here/unpack"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 unpack bookworm "$work/debian" msitools
 cd "$work"
 # Inserts the rows 2, 1 and 3 with this second key column, and prints their order.

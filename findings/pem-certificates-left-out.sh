@@ -35,12 +35,15 @@ cargo build --quiet --manifest-path rust/Cargo.toml
 
 cat >files.py <<'PYTHON'
 import datetime
+from pathlib import Path
+
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
+
 def ca(name):
-    key, now = Ed25519PrivateKey.generate(), datetime.datetime.now(datetime.timezone.utc)
+    key, now = Ed25519PrivateKey.generate(), datetime.datetime.now(datetime.UTC)
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     made = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
     made = made.serial_number(x509.random_serial_number()).not_valid_before(now)
@@ -54,11 +57,11 @@ files = {
     "byte-order-mark": b"\xef\xbb\xbf" + old + new,
 }
 for name, content in files.items():
-    open(name, "wb").write(content)
+    Path(name).write_bytes(content)
     print(name, len(x509.load_pem_x509_certificates(content)))
 PYTHON
 python/bin/python files.py >cryptography
-rust/target/debug/count $(cut -d ' ' -f 1 cryptography) >rustls
+cut -d ' ' -f 1 cryptography | xargs rust/target/debug/count >rustls
 
 { echo "file rustls-pki-types cryptography" && join --nocheck-order rustls cryptography; } | column -t
 expected='as-it-should-be 2 2

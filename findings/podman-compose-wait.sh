@@ -9,7 +9,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 [ "$(id -u)" = 0 ] || { echo "SKIPPED: wants root" && exit 0; }
 work=$(mktemp -d)
 trap 'compose down --timeout 0 >"$work/log" 2>&1 || cat "$work/log" >&2; rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 compose() { timeout 60 "$work/venv/bin/podman-compose" --in-pod=false --podman-path "$work/podman" --file "$work/compose.yaml" "$@"; }
 unpack bookworm "$work/debian" podman runc busybox-static
 python3 -m venv "$work/venv"

@@ -5,7 +5,10 @@
 # (objectClass=*) but not (uSNChanged>=1), so a search for changes finds "nothing new". With "read" it matches that too, but a filter on the password
 # matches only with "control access" as well.
 set -euo pipefail
-[ "$(id -u)" = 0 ] && command -v samba ldapsearch >/dev/null || { echo "SKIPPED: needs root, samba-ad-provision and ldap-utils" && exit 0; }
+if [ "$(id -u)" != 0 ] || ! command -v samba ldapsearch >/dev/null; then
+    echo "SKIPPED: needs root, samba-ad-provision and ldap-utils"
+    exit 0
+fi
 work=$(mktemp -d)
 trap 'kill "${server:-}" 2>/dev/null; wait; rm -rf "$work"' EXIT
 address=127.79.0.1 base=DC=corp,DC=example password=Passw0rd-12
@@ -21,7 +24,7 @@ sid=$(ldbsearch "${database[@]}" sAMAccountName=sync objectSid | sed -n 's/^obje
 samba --foreground --no-process-group --model=single --configfile="$work/etc/smb.conf" "--option=log file=$work/log" "--option=pid directory=$work" &
 server=$!
 search() { LDAPTLS_REQCERT=never ldapsearch -LLL -x -H ldaps://$address -D sync@corp.example -w $password -b $base "$1" 1.1; }
-for _ in $(seq 120); do search '(cn=sync)' >/dev/null 2>&1 && break || sleep 1; done
+for _ in $(seq 120); do search '(cn=sync)' >/dev/null 2>&1 && break; sleep 1; done
 
 expect() {
     local seen=() found
@@ -29,7 +32,8 @@ expect() {
         found=$(search "$filter")
         seen+=("$(grep -c '^dn: CN=2026' <<<"$found" || true)")
     done
-    [ "${seen[*]}" = "$2" ] && echo "$1: ${seen[*]}" || { echo "$1: ${seen[*]}, and it was: $2" >&2 && exit 1; }
+    [ "${seen[*]}" = "$2" ] || { echo "$1: ${seen[*]}, and it was: $2" >&2; exit 1; }
+    echo "$1: ${seen[*]}"
 }
 grant() {
     samba-tool dsacl set --action=allow --objectdn=$base "--sddl=(OA;CIIO;$1;;ea715d30-8f53-40d0-bd1e-6109186d782c;$sid)" "${database[@]}" -s "$work/etc/smb.conf" >/dev/null

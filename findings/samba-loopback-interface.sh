@@ -10,7 +10,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 [ "$(id -u)" = 0 ] || { echo "SKIPPED: wants root" && exit 0; }
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 unpack bookworm "$work/debian" samba samba-ad-provision samba-dsdb-modules samba-vfs-modules
 cd "$work"
 
@@ -24,6 +24,7 @@ unshare --net chroot debian /usr/bin/samba-tool domain provision --realm=EXAMPLE
 
 # Where it listens for LDAP over TLS, within 10 seconds: in a network of its own, so that nothing else on this machine is in the way.
 listens() {
+    # shellcheck disable=SC2016 # The inner shell expands the variables.
     unshare --net --pid --kill-child sh -c '
         ip link set lo up
         chroot debian /usr/sbin/samba --interactive --model=single --option="interfaces=$1" --option="bind interfaces only=yes" >log 2>&1 &

@@ -6,7 +6,7 @@
 set -euo pipefail
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 python3 -m venv "$work/python"
 "$work/python/bin/pip" install -q --disable-pip-version-check pySigma==1.5.1 sigma-cli==3.1.0 pySigma-backend-elasticsearch==2.1.1
 cat >"$work/rules.yml" <<'RULES'

@@ -9,7 +9,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 [ "$(id -u)" = 0 ] || { echo "SKIPPED: wants root, for chroot" && exit 0; }
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 
 for seen in "bookworm 252 libssl3" "forky 262 libssl3t64"; do
     read -r suite version libssl <<<"$seen"

@@ -9,7 +9,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 [ "$(id -u)" = 0 ] || { echo "SKIPPED: needs root" && exit 0; }
 work=$(mktemp -d)
 trap 'cut_power; rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 
 unpack bookworm "$work/bookworm" systemd swtpm tpm2-tools libtss2-esys-3.0.2-0 libtss2-rc0 libtss2-tcti-swtpm0
 unpack forky "$work/forky" systemd libssl3t64 libtss2-esys-3.0.2-0t64 libtss2-rc0t64 libtss2-tcti-swtpm0t64

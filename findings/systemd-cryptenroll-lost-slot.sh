@@ -12,7 +12,7 @@ trap 'kill $(cat "$work/tpm/pid") || true; rm -rf "$work"' EXIT
 unpack bookworm "$work/debian" cryptsetup-bin systemd swtpm libtss2-esys-3.0.2-0 libtss2-rc0 libtss2-tcti-swtpm0
 cryptsetup() { within "$work/debian" sbin/cryptsetup "$@"; }
 enrol() { within "$work/debian" bin/systemd-cryptenroll --unlock-key-file="$work/key" "$@" "$work/volume" 2>&1 ; }
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 slots() { cryptsetup luksDump --dump-json-metadata "$work/volume" | python3 -c 'import json, sys; print(*json.load(sys.stdin)["keyslots"])'; }
 
 # Two free ports in a row: whoever asks the TPM expects its control port behind the other one.

@@ -11,7 +11,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 [ "$(id -u)" = 0 ] || { echo "SKIPPED: wants root" && exit 0; }
 work=$(mktemp -d)
 trap '[ ! -e "$work/pid" ] || kill "$(cat "$work/pid")"; rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 
 systemd=(systemd-cryptsetup libssl3t64 libtss2-esys-3.0.2-0t64 libtss2-rc0t64 libtss2-tcti-swtpm0t64)
 unpack trixie "$work/257" "${systemd[@]}" cryptsetup-bin swtpm tpm2-tools
@@ -22,6 +22,7 @@ within "$work/257" bin/swtpm socket --tpm2 --flags not-need-init,startup-clear -
 cryptsetup() { within "$work/257" sbin/cryptsetup "$@"; }
 token() { cryptsetup token export --token-id 0 "$work/$1.luks" | python3 -c "import json, sys; token = json.load(sys.stdin); print($2)"; }
 # opens VERSION VOLUME: unlocks with the right PIN, in order to add a recovery key.
+# shellcheck disable=SC2016 # The inner shell expands the variables.
 opens() { PIN=123456 timeout 20 bash -c '. "$0"; within "$@"' "$here/unpack" "$work/$1" bin/systemd-cryptenroll --unlock-tpm2-device="$device" --recovery-key "$work/$2.luks" </dev/null >/dev/null 2>&1 && echo yes || echo no; }
 failures() { TPM2TOOLS_TCTI=$device within "$work/257" bin/tpm2_getcap properties-variable | sed -n 's/^TPM2_PT_LOCKOUT_COUNTER: //p'; }
 

@@ -8,7 +8,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 . "$here/unpack"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
-expect() { [ "$2" = "$3" ] && echo "$1: $2" || { echo "$1: $2, and it was: $3" >&2 && exit 1; }; }
+expect() { [ "$2" = "$3" ] || { echo "$1: $2, and it was: $3" >&2; exit 1; }; echo "$1: $2"; }
 unpack bookworm "$work/debian" wixl msitools
 cd "$work"
 echo program >check.exe

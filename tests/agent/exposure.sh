@@ -1,9 +1,10 @@
+# shellcheck shell=bash
 # Functions for the cases in exposure.toml. The working directory is the root of a replayed laptop.
 # Slot 0 of each volume has a passphrase, and slot 1 the key in ../root.key or ../home.key.
 PATH=$PATH:/usr/sbin
 ROOT=11111111-1111-4111-8111-111111111111
 HOME_ID=22222222-2222-4222-8222-222222222222
-CHEAP="--pbkdf pbkdf2 --pbkdf-force-iterations 1000"
+CHEAP=(--pbkdf pbkdf2 --pbkdf-force-iterations 1000)
 EFIVARS=sys/firmware/efi/efivars
 
 format_volumes() {
@@ -12,8 +13,8 @@ format_volumes() {
         name=${volume%:*}
         printf 'secret-of-%s' "$name" >"$name.key"
         truncate -s 4M "$name"
-        cryptsetup luksFormat -q $CHEAP --luks2-keyslots-size 1m --uuid "${volume#*:}" "$name" passphrase
-        cryptsetup luksAddKey -q $CHEAP --force-password -d passphrase "$name" "$name.key"
+        cryptsetup luksFormat -q "${CHEAP[@]}" --luks2-keyslots-size 1m --uuid "${volume#*:}" "$name" passphrase
+        cryptsetup luksAddKey -q "${CHEAP[@]}" --force-password -d passphrase "$name" "$name.key"
     done
 }
 
@@ -51,7 +52,7 @@ uki() {
 }
 
 # add_key DEVICE VOLUME FILE: adds the key in FILE to the first free slot.
-add_key() { cryptsetup luksAddKey -q $CHEAP --force-password -d "../$2.key" "dev/$1" "$3"; }
+add_key() { cryptsetup luksAddKey -q "${CHEAP[@]}" --force-password -d "../$2.key" "dev/$1" "$3"; }
 
 # token DEVICE TYPE FIELDS: binds a token to slot 1.
 token() {
@@ -69,7 +70,7 @@ bind() { clevis luks bind -y -k ../passphrase -d dev/vda "$@"; }
 # tpm SECURE_BOOT: gives the laptop a TPM, with Secure Boot on (1) or off (0).
 tpm() {
     mkdir -p sys/class/tpm/tpm0 $EFIVARS
-    printf "\\6\\0\\0\\0\\$1" >$EFIVARS/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c
+    printf '\6\0\0\0%b' "\\0$1" >$EFIVARS/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c
 }
 
 # credential KEY_SOURCE: stores an admin key of /home, as the agent does.

@@ -8,4 +8,5 @@ if [ "$1" = --version ]; then
     cat "$here/version"
     exit 0
 fi
+# shellcheck source=/dev/null # The file is created at run time.
 . "$here/behaviour"

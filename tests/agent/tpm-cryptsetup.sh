@@ -9,6 +9,7 @@ esac
 # The kernel's resource manager would release what the previous process has left in the TPM.
 tpm2_flushcontext --tcti "device:$tpm" --transient-object </dev/null
 tpm2_flushcontext --tcti "device:$tpm" --loaded-session </dev/null
+# shellcheck disable=SC2016 # The inner shell expands the variables.
 exec unshare --mount sh -ec '
     mount -t tmpfs tmpfs /sys/class
     mkdir -p /sys/class/tpmrm/full

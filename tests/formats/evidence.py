@@ -12,6 +12,7 @@ import ipaddress
 import json
 import sys
 import uuid
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
@@ -21,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import encode_dss_signature
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 ECDSA = ec.ECDSA(hashes.SHA256())
-CA = x509.load_pem_x509_certificate(open(sys.argv[1], "rb").read())
+CA = x509.load_pem_x509_certificate(Path(sys.argv[1]).read_bytes())
 
 
 def number(value, length):
@@ -43,13 +44,13 @@ def load(path, form):
         fields = dict(pairs)
         return fields if len(fields) == len(pairs) else fail("doubled field")
 
-    text = open(path, encoding="utf-8").read()
+    text = Path(path).read_text("utf-8")
     fields = json.loads(text, object_pairs_hook=unique)
     return fields if fields["format"] == form else fail("another format")
 
 
 def moment(when):
-    return datetime.datetime.fromtimestamp(when / 1000, datetime.timezone.utc).replace(tzinfo=None)
+    return datetime.datetime.fromtimestamp(when / 1000, datetime.UTC).replace(tzinfo=None)
 
 
 def life(certificate):
@@ -183,7 +184,8 @@ def canonical(record):
     )
 
 
-header, *records, end = map(json.loads, open(sys.argv[4], encoding="utf-8"))
+with open(sys.argv[4], encoding="utf-8") as export_file:
+    header, *records, end = map(json.loads, export_file)
 if (header["line"], header["format"]) != ("header", "holdfast audit export v1"):
     fail("another header")
 if header["cluster_id"] != checkpoint["cluster_id"]:

@@ -14,7 +14,7 @@ with open(sys.argv[1], encoding="utf-8") as page:
     # The first 18 columns hold the name.
     BLOCKS = [
         {line[:18].strip(): line[18:].strip() for line in block.strip().splitlines()}
-        for block in re.findall(r"```text\n(.*?)```", page.read(), re.S)
+        for block in re.findall(r"```text\n(.*?)```", page.read(), re.DOTALL)
     ]
 
 

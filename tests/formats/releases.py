@@ -40,14 +40,14 @@ keys.seal_with = "host"
 
 
 def run(*command, stdin=""):
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT)
+    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
     return done.stdout
 
 
 def refused(*command):
     """Checks that a command fails with the remedy for 0.1.0."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
     assert done.returncode != 0 and REMEDY in done.stderr, f"{command}: {done.stdout}{done.stderr}"
 
 

@@ -11,6 +11,7 @@ import hmac
 import re
 import sys
 import uuid
+from pathlib import Path
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
@@ -20,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-PAGE = open(sys.argv[1], encoding="utf-8").read()
+PAGE = Path(sys.argv[1]).read_text("utf-8")
 
 
 def raw(key):
@@ -82,7 +83,7 @@ def seal(public_key, info, plaintext, seed):
 # Parse the test vectors. The first 18 columns hold the name.
 BLOCKS = [
     [(line[:18].strip(), line[18:].strip()) for line in block.strip().splitlines()]
-    for block in re.findall(r"```text\n(.*?)```", PAGE, re.S)
+    for block in re.findall(r"```text\n(.*?)```", PAGE, re.DOTALL)
 ]
 
 

@@ -21,8 +21,25 @@ import urllib.parse
 import uuid
 from pathlib import Path
 
-from releases import (DAY, HOME, REMEDY, TIMEOUT, addresses, agent, cluster, command_line, eventually, holdfast,
-                      main, new_installation, newest_key, restored, run, servers, set_clock)
+from releases import (
+    DAY,
+    HOME,
+    REMEDY,
+    TIMEOUT,
+    addresses,
+    agent,
+    cluster,
+    command_line,
+    eventually,
+    holdfast,
+    main,
+    new_installation,
+    newest_key,
+    restored,
+    run,
+    servers,
+    set_clock,
+)
 
 # The exit code of a command whose change is pending.
 PENDING = 8
@@ -81,7 +98,7 @@ def exchange(url, request, *options):
     done = subprocess.run(
         ["curl", "--silent", "--show-error", "--http2", "--cacert", cluster()["node_ca"], "--dump-header", "/dev/stderr",
          "--header", "content-type: application/grpc", *body, *options, url],
-        capture_output=True, timeout=TIMEOUT)
+        capture_output=True, timeout=TIMEOUT, check=False)
     return urllib.parse.unquote(done.stderr.decode()), done.stdout[5:]
 
 
@@ -100,7 +117,7 @@ def identity(directory):
 
 
 def attempt(*arguments, user="administrator"):
-    return subprocess.run(command_line(*arguments, user=user), capture_output=True, text=True, timeout=TIMEOUT)
+    return subprocess.run(command_line(*arguments, user=user), capture_output=True, text=True, timeout=TIMEOUT, check=False)
 
 
 def propose(*arguments):

@@ -76,17 +76,17 @@ discloses() {
 sandbox() {
     local pid within
     pid=$(property MainPID)
-    within="nsenter --target $pid --mount"
-    as_server() { $within setpriv --reuid holdfast --regid holdfast --clear-groups --no-new-privs "$@"; }
+    within=(nsenter --target "$pid" --mount)
+    as_server() { "${within[@]}" setpriv --reuid holdfast --regid holdfast --clear-groups --no-new-privs "$@"; }
     as_server touch /var/lib/holdfast/probe && as_server rm /var/lib/holdfast/probe && say "written: a file in /var/lib/holdfast"
     for directory in /etc/holdfast /usr/bin /var/log /var/lib /run/lock; do
-        refused "writing to $directory, even for root" $within touch "$directory/probe"
+        refused "writing to $directory, even for root" "${within[@]}" touch "$directory/probe"
     done
     refused "writing to /srv" as_server touch /srv/probe
     refused "looking into root's home" as_server ls ~root/admin
-    refused "opening a disk" $within head -c 1 /dev/vda
+    refused "opening a disk" "${within[@]}" head -c 1 /dev/vda
     touch /tmp/of-others
-    refused "seeing other programs' files in /tmp" $within ls /tmp/of-others
+    refused "seeing other programs' files in /tmp" "${within[@]}" ls /tmp/of-others
     is "mode of the data directory" 700 "$(stat -c %a /var/lib/holdfast)"
     status() { awk -v key="$1:" '$1 == key { print $2 }' "/proc/$pid/status"; }
     is "capabilities that it could ever get" 0000000000000000 "$(status CapBnd)"

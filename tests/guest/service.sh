@@ -17,6 +17,7 @@ start_servers() {
     rm -f "$servers/dev.json" "$servers/environment"
     ./holdfast dev --devices 0 --dir "$servers" >/run/servers.log 2>&1 &
     wait_for 600 are_described
+    # shellcheck source=/dev/null # The file is created at run time.
     . "$servers/environment"
     # Pass the server addresses to the unit too. Everything else follows docs/install/agent.md.
     # Without a TPM2 and with an unencrypted system disk, the agent stores an admin key only if it

@@ -10,6 +10,7 @@ import socketserver
 import ssl
 import sys
 from pathlib import Path
+from typing import ClassVar
 from wsgiref import simple_server
 
 import django
@@ -50,7 +51,7 @@ from oauth2_provider.oauth2_validators import OAuth2Validator
 
 
 class Validator(OAuth2Validator):
-    oidc_claim_scope = {**OAuth2Validator.oidc_claim_scope, "groups": "profile"}
+    oidc_claim_scope: ClassVar = {**OAuth2Validator.oidc_claim_scope, "groups": "profile"}
 
     def get_additional_claims(self, request):
         user = request.user

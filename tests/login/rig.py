@@ -50,14 +50,14 @@ def wait_for_port(host, port):
 
 
 def spawn(log, *command, **options):
-    output = open(log, "ab")
-    child = subprocess.Popen([*map(str, command)], stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
+    with open(log, "ab") as output:
+        child = subprocess.Popen([*map(str, command)], stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
     children.append(child)
     return child
 
 
 def run(*command):
-    done = subprocess.run([*map(str, command)], capture_output=True, text=True)
+    done = subprocess.run([*map(str, command)], capture_output=True, text=True, check=False)
     assert done.returncode == 0, (command, done.stdout, done.stderr)
     return done.stdout
 
@@ -98,7 +98,7 @@ class Cluster:
         self.ca, self.certificate, self.key = (self.directory / "portal" / name for name in ("ca.pem", "portal.pem", "portal.key"))
         ports = [free_port() for _ in self.configs]
         self.self_service = types.SimpleNamespace(ports=ports, url=f"https://localhost:{ports[0]}", ca=self.ca)
-        for config, port in zip(self.configs, ports):
+        for config, port in zip(self.configs, ports, strict=True):
             config.write_text(f'portal_self_service_listen = "127.0.0.1:{port}"\nclient_proxies = ["{PROXY_SOURCE}"]\n{config.read_text()}')
 
     def start(self, login):
@@ -127,7 +127,7 @@ class Cluster:
         """Runs `holdfast` with the certificate of one of the operators of `holdfast dev`."""
         stem = self.directory / f"identities/operator-{operator}"
         connection = "--addr", address or self.dev["endpoints"], "--cacert", self.dev["node_ca"], "--cert", f"{stem}.pem", "--key", f"{stem}.key"
-        return subprocess.run([*map(str, (self.program, *words, *connection))], capture_output=True, text=True)
+        return subprocess.run([*map(str, (self.program, *words, *connection))], capture_output=True, text=True, check=False)
 
 
 def start_device_proxy(program, directory, cluster):
@@ -222,7 +222,7 @@ class Domain:
                 f"--targetdir={self.homes[0]}")
         self.fill()
         self.copy(*self.homes)
-        self.processes = [self.start(*pair) for pair in zip(self.homes, self.addresses)]
+        self.processes = [self.start(*pair) for pair in zip(self.homes, self.addresses, strict=True)]
         for address in self.addresses:
             wait_for_port(address, 636)
         # Samba's own certificates name no host, so the file lists them instead of their CA.

@@ -70,7 +70,7 @@ def fill(page, values):
             page.click(folded)
         if isinstance(value, os.PathLike):
             page.call(page.find(f".file:has([name='{key}']) [type=file]") + "/value", {"text": str(value)})
-            rig.wait_for("the file", lambda: page.value(key), 30)
+            rig.wait_for("the file", lambda key=key: page.value(key), 30)
         else:
             page.fill(**{key: value})
 

@@ -340,5 +340,5 @@ class Question(socketserver.StreamRequestHandler):
         except ConnectionError:
             # Test cases kill the agent during a request.
             return
-        except Exception:
+        except Exception:  # noqa: BLE001 (the case fails with this traceback)
             self.server.faults.append(traceback.format_exc())

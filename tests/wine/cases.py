@@ -9,7 +9,17 @@ from pathlib import Path
 import dialog  # noqa: F401 (registers its cases)
 import installer  # noqa: F401 (registers its cases)
 import states
-from bitlocker import ENCRYPTED, ENCRYPTING, EXTERNAL_KEY, PASSPHRASE, PASSWORD, PLAIN, TPM, TPM_AND_PIN, BitLocker
+from bitlocker import (
+    ENCRYPTED,
+    ENCRYPTING,
+    EXTERNAL_KEY,
+    PASSPHRASE,
+    PASSWORD,
+    PLAIN,
+    TPM,
+    TPM_AND_PIN,
+    BitLocker,
+)
 from fixture import CASES, Machine, case, kinds
 from machine import Servers, Windows, until
 
@@ -279,7 +289,7 @@ def passes(function, pc):
     try:
         function(pc)
         pc.check_afterwards()
-    except Exception:
+    except Exception:  # noqa: BLE001 (the case fails with this traceback)
         fault = "".join([traceback.format_exc(), *pc.bitlocker.faults, "The agent's log:\n", pc.windows.log()])
     print(f"{'FAIL' if fault else 'PASS'}  {function.__name__.replace('_', ' ')} ({time.monotonic() - begun:.0f} s)", flush=True)
     print(fault, end="", flush=True)

@@ -39,7 +39,7 @@ def run(command, exits=(0,), env=None, typed=""):
     """Returns a command's output, including standard error if it is expected to fail."""
     # Use files, because Wine's background processes would keep a pipe open.
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
-        ended = subprocess.run(command, input=typed.encode(), stdout=out, stderr=err, env=env, timeout=PATIENCE).returncode
+        ended = subprocess.run(command, input=typed.encode(), stdout=out, stderr=err, env=env, timeout=PATIENCE, check=False).returncode
         out.seek(0), err.seek(0)
         printed, said = out.read(), err.read()
     if ended not in exits:
@@ -146,12 +146,12 @@ class Windows:
         """Runs a program whose Event Log calls, and those of its descendants, are traced."""
         with open(self.trace, "a") as trace:
             env = self.env | {"WINEDEBUG": "-all,fixme+advapi,+eventlog"}
-            ended = subprocess.run(["wine", *words], stdin=subprocess.DEVNULL, stdout=trace, stderr=trace, env=env, timeout=3 * PATIENCE).returncode
+            ended = subprocess.run(["wine", *words], stdin=subprocess.DEVNULL, stdout=trace, stderr=trace, env=env, timeout=3 * PATIENCE, check=False).returncode
         assert ended in exits, f"{words} has ended with {ended}: see {self.trace}"
 
     def events(self):
         """Returns all Event Log entries so far, as (id, beginning of the text)."""
-        calls = re.findall(r'^(\w+):fixme:\w+:ReportEventW \(\w+,\w+,\w+,(\w+),(?s:.*?)^\1:\w+:eventlog:ReportEventW L"(.*)', self.trace.read_text(errors="replace"), re.M)
+        calls = re.findall(r'^(\w+):fixme:\w+:ReportEventW \(\w+,\w+,\w+,(\w+),(?s:.*?)^\1:\w+:eventlog:ReportEventW L"(.*)', self.trace.read_text(errors="replace"), re.MULTILINE)
         return [(int(number, 16), text) for _, number, text in calls]
 
     def restart(self):

@@ -4,7 +4,19 @@ import json
 import tomllib
 from pathlib import Path
 
-from bitlocker import ENCRYPTED, ENCRYPTING, EXTERNAL_KEY, PASSPHRASE, PASSWORD, PAUSED, PLAIN, TPM, TPM_AND_PIN, Protector, new_password
+from bitlocker import (
+    ENCRYPTED,
+    ENCRYPTING,
+    EXTERNAL_KEY,
+    PASSPHRASE,
+    PASSWORD,
+    PAUSED,
+    PLAIN,
+    TPM,
+    TPM_AND_PIN,
+    Protector,
+    new_password,
+)
 from fixture import case
 from machine import until
 

@@ -23,6 +23,11 @@ def check(content):
     assert message.get_content() and not re.search(rb"[^\r]\n|\r[^\n]|[^\r\n]{999}", content)
 
 
+def deliver(recipient, content):
+    with open(directory / recipient, "ab") as mailbox:
+        mailbox.write(content)
+
+
 class Handler:
     async def handle_RCPT(self, server, session, envelope, address, options):
         if address.startswith("silent"):
@@ -34,8 +39,7 @@ class Handler:
 
     async def handle_DATA(self, server, session, envelope):
         check(envelope.content)
-        with open(directory / envelope.rcpt_tos[0], "ab") as mailbox:
-            mailbox.write(envelope.content)
+        await asyncio.to_thread(deliver, envelope.rcpt_tos[0], envelope.content)
         return "250 OK"
 
 

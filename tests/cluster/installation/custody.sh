@@ -1,7 +1,8 @@
+# shellcheck shell=bash
 # The scenario `custody` of systemd.sh: under the shipped unit, the root key moves from a file to a
 # software TPM, and then to SoftHSM.
 trap 'echo "failed in line $LINENO"; journalctl --unit holdfast --lines 20' ERR
-cd /test
+cd /test || exit
 export SYSTEMD_TPM2_DEVICE=$TPM HOLDFAST_CA_PASSPHRASE_FILE=/test/passphrase
 (umask 077 && echo 'correct horse battery staple' >passphrase)
 credential=/etc/credstore.encrypted/holdfast.root-key

@@ -1,7 +1,8 @@
+# shellcheck shell=bash
 # The scenarios `shares` and `dependencies` of systemd.sh: the table in docs/troubleshoot/network.md,
 # with the unit that the setup installs. tests/cluster/dependencies.rs tests the program alone.
 trap 'echo "failed in line $LINENO"; journalctl --unit holdfast --lines 20' ERR
-cd /test
+cd /test || exit
 config=/etc/holdfast/server.toml data=/var/lib/holdfast/data
 mkdir /etc/systemd/system/holdfast.service.d
 printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStartSec=20\n' >/etc/systemd/system/holdfast.service.d/test.conf
@@ -51,12 +52,12 @@ starts_beside_shares() {
 refuses_other_users() {
     local other='belongs to another user' before administrator=(/etc/holdfast/pki/administrator/*.{pem,key})
     holdfast backup create --to /test/state.backup
-    local restore=(holdfast backup restore /test/state.backup --config $config --cert "${administrator[0]}" --key "${administrator[1]}")
+    local restore=(holdfast backup restore /test/state.backup --config "$config" --cert "${administrator[0]}" --key "${administrator[1]}")
     systemctl stop holdfast
     before=$(find /var/lib/holdfast -printf '%p %C@\n')
     for directory in $data /var/lib/holdfast/new/data; do
-        refused "$other" timeout 20 holdfast server --config $config --data-dir $directory
-        refused "$other" "${restore[@]}" --data-dir $directory
+        refused "$other" timeout 20 holdfast server --config $config --data-dir "$directory"
+        refused "$other" "${restore[@]}" --data-dir "$directory"
     done
     refused "$other" holdfast server set-address --config $config 1=localhost:7402
     refused "$other" holdfast root-key wrap --module /none --token-label none --key-label none </etc/holdfast/root.key
@@ -67,7 +68,7 @@ refuses_other_users() {
     chown root $data/wal/*.log
     systemctl start holdfast
     wait_for has_logged "log $other"
-    $(has_logged "log $other" | grep -o "chown -R [0-9]* $data/" | tail -n 1)
+    sh -c "$(has_logged "log $other" | grep -o "chown -R [0-9]* $data/" | tail -n 1)"
     systemctl restart holdfast
     wait_for discloses
 }
@@ -177,7 +178,7 @@ END
 }
 
 starts_with_a_wrong_clock() {
-    printf '%s\n' '[Service]' 'Environment=LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1' \
+    printf '%s\n' '[Service]' "Environment=LD_PRELOAD=/usr/\$LIB/faketime/libfaketimeMT.so.1" \
         'Environment=FAKETIME=+2h FAKETIME_DONT_FAKE_MONOTONIC=1' >/etc/systemd/system/holdfast.service.d/clock.conf
     systemctl daemon-reload
     systemctl restart holdfast

@@ -49,7 +49,7 @@ def command(host, script):
 def attempt(host, script, **options):
     """Returns the exit code, the output and the duration in seconds."""
     begun = time.monotonic()
-    done = subprocess.run(command(host, script), text=True, timeout=120, capture_output=True, **options)
+    done = subprocess.run(command(host, script), text=True, timeout=120, capture_output=True, check=False, **options)
     return done.returncode, done.stdout + done.stderr, time.monotonic() - begun
 
 
@@ -209,7 +209,7 @@ def all_name_servers_fail():
     change = laptop("user grant admin auditor --timeout 4")
     for rule, message in (("drop", "name resolution has had no response"), ("reject", "name resolution failed")):
         fault(SWITCH, f"udp dport 53 {rule}")
-        _, (output, seconds) = at_once(lambda: wait_for_fault(True), lambda: fails(LAPTOP, change, 3, message))
+        _, (output, seconds) = at_once(lambda: wait_for_fault(True), lambda message=message: fails(LAPTOP, change, 3, message))
         assert seconds < 8 and "carried out" not in output, output
         for threads in on_all(SERVERS, "cat /proc/$(cat /run/pid)/task/*/comm || :"):
             assert threads.split().count("resolver") <= len(SERVERS), threads

@@ -3,7 +3,7 @@
 # describes, with the files in deploy/ and the real tools. It needs the Debian packages ansible-core,
 # python3-apt, haproxy, nginx-light, libnginx-mod-stream and tinyproxy-bin.
 trap 'echo "FAILED in line $LINENO"; journalctl --unit holdfast-agent --lines 20' ERR
-cd /test
+cd /test || exit
 export HOME=/root LC_ALL=C.UTF-8
 say() { echo "== $*"; }
 json() { python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }

@@ -19,7 +19,7 @@ from_manual() {
 property() { systemctl show --value --property="$1" holdfast; }
 wait_for() {
     local deadline=$((SECONDS + 180))
-    while ((SECONDS < deadline)); do "$@" && return || sleep 0.1; done
+    while ((SECONDS < deadline)); do "$@" && return; sleep 0.1; done
     echo "timed out: $*" && return 1
 }
 has_ended() { [ "$(property SubState)" != running ]; }
@@ -106,7 +106,7 @@ set_passphrase() {
     echo "${*:2}: ${printed##*$'\n'}"
     [[ $printed == *"$1"* ]]
 }
-has_seat() { [ "$(loginctl show-seat --value -p ActiveSession seat0)" "$1" "" ]; }
+has_seat() { test "$(loginctl show-seat --value -p ActiveSession seat0)" "$1" ""; }
 
 # Only root and the active session at a seat get as far as the test of the key.
 seats() {
@@ -114,6 +114,7 @@ seats() {
     local anna=(--uid=anna -p PAMName=test)
     # Runs a command in the user's service manager. Its output comes through a FIFO, because
     # `systemd-run --user --pipe` needs a session bus.
+    # shellcheck disable=SC2016 # The inner shell expands the variables.
     local desktop=(sh -c 'out=$(mktemp -u); mkfifo "$out"
         systemd-run --user --quiet sh -c "echo wrong | $* >$out 2>&1" && cat "$out"' sh)
     cp /etc/pam.d/test /etc/pam.d/systemd-user
@@ -154,7 +155,7 @@ logins() {
     printf '%s\n' 'account required pam_permit.so' 'auth required pam_permit.so' 'session required pam_systemd.so' >/etc/pam.d/test
     printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 olga 4005 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd
     echo +0 >/test/clock
-    printf '%s\n' '[Service]' 'Environment=LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1' \
+    printf '%s\n' '[Service]' "Environment=LD_PRELOAD=/usr/\$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1" \
         'Environment=FAKETIME_TIMESTAMP_FILE=/test/clock FAKETIME_DONT_FAKE_MONOTONIC=1' >>/etc/systemd/system/holdfast-agent.service
     systemctl daemon-reload
     systemctl start dbus.socket dbus.service systemd-logind holdfast-agent
@@ -175,15 +176,19 @@ logins() {
     echo PASSED
 }
 
+# shellcheck source=rollout.sh
 rollout() { . /test/rollout.sh; }
+# shellcheck source=custody.sh
 custody() { . /test/custody.sh; }
 shares() {
+    # shellcheck source=dependencies.sh
     . /test/dependencies.sh
     starts_beside_shares
     refuses_other_users
     echo PASSED
 }
 dependencies() {
+    # shellcheck source=dependencies.sh
     . /test/dependencies.sh
     starts_without_dependencies
     starts_with_a_wrong_clock

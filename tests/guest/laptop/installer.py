@@ -10,6 +10,7 @@ import subprocess
 import threading
 import urllib.parse
 from pathlib import Path
+from typing import ClassVar
 
 import journey
 from machine import COUNTED_CLOCK, KERNEL_OPTIONS, TIMEOUT_S, Laptop, check, log
@@ -32,7 +33,7 @@ INSTALLER_OPTIONS = (
 class InstalledLaptop(Laptop):
     """A laptop with UEFI and an empty disk. Every boot goes through its own boot loader."""
 
-    volumes = {"/": "/dev/vda4", "/home": "/dev/vda5"}
+    volumes: ClassVar = {"/": "/dev/vda4", "/home": "/dev/vda5"}
 
     def __init__(self, name, work):
         super().__init__(name, work)

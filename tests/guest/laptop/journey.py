@@ -96,7 +96,7 @@ def call_help_desk(laptop, servers):
     """Shuts the laptop down, and returns the keys of one disclosure, in boot order."""
     laptop.shut_down()
     log("the user has forgotten the passphrase, and calls the help desk once")
-    headings, keys = zip(*HelpDesk(servers.about["portal"]).read_keys(laptop.name))
+    headings, keys = zip(*HelpDesk(servers.about["portal"]).read_keys(laptop.name), strict=True)
     log(f"the portal's headings: {headings}")
     mount_points = [re.search(r"/\w*", heading)[0] for heading in headings]
     check("the portal shows keys for", mount_points, list(laptop.volumes))

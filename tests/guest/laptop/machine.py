@@ -8,6 +8,7 @@ import socket
 import subprocess
 import time
 import uuid
+from typing import ClassVar
 
 # Emulation on a busy host is slow, so only a real hang reaches this timeout.
 TIMEOUT_S = 900
@@ -60,7 +61,7 @@ class SerialPort:
     def expect(self, pattern):
         """Reads until the output matches `pattern`, and returns the match."""
         deadline = time.monotonic() + TIMEOUT_S
-        while not (match := re.search(pattern, self.unread, re.S)):
+        while not (match := re.search(pattern, self.unread, re.DOTALL)):
             ready, _, _ = select.select([self.socket], [], [], max(0, deadline - time.monotonic()))
             if not ready or not (more := self.socket.recv(65536)):
                 raise Failure(f"expected {pattern!r}, but the output ends: {self.unread[-2000:]}")
@@ -95,14 +96,14 @@ class Laptop:
 
     def start(self, *arguments):
         """Starts QEMU with the devices that all laptops have, and with `arguments`."""
-        command = (
+        command = shlex.split(
             "qemu-system-x86_64 -no-user-config -nodefaults -display none -no-reboot -accel tcg "
             "-cpu Westmere,+sha-ni -machine pc,graphics=off -m 1024 "
             "-netdev user,id=net -device virtio-net-pci,netdev=net,romfile= -device virtio-rng-pci "
             "-chardev socket,id=console,path=console,server=on,logfile=console.log,logappend=on "
             "-chardev socket,id=shell,path=shell,server=on,logfile=shell.log,logappend=on "
             "-serial chardev:console -serial chardev:shell -drive file=vda,if=virtio,cache=unsafe"
-        ).split()
+        )
         command += ["-uuid", self.firmware_uuid, *arguments]
         with open(self.work / "qemu.log", "a") as errors:
             self.qemu = subprocess.Popen(command, cwd=self.work, stderr=errors)
@@ -166,7 +167,7 @@ class Laptop:
 class BuiltLaptop(Laptop):
     """A laptop on a copy of a disk that `disk` built. `files` is a tar archive, attached as vdb."""
 
-    volumes = {"/": "/dev/vda2"}
+    volumes: ClassVar = {"/": "/dev/vda2"}
 
     def __init__(self, name, work, image, files):
         super().__init__(name, work)
@@ -177,10 +178,10 @@ class BuiltLaptop(Laptop):
 
     def power_on(self, through_grub=False):
         """Starts the kernel directly, or the boot loader on the disk."""
-        arguments = (
+        arguments = shlex.split(
             "-drive file=stick,if=none,id=stick,cache=unsafe "
             "-device qemu-xhci -device usb-storage,drive=stick,removable=on"
-        ).split()
+        )
         arguments += ["-drive", f"file={self.files},if=virtio,format=raw,readonly=on"]
         for disk in SPARE_DISKS:
             arguments += ["-drive", f"file={disk},if=virtio,cache=unsafe"]

@@ -12,7 +12,7 @@ import subprocess
 import urllib.parse
 import urllib.request
 
-from machine import Failure, TIMEOUT_S, log, wait_for
+from machine import TIMEOUT_S, Failure, log, wait_for
 
 
 class Servers:
@@ -38,7 +38,7 @@ class Servers:
             "HOLDFAST_KEY": self.about[who]["key"],
             "HOLDFAST_TIMEOUT": "120",
         }
-        done = subprocess.run([self.program, *arguments], env=environment, capture_output=True, text=True)
+        done = subprocess.run([self.program, *arguments], env=environment, capture_output=True, text=True, check=False)
         if done.returncode != 0:
             raise Failure(f"holdfast {arguments}: {done.stderr}")
         return done.stdout
@@ -107,7 +107,7 @@ class HelpDesk:
             self.url, self.page = response.url, response.read().decode()
 
     def find(self, pattern):
-        if not (match := re.search(pattern, self.page, re.S)):
+        if not (match := re.search(pattern, self.page, re.DOTALL)):
             raise Failure(f"{self.url} does not match {pattern}: {self.page}")
         return html.unescape(match[1])
 
@@ -120,7 +120,7 @@ class HelpDesk:
         fields = dict(re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', form))
         fields |= {"reason": "LOST_PASSPHRASE", "user": f"alice@{host_name}", "verified": "called back"}
         self.open(self.find(r'action="([^"]*/disclose)"'), fields)
-        sections = re.findall(r'<section class="disclosed".*?<h2.*?>(.*?)</h2>.*?<ol[^>]*"groups".*?>(.*?)</ol>', self.page, re.S)
+        sections = re.findall(r'<section class="disclosed".*?<h2.*?>(.*?)</h2>.*?<ol[^>]*"groups".*?>(.*?)</ol>', self.page, re.DOTALL)
         return [(plain_text(heading), plain_text(key).replace(" ", "")) for heading, key in sections]
 
 

@@ -66,7 +66,7 @@ class Host:
         assert self.script.poll() is None, (WORK / "hosts.log").read_text()
         pid = self.script.pid
         while Path(f"/proc/{pid}/comm").read_text() != "systemd\n":
-            children = subprocess.run(["pgrep", "--parent", str(pid)], capture_output=True).stdout.split()
+            children = subprocess.run(["pgrep", "--parent", str(pid)], capture_output=True, check=False).stdout.split()
             if not children:
                 return None
             pid = int(children[0])
@@ -138,9 +138,9 @@ class Terminal:
 
 def commands(page, *headings, sources=REPOSITORY):
     """Returns each command in the code blocks of these sections, with the machine that it is for."""
-    sections = re.split(r"^#{2,} (.*)\n", (sources / "docs" / page).read_text(), flags=re.M)
-    sections, found = dict(zip(sections[1::2], sections[2::2])), []
-    for block in re.findall(r"```sh\n(.*?)```", "".join(sections[heading] for heading in headings), re.S):
+    sections = re.split(r"^#{2,} (.*)\n", (sources / "docs" / page).read_text(), flags=re.MULTILINE)
+    sections, found = dict(zip(sections[1::2], sections[2::2], strict=True)), []
+    for block in re.findall(r"```sh\n(.*?)```", "".join(sections[heading] for heading in headings), re.DOTALL):
         machine = None
         for line in map(str.strip, re.sub(r"\\\n *", "", block).strip().splitlines()):
             if line.startswith("# On "):
@@ -232,7 +232,7 @@ def administer(line, server="keys2"):
 def check_status_as_root(*names):
     """Checks that root reads the status on each server without options, and can do no more without the CAs."""
     for name in names:
-        status = rig.wait_for(f"the status on {name}", lambda: hosts[name].run("if holdfast cluster status -o json >status; then cat status; fi"))
+        status = rig.wait_for(f"the status on {name}", lambda name=name: hosts[name].run("if holdfast cluster status -o json >status; then cat status; fi"))
         assert len(json.loads(status)["members"]) >= 3, status
         refusal = hosts[name].run("test -e /etc/holdfast/pki || ! holdfast user list 2>&1")
         assert not refusal or "holdfast setup client" in refusal, refusal
