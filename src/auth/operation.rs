@@ -178,6 +178,7 @@ operations! {
     PromoteNode: Has(ChangeCluster);
     RemoveNode: Has(ChangeCluster);
     TransferLeadership: Has(ChangeCluster);
+    FinishUpgrade: Has(ChangeCluster);
     ForgetSync: Has(ChangeCluster);
 }
 

@@ -94,6 +94,12 @@ pub enum ClusterCommand {
     /// time, and you have verified that they are right. Nothing that has expired becomes valid
     /// again, and no delay ends sooner. In two-person mode, this needs a second administrator.
     AcceptClock,
+    /// Finish an upgrade, which activates its new features and ends the way back
+    ///
+    /// Run this once all servers have the new program, and you have checked that everything works.
+    /// Afterwards, the older program no longer starts. The command changes nothing unless every
+    /// server confirms that it supports the new state version. It can be repeated.
+    FinishUpgrade,
     /// Show the mode, or propose to switch it
     ///
     /// In standard mode, an administrator's changes apply at once, and only destruction waits. In
@@ -181,6 +187,15 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
         ClusterCommand::AcceptClock => {
             let changed = client.accept_clock().await?;
             let what = "the servers' clocks are not in doubt".to_owned();
+            context.printer.print(&ChangedView { what, changed })?;
+            return Ok(Exit::Ok);
+        }
+        ClusterCommand::FinishUpgrade => {
+            let v1::FinishUpgradeResponse { changed, state_version } =
+                client.finish_upgrade().await?;
+            let result =
+                if changed { "the upgrade is finished" } else { "there is nothing to finish" };
+            let what = format!("{result}: state version {state_version} is active");
             context.printer.print(&ChangedView { what, changed })?;
             return Ok(Exit::Ok);
         }

@@ -149,4 +149,9 @@ impl Client {
         let answer = self.call_with(timeouts, message).await?;
         Ok(NodeId::new(answer.leader_id))
     }
+
+    /// Activates the servers' new state version, after which older programs no longer start.
+    pub async fn finish_upgrade(&self) -> Result<v1::FinishUpgradeResponse, ClientError> {
+        self.call(v1::FinishUpgradeRequest { request_id: new_request_id() }).await
+    }
 }

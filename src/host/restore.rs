@@ -24,7 +24,7 @@ use holdfast_replication::storage::layout::{DataDir, ExpectedIdentity, LayoutErr
 use holdfast_server::Credentials;
 use holdfast_server::config::{Config, ConfigSources};
 use holdfast_service::{count_devices, epoch_after_restore};
-use holdfast_state::{Command, CommandBody, StateMeta, StateVersion, Table, query};
+use holdfast_state::{Command, CommandBody, StateMeta, Table, query};
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -174,25 +174,18 @@ pub(crate) fn complete(
         .with_all(Detail::BackupNode, Some(manifest.node_id).filter(|node| *node != 0))
         .with(Detail::BackupTimeMs, manifest.created_at_ms)
         .with(Detail::BackupIndex, log_index);
-    // The state version can be raised at once, because there is no other member that would have to
-    // support it.
-    let versions = (meta.version.get()..StateVersion::NEWEST.get()).map(StateVersion::new);
-    let raises = versions.map(|version| CommandBody::RaiseVersion(version.next()));
     let epoch = epoch_after_restore(&keyring, root, SystemClock.now()).map_err(failed)?;
     let suite = epoch.epoch.public_key.suite().as_str();
-    let bodies = raises.chain([
+    let bodies = [
         CommandBody::Restore { details, state_time: meta.time, devices },
         CommandBody::Rotate(epoch),
         CommandBody::Seal { reason: text("restored from a backup".to_owned())? },
-    ]);
+    ];
     let now = SystemClock.now();
     let command = |body: CommandBody| Command {
         salt: holdfast_core::runtime::random_salt(),
         address: None,
-        actor: match body {
-            CommandBody::RaiseVersion(_) => Actor::Node(node),
-            _ => administrator.clone(),
-        },
+        actor: administrator.clone(),
         certificate,
         claims: Default::default(),
         request_id: RequestId::new(Uuid::new_v4()),
@@ -200,8 +193,7 @@ pub(crate) fn complete(
         body,
     };
     let backup_key = BackupKey::issue(root, keyring.cluster, node, &mut system_rng());
-    let (commands, backup_key) =
-        (bodies.map(command).collect::<Vec<_>>(), backup_key.map_err(failed)?);
+    let (commands, backup_key) = (bodies.map(command), backup_key.map_err(failed)?);
     let (mut content, mut progress) = (file.content(root)?, snapshot_progress(file.printer));
     let finished = restoring.finish(
         &commands,

@@ -378,6 +378,14 @@ actions! {
             "The quotas apply again at once.",
             "The quotas apply.";
     }
+    "/cluster" => {
+        FINISH_UPGRADE "finish-upgrade" FinishUpgrade finish_upgrade dangerous,
+            "Finish the upgrade" / "Finish the upgrade", [],
+            "The new features become active, and the older program no longer starts on any server. \
+             This cannot be undone, except by restoring an earlier backup. Every server must be \
+             running the new program.",
+            "The upgrade is finished.";
+    }
     "/inbox" => {
         CHANGE_APPROVE "change-approve" ApproveChange approve_change dangerous,
             "Approve" / "Approve the change", [NUMBER],

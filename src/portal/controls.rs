@@ -11,6 +11,7 @@ use axum::response::IntoResponse as _;
 use holdfast_auth::Operation;
 use holdfast_client::console::Exit;
 use holdfast_client::views::StatusView;
+use holdfast_core::faults::FaultKind;
 use holdfast_proto::v1;
 
 use super::Portal;
@@ -163,6 +164,10 @@ pub(super) async fn cluster(
         Row::new([server, health, Cell::text(sentence(member.role)), Cell::text(&member.version)])
     });
     page.table(Table::new("Members", ["Server", "Health", "Role", "Version"], rows));
+    if status.faults.iter().any(|fault| fault.kind == FaultKind::UpgradeUnfinished.as_str()) {
+        page.heading("Upgrade", page.frame.action(Action::FINISH_UPGRADE, []));
+        page.text("Until the upgrade is finished, each server can go back to the older program.");
+    }
     show_custody(&mut page, &status);
     show_certificates(&mut page, &raw);
     Ok(page.into_response())

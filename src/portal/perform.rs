@@ -201,6 +201,10 @@ impl Call<'_> {
         Ok(send!(self, CancelDeletionRequest { device_id: self.device_id() }).changed)
     }
 
+    pub(super) async fn finish_upgrade(&self) -> Result<bool, Failure> {
+        Ok(send!(self, FinishUpgradeRequest {}).changed)
+    }
+
     pub(super) async fn end_mass_recovery(&self) -> Result<bool, Failure> {
         let number = self.form.number("number")?;
         send!(self, EndMassRecoveryRequest { number });

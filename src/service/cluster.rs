@@ -21,9 +21,10 @@ use holdfast_core::domain::{
     AuditCode, AuditDetails, ClusterId, Detail, DisclosurePolicy, Epoch, FieldError, NodeId,
     OperatorName, RequestId, ShareSet, Timestamp,
 };
-use holdfast_replication::raft::{ClusterView, Member, MemberReport, RaftError};
+use holdfast_core::net::host_of;
+use holdfast_replication::raft::{ClusterView, Member, MemberReport, RaftError, Refusal};
 use holdfast_state::{
-    Accepted, Bootstrap, CommandBody, Position, Rejection, Signer, Wrapped, query,
+    Accepted, Bootstrap, CommandBody, Position, Rejection, Signer, StateVersion, Wrapped, query,
 };
 use tokio::time::Instant;
 
@@ -141,11 +142,9 @@ impl ClusterService {
             None => self.sealing.initial_root_key().await?,
         };
         // Validate everything before the first irreversible step.
-        let (epoch, body) = self.bootstrap(cluster, &init, kept_root.clone()).await?;
-        if !self.context.consensus().initialized() {
-            let members = self.probe_nodes(init.nodes).await?;
-            self.context.consensus().initialize(members).await?;
-        }
+        let (epoch, bootstrap) = self.bootstrap(cluster, &init, kept_root.clone()).await?;
+        let version = self.form_cluster(init.nodes).await?;
+        let body = CommandBody::Bootstrap(Bootstrap { version, ..bootstrap });
         match self.propose_bootstrap(permit, request_id, body).await {
             // An earlier attempt, possibly this caller's own, has committed in the meantime.
             Err(ServiceError::Rejected(Rejection::AlreadyBootstrapped)) => {
@@ -210,7 +209,7 @@ impl ClusterService {
         cluster: ClusterId,
         init: &InitCluster,
         root: Option<Arc<RootKey>>,
-    ) -> Result<(Epoch, CommandBody), ServiceError> {
+    ) -> Result<(Epoch, Bootstrap), ServiceError> {
         let root = match root {
             Some(root) => root,
             None => self.sealing.root_key().await?,
@@ -229,7 +228,7 @@ impl ClusterService {
             return Err(ServiceError::Unexpected("a new keyring has no epoch"));
         };
         let epoch = first.epoch;
-        let body = CommandBody::Bootstrap(Bootstrap {
+        let bootstrap = Bootstrap {
             cluster,
             administrator: init.administrator.clone(),
             root_check: parts.root_check,
@@ -240,19 +239,35 @@ impl ClusterService {
             epoch: epoch_record(first),
             shares: init.split.as_ref().map(|split| split.set),
             disclosure_policy: DisclosurePolicy::default(),
-            version: self.context.consensus().supported_version(),
-        });
-        Ok((epoch, body))
+            version: StateVersion::FIRST,
+        };
+        Ok((epoch, bootstrap))
     }
 
-    async fn probe_nodes(&self, nodes: Vec<NodeSpec>) -> Result<Vec<Member>, ServiceError> {
-        let probes = nodes.into_iter().map(|node| self.probe_node(node, &[]));
-        futures::future::try_join_all(probes).await
+    /// Makes the nodes the voters of a new cluster, unless an earlier attempt has done so. Returns
+    /// the newest state version that all members are known to support.
+    async fn form_cluster(&self, nodes: Vec<NodeSpec>) -> Result<StateVersion, ServiceError> {
+        let consensus = self.context.consensus();
+        let versions: Vec<_> = if consensus.initialized() {
+            supported_versions(&consensus.statuses(true).await).collect()
+        } else {
+            let probes = nodes.into_iter().map(|node| self.probe_node(node, &[]));
+            let (members, versions): (Vec<_>, Vec<_>) =
+                futures::future::try_join_all(probes).await?.into_iter().unzip();
+            consensus.initialize(members).await?;
+            versions
+        };
+        Ok(versions.into_iter().min().unwrap_or_default())
     }
 
-    /// Contacts a node to learn its incarnation. Only an empty node may join. A node that has
-    /// already joined is accepted too, because the request is then a retry after a lost response.
-    async fn probe_node(&self, node: NodeSpec, known: &[Member]) -> Result<Member, ServiceError> {
+    /// Contacts a node to learn its incarnation and its newest state version. Only an empty node
+    /// may join. A node that has already joined is accepted too, because the request is then a
+    /// retry after a lost response.
+    async fn probe_node(
+        &self,
+        node: NodeSpec,
+        known: &[Member],
+    ) -> Result<(Member, StateVersion), ServiceError> {
         let fault = |why: String| ServiceError::Member { node: node.id, why };
         self.context.consensus().resolve(node.id, &node.peer_address).await.map_err(fault)?;
         let hello = self.context.consensus().hello(node.id, &node.peer_address);
@@ -284,7 +299,7 @@ impl ClusterService {
             }
             return Err(fault(why));
         }
-        Ok(member)
+        Ok((member, hello.supported_version))
     }
 
     /// Proposes the bootstrap command as soon as there is a leader.
@@ -382,7 +397,7 @@ impl ClusterService {
         }
         let view = self.context.consensus().statuses(false).await;
         let known: Vec<_> = view.members.into_iter().map(|status| status.member).collect();
-        let member = self.probe_node(node, &known).await?;
+        let (member, _) = self.probe_node(node, &known).await?;
         let details = change_details(AuditCode::AddLearner, Some(member.id))
             .with(Detail::Host, &member.peer_address)
             .with(Detail::Incarnation, member.incarnation);
@@ -447,6 +462,30 @@ impl ClusterService {
         self.with_membership_timeout(self.context.consensus().transfer(to)).await
     }
 
+    /// Activates the newest state version that a member supports. Returns whether the version has
+    /// changed, and the version.
+    ///
+    /// # Errors
+    /// Returns [`ServiceError::Member`] if a member does not confirm its support to the leader.
+    pub async fn finish_upgrade(
+        &self,
+        permit: &Permit,
+        request_id: RequestId,
+    ) -> Result<(bool, StateVersion), ServiceError> {
+        self.context.read_permitted(permit, false).await?;
+        let view = self.context.consensus().statuses(true).await;
+        let to = supported_versions(&view).fold(view.state_version, Ord::max);
+        let raised = self.context.change(permit, request_id, CommandBody::RaiseVersion(to)).await;
+        let done = raised.map_err(|error| match error {
+            ServiceError::Raft(RaftError::Refused(Refusal::OldMember(node))) => {
+                upgrade_blocker(&view, node, to).unwrap_or(error)
+            }
+            _ => error,
+        })?;
+        self.context.wait_applied(done.position).await?;
+        Ok((done.changed, to))
+    }
+
     async fn audit_change(
         &self,
         permit: &Permit,
@@ -468,6 +507,32 @@ impl ClusterService {
         let changed = tokio::time::timeout(self.context.deadlines().membership, change).await;
         Ok(changed.map_err(|_| RaftError::OutcomeUnknown)??)
     }
+}
+
+/// Returns the newest state version that each member is known to support.
+fn supported_versions(view: &ClusterView) -> impl Iterator<Item = StateVersion> {
+    let reports = view.members.iter().map(|status| status.report.as_ref());
+    reports.map(|report| report.map_or(StateVersion::FIRST, |report| report.supported_version))
+}
+
+/// Returns the error with the host name and the remedy for a member that blocks an upgrade, or
+/// `None` if the member has joined after `view` was taken.
+fn upgrade_blocker(view: &ClusterView, node: NodeId, to: StateVersion) -> Option<ServiceError> {
+    let status = view.members.iter().find(|status| status.member.id == node)?;
+    let cause = match &status.report {
+        Ok(report) if report.supported_version < to => format!(
+            "runs Holdfast {}, which lacks state version {to}. Install the new program there and \
+             restart the server",
+            report.version
+        ),
+        Ok(_) | Err(_) => format!(
+            "has not confirmed state version {to} to the leader. Start that server with the new \
+             program or repair its network, and remove it only if it is lost"
+        ),
+    };
+    let host = host_of(&status.member.client_address);
+    let why = format!("the upgrade cannot be finished, because {host} {cause}");
+    Some(ServiceError::Member { node, why })
 }
 
 fn signer_error(error: &CryptoError) -> ServiceError {

@@ -99,11 +99,11 @@ pub enum ServiceError {
     )]
     GroupInUse,
     /// A node named in a cluster initialisation or membership request is unreachable or cannot
-    /// join.
+    /// join, or a member blocks the end of an upgrade.
     #[error("node {node}: {why}")]
     Member {
         node: NodeId,
-        /// A human-readable description of why the node cannot join the cluster.
+        /// A human-readable description of the cause.
         why: String,
     },
     /// An integrity check failed: stored data is missing, or could not be decrypted or verified.

@@ -217,8 +217,13 @@ impl Bench {
 
     /// Restarts the node as a new process on the same disk.
     pub async fn started_again(self) -> Self {
+        self.upgraded_to(StateVersion::NEWEST).await
+    }
+
+    /// Restarts the node on the same disk, with a program that supports up to `version`.
+    pub async fn upgraded_to(self, version: StateVersion) -> Self {
         let Self { disk, ca, authorities, dir, .. } = self;
-        let bench = Self::start(disk.restart(), ca, authorities, dir, StateVersion::NEWEST).await;
+        let bench = Self::start(disk.restart(), ca, authorities, dir, version).await;
         refresh_sealing(&bench.context, &bench.sealing).await.unwrap();
         bench
     }

@@ -155,8 +155,8 @@ pub enum CommandBody {
         /// The fingerprint of the new server's certificate.
         certificate: Fingerprint,
     },
-    /// Raises the state version by one, to this value. The actor is the leader, which has confirmed
-    /// that all members support the version.
+    /// Finishes an upgrade by raising the state version to this value. The leader proposes the
+    /// command only after all members have confirmed that they support the version.
     RaiseVersion(StateVersion),
     /// Requests permission for a node to create the backup that is due. Only one node does so at a
     /// time. The value is [`crate::BackupRecord::newest_sequence`] as the node knows it, so that a

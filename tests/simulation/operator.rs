@@ -19,6 +19,7 @@ use tonic::{Response, Status};
 use super::cluster::{CLIENT_PORT, PEER_PORT};
 use super::coverage::Sight;
 use super::credentials::host;
+use super::nemesis::FaultProfile;
 use super::workload::{CALL_TIMEOUT, Caller};
 use super::world::{MembershipChange, World};
 
@@ -26,9 +27,14 @@ use super::world::{MembershipChange, World};
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(35);
 
 /// Runs the operator until the end of the run.
-pub(crate) async fn operator(world: Arc<World>, transfers_leadership: bool) -> turmoil::Result {
+pub(crate) async fn operator(world: Arc<World>, faults: FaultProfile) -> turmoil::Result {
     let mut ops = Caller::new(&world, "ops", 200);
     init_cluster(&mut ops).await;
+    if faults == FaultProfile::Upgrades {
+        tokio::task::spawn_local(super::upgrades::finish(Caller::new(&world, "ops", 201)));
+    }
+    // The profile `Sites` counts elections, which a leadership transfer would falsify.
+    let transfers_leadership = faults != FaultProfile::Sites;
     while !World::is_set(&world.converged) {
         let pause = ops.rng.random_range(300..2500);
         sleep(Duration::from_millis(pause)).await;

@@ -63,8 +63,7 @@ pub(crate) fn run(seed: u64, faults: FaultProfile, echo: bool) -> Report {
         sim.client(agent_host(number), workload::agent(Arc::clone(&world), number));
     }
     sim.client("desk", workload::help_desk(Arc::clone(&world)));
-    // The profile `Sites` counts elections, which a leadership transfer would falsify.
-    sim.client("ops", operator::operator(Arc::clone(&world), faults != FaultProfile::Sites));
+    sim.client("ops", operator::operator(Arc::clone(&world), faults));
     if faults != FaultProfile::All {
         sim.client("reader", probes::reader(Arc::clone(&world)));
         sim.client("forger", probes::forger(Arc::clone(&world)));

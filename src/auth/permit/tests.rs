@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 92] = [
+const ADMINISTRATOR: [&str; 93] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "IssueServiceToken",
@@ -91,6 +91,7 @@ const ADMINISTRATOR: [&str; 92] = [
     "PromoteNode",
     "RemoveNode",
     "TransferLeadership",
+    "FinishUpgrade",
     "ForgetSync",
     "ListAgentCas",
     "CreateAgentCa",

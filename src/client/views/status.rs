@@ -32,7 +32,7 @@ pub struct StatusView {
     pub safe_to_stop: bool,
     /// Everything that is wrong, with the most urgent fault first.
     pub faults: Vec<FaultView>,
-    /// The cluster's state version. It increases by one once all members support the next version.
+    /// The cluster's state version. It increases when an administrator finishes an upgrade.
     state_version: u32,
     mode: Mode,
     pub members: Vec<MemberView>,

@@ -234,6 +234,10 @@ kinds! {
         "A sync service has had no successful pass for 15 minutes.",
         "Read the service's log, or see \"Stop following a source\" in the manual.";
 
+    UpgradeUnfinished = "upgrade_unfinished", Info, Cluster, Allows,
+        "An upgrade is not finished, so its new features are off and you can still go back.",
+        "Upgrade all servers, check that everything works, and then finish the upgrade.",
+        "holdfast cluster finish-upgrade";
     NoMailRecipient = "no_mail_recipient", Info, Cluster, Allows,
         "Faults are mailed to nobody, because no administrator has a known address.",
         "Follow \"Get mail about faults\" in the manual.";

@@ -249,7 +249,7 @@ pub enum Refusal {
         "the leader can't decode the command: finish any upgrade that `holdfast cluster status` shows, or else report a bug"
     )]
     Unreadable,
-    /// The command needs a newer state version than the given member is known to support.
+    /// The command raises the state version, and the given member has not confirmed its support.
     #[error(
         "node {0} does not answer, or its program is too old for this: start or upgrade that server, and remove it only if it is lost"
     )]

@@ -167,11 +167,11 @@ impl LeaderLink {
                 let what = format!("node {id} is another member already, at {address}");
                 return Err(RaftError::Membership(what));
             }
-            (None, at) => {
-                // Entries committed by an earlier leader, such as a removal or a state version
-                // upgrade, may not be applied here yet.
+            (None, _) => {
+                // The log may hold a removal or a new state version that is not applied yet, from
+                // an earlier leader or from a proposal that has timed out.
                 let read = self.read_index_as_leader().await.ok_or(RaftError::NoLeader)?;
-                let since = at.map_or(0, |at| at.index).max(read.index);
+                let since = self.raft.current_metrics().last_log_index.unwrap_or(0).max(read.index);
                 self.check_not_removed(member.id, since).await?;
                 let supported_version =
                     self.peers.hello(member.id, &member.peer_address).await?.supported_version;

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use holdfast_core::faults::Faults;
 use holdfast_proto::peer::v1::KnownCertificate;
 use holdfast_proto::v1::RootKeySource;
-use holdfast_state::{Applied, Command, StateVersion, codec};
+use holdfast_state::{Applied, Command, codec};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -93,11 +93,6 @@ impl Node {
     /// other thread has to be woken.
     pub fn runtime(&self) -> &tokio::runtime::Handle {
         &self.0.link.peers.runtime
-    }
-
-    /// Returns the newest state version that this binary supports.
-    pub fn supported_version(&self) -> StateVersion {
-        self.0.applied.supported_version
     }
 
     /// Waits until the node has failed permanently because of a local fault (disk, corruption), and

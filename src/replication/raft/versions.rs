@@ -1,47 +1,30 @@
-//! State version upgrades. The leader increments the version once all members support the next one,
-//! and never proposes a command that needs a newer version than the current one.
+//! The leader's checks that every member can apply what it proposes.
 
 use bytes::Bytes;
-use holdfast_core::domain::{Actor, NodeId, RequestId};
-use holdfast_state::{Command, CommandBody, StateVersion, codec};
+use holdfast_core::domain::NodeId;
+use holdfast_state::{StateVersion, codec};
+use tokio::sync::MutexGuard;
 
 use super::adapter::consensus::AttemptError;
 use super::api::{Member, RaftError, Refusal};
 use super::transport::link::LeaderLink;
 
 impl LeaderLink {
-    /// Increments the state version if all members support the next one.
-    pub(crate) async fn try_upgrade_version(&self) {
-        // Prevents a member that was not queried from joining in the meantime.
-        let _one_at_a_time = self.membership_lock.lock().await;
-        let next = self.applied.version().next();
-        if self.member_without_support(next).await.is_some() {
-            return;
-        }
-        let command = Command {
-            salt: Default::default(),
-            address: None,
-            actor: Actor::Node(self.id()),
-            certificate: None,
-            claims: Default::default(),
-            request_id: RequestId::new(holdfast_core::runtime::random_uuid()),
-            time: self.time.now(),
-            body: CommandBody::RaiseVersion(next),
-        };
-        // If the proposal fails, the current or next leader checks again.
-        if self.propose_supported(codec::encode_command(&command)).await.is_ok() {
-            tracing::info!(
-                version = next.get(),
-                "all members know the next version of the state: raising it"
-            );
-        }
-    }
-
     /// Refuses a log entry at which a server would stop. The state version never decreases, so an
     /// entry that passes here also passes when it is applied.
-    pub(crate) async fn check_entry(&self, entry: &Bytes) -> Result<(), AttemptError> {
+    ///
+    /// If the entry raises the version, the caller holds the returned lock during the proposal, so
+    /// that no server joins that was not asked.
+    pub(crate) async fn check_entry(
+        &self,
+        entry: &Bytes,
+    ) -> Result<Option<MutexGuard<'_, ()>>, AttemptError> {
         let active = self.applied.version();
-        let Err(error) = codec::check_entry(entry, active) else { return Ok(()) };
+        let error = match codec::check_entry(entry, active) {
+            Ok(None) => return Ok(None),
+            Ok(Some(raised)) => return Box::pin(self.confirm_support(raised)).await.map(Some),
+            Err(error) => error,
+        };
         // A new leader may not have applied the entry with which its predecessor raised the version.
         let read = Box::pin(self.read_index_as_leader()).await.ok_or(AttemptError::NotProposed)?;
         let mut applied = self.applied.subscribe();
@@ -58,7 +41,20 @@ impl LeaderLink {
         Err(AttemptError::Final(RaftError::Refused(refusal)))
     }
 
-    /// Returns a member that does not support `version`, or that does not respond.
+    /// Locks the membership, and fails unless every member confirms now that it supports `version`.
+    async fn confirm_support(
+        &self,
+        version: StateVersion,
+    ) -> Result<MutexGuard<'_, ()>, AttemptError> {
+        // The proposal is retried instead of waiting, because its clock reading would become stale.
+        let no_joins = self.membership_lock.try_lock().map_err(|_| AttemptError::NotProposed)?;
+        match self.member_without_support(version).await {
+            Some(node) => Err(AttemptError::Final(RaftError::Refused(Refusal::OldMember(node)))),
+            None => Ok(no_joins),
+        }
+    }
+
+    /// Returns a voter or a learner that does not support `version`, or that does not respond.
     async fn member_without_support(&self, version: StateVersion) -> Option<NodeId> {
         let members: Vec<Member> = {
             let metrics = self.raft.current_metrics();

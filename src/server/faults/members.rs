@@ -42,6 +42,17 @@ impl FaultList {
         list
     }
 
+    /// Adds the unfinished upgrade if a member supports a newer state version than `active`.
+    pub(super) fn add_upgrade(&mut self, members: &[v1::MemberStatus], active: u32) {
+        if members.iter().any(|member| member.newest_state_version > active) {
+            for member in members.iter().filter(|member| member.reachable) {
+                let (id, newest) = (id_of(member), member.newest_state_version);
+                let detail = format!("the program supports state versions up to {newest}");
+                self.add(FaultKind::UpgradeUnfinished, id).detail(Some(id), &detail);
+            }
+        }
+    }
+
     fn add_member(&mut self, member: &v1::MemberStatus, reachable: &BTreeSet<u64>) {
         let id = id_of(member);
         if !member.reachable {

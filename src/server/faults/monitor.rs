@@ -34,6 +34,7 @@ pub(crate) fn assess(
 ) -> Result<FaultList, ServiceError> {
     let members: Vec<_> = view.members.iter().map(encode_member).collect();
     let mut list = FaultList::of_members(&members, view.leader.is_some());
+    list.add_upgrade(&members, view.state_version.get());
     list.add_backups(context)?;
     list.add_syncs(context)?;
     list.add_administrators(context)?;

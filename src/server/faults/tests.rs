@@ -85,6 +85,22 @@ fn a_dead_server_comes_first_and_no_fault_is_listed_twice() {
 }
 
 #[test]
+fn an_upgrade_is_unfinished_from_the_first_new_program_and_permits_a_stop() {
+    for (supported, active, expected) in [
+        ([1, 1, 1], 1, vec![]),
+        ([1, 2, 1], 1, vec![UpgradeUnfinished]),
+        ([2, 2, 2], 1, vec![UpgradeUnfinished]),
+        ([2, 2, 2], 2, vec![]),
+    ] {
+        let member = |(id, newest)| MemberStatus { newest_state_version: newest, ..healthy(id) };
+        let members: Vec<_> = (1..).zip(supported).map(member).collect();
+        let mut list = list(&members);
+        list.add_upgrade(&members, active);
+        assert_eq!((kinds(&list), list.is_safe_to_stop()), (expected, true));
+    }
+}
+
+#[test]
 fn the_reason_for_a_missing_leader_is_named() {
     let leader = MemberStatus { role: v1::MemberRole::Leader.into(), ..healthy(2) };
     for (second, expected) in [

@@ -41,6 +41,7 @@ handlers! {
     PromoteNode(PromoteNodeRequest) => promote;
     RemoveNode(RemoveNodeRequest) => remove;
     TransferLeadership(TransferLeadershipRequest) => transfer;
+    FinishUpgrade(FinishUpgradeRequest) => finish_upgrade;
     ReportSync(ReportSyncRequest);
     ForgetSync(ForgetSyncRequest);
 }
@@ -133,6 +134,15 @@ impl Api {
         let leader_id = self.cluster.transfer(&permit, id, to).await?.get();
         Ok(v1::TransferLeadershipResponse { leader_id })
     }
+
+    async fn finish_upgrade(
+        &self,
+        permit: Permit,
+        id: RequestId,
+    ) -> Result<v1::FinishUpgradeResponse, ServiceError> {
+        let (changed, version) = self.cluster.finish_upgrade(&permit, id).await?;
+        Ok(v1::FinishUpgradeResponse { changed, state_version: version.get() })
+    }
 }
 
 impl ApiRequest for v1::InitClusterRequest {
@@ -214,6 +224,10 @@ parser!(v1::RemoveNodeRequest, (RequestId, NodeId), |request| {
 parser!(v1::TransferLeadershipRequest, (RequestId, Option<NodeId>), |request| {
     let to = (request.node_id != 0).then_some(NodeId::new(request.node_id));
     Ok((decode::request_id(&request.request_id)?, to))
+});
+
+parser!(v1::FinishUpgradeRequest, RequestId, |request| {
+    Ok(decode::request_id(&request.request_id)?)
 });
 
 pub(super) fn node_id(path: &str, id: u64) -> Result<NodeId, FieldError> {

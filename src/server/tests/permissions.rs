@@ -79,6 +79,7 @@ ChangeService/ListChanges             . . . U X . . . .
 ChangeService/SetMode                 . . . . X . . . .
 ClusterService/AddLearner             . . . . X . . . .
 ClusterService/AdmitNode              . . . . X . . . .
+ClusterService/FinishUpgrade          . . . . X . . . .
 ClusterService/ForgetSync             . . . . X . . . .
 ClusterService/GetStatus              H A R U X . . . .
 ClusterService/InitCluster            H A R U X M n . .

@@ -1,5 +1,6 @@
-//! Tests of how the leader treats a command that needs the next state version.
+//! Tests of how an upgrade is finished.
 
+use holdfast_auth::Operation;
 use holdfast_core::domain::NodeId;
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{CommandBody, StateVersion};
@@ -9,20 +10,33 @@ use crate::testing::*;
 
 const NEXT: StateVersion = StateVersion::NEWEST.next();
 
-/// Initialises the cluster and proposes the only command that needs [`NEXT`].
-async fn propose_at_next_version(bench: &Bench) -> Result<(), ServiceError> {
-    bench.init().await.unwrap();
-    let (proposer, body) = (bench.context.node_proposer(), CommandBody::RaiseVersion(NEXT));
-    bench.context.propose_as(proposer, request(2), body).await.map(drop)
+async fn finish(bench: &Bench, n: u8) -> Result<(bool, StateVersion), ServiceError> {
+    let permit = bench.permit(&alice(), Operation::FinishUpgrade).unwrap();
+    bench.cluster.finish_upgrade(&permit, request(n)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn command_of_the_next_version_is_refused_while_a_member_does_not_support_it() {
-    let refused = propose_at_next_version(&Bench::empty(true).await).await.unwrap_err();
+async fn leader_refuses_to_raise_the_version_beyond_its_own() {
+    let bench = Bench::ready().await;
+    let permit = bench.permit(&alice(), Operation::FinishUpgrade).unwrap();
+    let raise = bench.context.change(&permit, request(200), CommandBody::RaiseVersion(NEXT));
+    let refused = raise.await.map(drop).unwrap_err();
     let old = Refusal::OldMember(NodeId::new(1));
     let named = matches!(&refused, ServiceError::Raft(RaftError::Refused(why)) if *why == old);
     assert!(named, "{refused:?}");
+}
 
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cluster_has_no_upgrade_to_finish() {
     let bench = Bench::empty(true).await.supporting(NEXT).await;
-    propose_at_next_version(&bench).await.unwrap();
+    bench.init().await.unwrap();
+    assert_eq!(finish(&bench, 200).await.unwrap(), (false, NEXT));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_program_waits_for_the_administrator_who_can_repeat_the_command() {
+    let bench = Bench::ready().await.upgraded_to(NEXT).await;
+    assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT));
+    assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT), "a retry");
+    assert_eq!(finish(&bench, 201).await.unwrap(), (false, NEXT));
 }

@@ -124,8 +124,9 @@ table! {
 
     ClusterChange { details } | Restore { details, .. } => Alone, Action::ClusterChange,
         details.clone();
+    // This command must never be pending: its approval would bypass the check of the members.
     RaiseVersion(to) => Alone, Action::ClusterChange,
-        AuditDetails::of(Detail::StateVersion, to);
+        of::event(Code::FinishUpgrade).with(Detail::StateVersion, to);
     BeginBackup(_) => Alone, Action::ClusterChange, of::event(Code::BackupBegun);
     FinishBackup(stored) => Alone, Action::ClusterChange,
         of::event(Code::BackupStored).with(Detail::File, &stored.name);

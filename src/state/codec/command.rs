@@ -88,12 +88,18 @@ pub fn command_time(bytes: &Bytes) -> Option<Timestamp> {
 pub(crate) type DecodedEntry = (Command, [u8; 32], Option<ClockReading>);
 
 /// Checks that a state of the version `active` can apply a log entry. The leader proposes only
-/// entries that pass, and the state machine stops at exactly those that fail.
+/// entries that pass, and the state machine stops at exactly those that fail. Returns the version
+/// to which the entry would raise the state, if any.
 ///
 /// # Errors
 /// Fails if any part of the command is invalid, unknown, or of a later state version.
-pub fn check_entry(bytes: &Bytes, active: StateVersion) -> Result<(), CodecError> {
-    decode_entry(bytes, active).map(drop)
+pub fn check_entry(
+    bytes: &Bytes,
+    active: StateVersion,
+) -> Result<Option<StateVersion>, CodecError> {
+    let (command, ..) = decode_entry(bytes, active)?;
+    let CommandBody::RaiseVersion(to) = command.body else { return Ok(None) };
+    Ok((to > active).then_some(to))
 }
 
 /// Decodes the command of a log entry for a state of the version `active`.

@@ -163,7 +163,6 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::CheckIns(_)
         | CommandBody::Enrol(_)
         | CommandBody::DisclosureFailed(_)
-        | CommandBody::RaiseVersion(_)
         | CommandBody::BeginBackup(_)
         | CommandBody::FailBackup(_)
         | CommandBody::ForgetFile(_)
@@ -197,6 +196,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::Rollback { .. }
         | CommandBody::ConfirmRestore
         | CommandBody::AcceptClock
+        | CommandBody::RaiseVersion(_)
         | CommandBody::EraseUser(_)
         | CommandBody::Deny { .. }
         | CommandBody::Allow { .. }

@@ -10,9 +10,10 @@ use holdfast_proto::v1;
 use holdfast_server::config::ConfigSources;
 use holdfast_server::{ServerArgs, run};
 use holdfast_state::StateVersion;
+use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::harness::{Harness, WAIT_TIMEOUT, write_file};
+use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, write_file};
 use crate::support::load::Load;
 
 /// Environment variable with the configuration path of the server that this test binary should run.
@@ -54,25 +55,69 @@ async fn status(harness: &Harness) -> Value {
     harness.run(&harness.administrator, &args).await.assert_code(0).json()
 }
 
+async fn finish(harness: &Harness) -> CommandOutput {
+    harness.run(&harness.administrator, &["cluster", "finish-upgrade", "-o", "json"]).await
+}
+
+async fn assert_blocked(harness: &Harness, node: u64, remedy: &str) {
+    let why = finish(harness).await.assert_code(6).stderr();
+    assert!(why.contains(&format!("node {node}: ")) && why.contains(remedy), "{why}");
+}
+
+/// Starts a server with the older binary, and tries to add it as a learner.
+async fn add_old_server(harness: &mut Harness, id: u64) -> CommandOutput {
+    harness.cluster.add_node(id).unwrap();
+    harness.cluster.start_node(id).await.unwrap();
+    let v1::NodeSpec { client_address, peer_address, .. } = harness.cluster.spec(id).unwrap();
+    let node = format!("{id}={client_address},{peer_address}");
+    harness.run(&harness.administrator, &["cluster", "add-node", &node]).await
+}
+
+fn is_unfinished(status: &Value) -> bool {
+    status["faults"].as_array().unwrap().iter().any(|fault| fault["kind"] == "upgrade_unfinished")
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn rolling_upgrade_under_load_is_reversible_until_the_last_server() {
+async fn rolling_upgrade_under_load_is_reversible_until_an_administrator_finishes_it() {
     let mut harness = prepared();
+    // A new cluster gets the version of its oldest program, whichever server initialises it.
+    select_version(&harness, 1, true);
     harness.begin().await;
     let load = Load::start(&harness.client(&harness.agent), harness.device, 2);
-    for (node, next) in [(1, true), (2, true), (1, false), (3, true)] {
+    for (node, next) in [(2, true), (3, true), (1, false)] {
         install(&mut harness, node, next).await;
         load.wait_for_writes(20).await;
     }
     let mixed = status(&harness).await;
     let (old, next) = (StateVersion::NEWEST.get(), StateVersion::NEWEST.next().get());
-    assert_eq!(mixed["state_version"], old);
     let known = mixed["members"].as_array().unwrap().iter().map(|m| &m["newest_state_version"]);
     assert_eq!(known.collect::<Vec<_>>(), [old, next, next]);
-
+    assert_blocked(&harness, 1, "Install the new program").await;
     install(&mut harness, 1, true).await;
-    wait_for("the state has the next version", WAIT_TIMEOUT, || async {
-        let status = status(&harness).await;
-        if status["state_version"] == next { Ok(()) } else { Err(status.to_string()) }
+
+    let follower = harness.cluster.leader().await.unwrap() % 3 + 1;
+    harness.signal(follower, Signal::STOP);
+    assert_blocked(&harness, follower, "Start that server").await;
+    harness.signal(follower, Signal::CONT);
+    harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
+    let trial = status(&harness).await;
+    assert!(trial["state_version"] == old && is_unfinished(&trial), "{trial}");
+
+    add_old_server(&mut harness, 4).await.assert_code(0);
+    assert_blocked(&harness, 4, "Install the new program").await;
+    harness.cluster.stop_node(4).await.unwrap();
+    assert_blocked(&harness, 4, "Start that server").await;
+    harness.run(&harness.administrator, &["cluster", "remove-node", "4"]).await.assert_code(0);
+
+    assert_eq!(finish(&harness).await.assert_code(0).json()["changed"], true);
+    wait_for("all servers have the next version", WAIT_TIMEOUT, || async {
+        for node in 1..=3 {
+            let status = harness.client_of_node(node, &harness.administrator).status(false).await;
+            if !status.is_ok_and(|status| status.state_version == next) {
+                return Err(format!("node {node} has not"));
+            }
+        }
+        Ok(())
     })
     .await
     .unwrap();
@@ -87,16 +132,12 @@ async fn rolling_upgrade_under_load_is_reversible_until_the_last_server() {
     assert_eq!(code, Some(1), "{why}");
     let newer = format!("state has version {next}");
     assert!(why.contains(&newer) && why.contains("install a newer one"), "{why}");
+    assert_eq!(finish(&harness).await.assert_code(0).json()["changed"], false);
     select_version(&harness, 2, true);
     harness.cluster.start_node(2).await.unwrap();
     harness.cluster.wait_healthy(WAIT_TIMEOUT).await.unwrap();
-    harness.cluster.add_node(4).unwrap();
-    harness.cluster.start_node(4).await.unwrap();
-    let v1::NodeSpec { client_address, peer_address, .. } = harness.cluster.spec(4).unwrap();
-    let node = format!("4={client_address},{peer_address}");
-    let refused = harness.run(&harness.administrator, &["cluster", "add-node", &node]).await;
-    let why = refused.assert_code(6).stderr();
-    assert!(why.contains(&format!("node 4: the cluster's {newer}")), "{why}");
+    let why = add_old_server(&mut harness, 5).await.assert_code(6).stderr();
+    assert!(why.contains(&format!("node 5: the cluster's {newer}")), "{why}");
     load.stop().assert_all_stored(&harness.client(&harness.agent)).await;
-    status(&harness).await;
+    assert!(!is_unfinished(&status(&harness).await));
 }

@@ -314,6 +314,7 @@ crate::named_enum! {
         PromoteNode = "promote-node" => "promote a learner",
         RemoveNode = "remove-node" => "remove a member",
         TransferLeadership = "transfer-leadership" => "transfer leadership",
+        FinishUpgrade = "finish-upgrade" => "finish the upgrade",
         Backup = "backup" => "a backup was requested",
         BackupBegun = "backup-begun" => "a scheduled backup was begun",
         BackupStored = "backup-stored" => "a scheduled backup was stored",

@@ -128,16 +128,8 @@ impl LeaderLink {
         }
     }
 
+    /// Proposes a command as the leader, after checking disk space, timestamp, size and version.
     async fn propose_here(&self, command: Bytes) -> Result<Applied, AttemptError> {
-        self.propose_supported(command).await
-    }
-
-    /// Proposes a command as the leader, after checking disk space, size and timestamp. The caller
-    /// must have checked that all members support the command's state version.
-    pub(in crate::raft) async fn propose_supported(
-        &self,
-        command: Bytes,
-    ) -> Result<Applied, AttemptError> {
         if self.disk_low() {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::DiskLow)));
         }
@@ -152,7 +144,7 @@ impl LeaderLink {
         if command.len() > MAX_ENTRY_BYTES {
             return Err(AttemptError::Final(RaftError::Refused(Refusal::TooLarge)));
         }
-        self.check_entry(&command).await?;
+        let _no_joins = self.check_entry(&command).await?;
         #[cfg(any(test, feature = "testing"))]
         if let Some(answer) = Box::pin(self.staged.write(self, &command)).await {
             return answer;

@@ -1,6 +1,6 @@
 //! Tests of the state version: how it is raised, and what cannot be written before then.
 
-use holdfast_core::domain::AuditAction;
+use holdfast_core::domain::{AuditAction, Role};
 
 use crate::testing::*;
 use crate::*;
@@ -17,17 +17,18 @@ fn rig_supporting(version: StateVersion) -> Rig {
 }
 
 #[test]
-fn version_rises_by_one_and_is_audited_once_as_a_cluster_change() {
+fn one_administrator_raises_the_version_even_when_sealed_and_in_two_person_mode() {
     let mut rig = rig_supporting(SECOND);
-    assert_eq!(rig.machine.meta().version, StateVersion::FIRST);
-    rig.accept(node(1), CommandBody::RaiseVersion(SECOND));
-    assert_eq!(rig.machine.meta().version, SECOND);
-    let last = rig.last_audit();
-    assert_eq!(last.action, AuditAction::ClusterChange);
-    assert_eq!(last.details.to_string(), "state version 2");
-    // The next leader may have proposed it too.
-    rig.accept(node(2), CommandBody::RaiseVersion(SECOND));
-    assert_eq!(rig.last_audit(), last);
+    rig.enter_two_person_mode();
+    rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
+    rig.accept(operator(ROOT), seal("maintenance"));
+    for (to, changed) in [(SECOND, true), (StateVersion::FIRST, false), (SECOND, false)] {
+        let accepted = rig.accept(operator(ROOT), CommandBody::RaiseVersion(to));
+        assert_eq!((accepted, rig.machine.meta().version), (Accepted::Done { changed }, SECOND));
+        let last = rig.last_audit();
+        assert_eq!(last.action, AuditAction::ClusterChange);
+        assert!(last.details.to_string().ends_with(&format!("state version {to}")), "{last:?}");
+    }
     let meta = rig.machine.meta();
     assert_eq!(StateMeta::decode(&meta.encode()).unwrap(), *meta);
 }
@@ -42,10 +43,12 @@ fn new_cluster_starts_at_the_version_given_at_bootstrap() {
 }
 
 #[test]
-fn only_nodes_raise_the_version() {
+fn only_administrators_raise_the_version() {
     let mut rig = rig_supporting(SECOND);
-    let refused = rig.run(operator(ROOT), CommandBody::RaiseVersion(SECOND)).outcome;
-    assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
+    for actor in [node(1), operator(HUGO)] {
+        let refused = rig.run(actor, CommandBody::RaiseVersion(SECOND)).outcome;
+        assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
+    }
     assert_eq!(rig.machine.meta().version, StateVersion::FIRST);
 }
 
@@ -55,10 +58,10 @@ fn server_stops_at_an_unsupported_version_and_names_it() {
     let command = Command {
         salt: Default::default(),
         address: None,
-        actor: node(1),
+        actor: operator(ROOT),
         certificate: None,
         claims: Default::default(),
-        request_id: request(1),
+        request_id: request(u64::MAX),
         time: at(rig.now),
         body: CommandBody::RaiseVersion(SECOND),
     };
