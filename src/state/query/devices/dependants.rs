@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::limits::{MAX_EXAMINED_KEYS, MAX_IMPORT_CLAIMANTS};
+use holdfast_core::domain::limits::{MAX_EXAMINED_KEYS, MAX_IMPORT_CLAIMANTS, MAX_RELATED_DEVICES};
 use holdfast_core::domain::{DeviceId, FirmwareUuid, GroupName, VolumeId};
 
 use crate::bounds::MAX_EXAMINED_LINKS;
@@ -22,7 +22,7 @@ use crate::{Rejection, StoreError, Table};
 #[derive(Default)]
 pub(crate) struct Dependants {
     pub(crate) devices: BTreeSet<DeviceId>,
-    is_incomplete: bool,
+    pub(crate) is_incomplete: bool,
 }
 
 /// Returns why other records prevent the deletion of `records`, whose restrictions are `own`.
@@ -99,6 +99,37 @@ pub(crate) fn heirs(
                     }
                 }
             }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns the devices, in any state, that have last reported a key of these records on a volume.
+/// A reinstalled machine relies on such a key until it has replaced it.
+pub(crate) fn key_holders(
+    source: &impl Source,
+    records: &[Device],
+) -> Result<Dependants, StoreError> {
+    let mut stored = Vec::new();
+    for record in records {
+        stored.extend(all_keys_of(source, record, usize::MAX)?);
+    }
+    let (mut found, mut candidates) = (Dependants::default(), BTreeSet::new());
+    for key in &stored {
+        let claimed = claimants(source, Claim::key(key.at.protector), MAX_EXAMINED_LINKS + 1)?;
+        // All devices from one image may have its key, and must not keep each other permanently.
+        let is_image = is_cloned(source, key.volume)?;
+        found.is_incomplete |= claimed.len() > MAX_EXAMINED_LINKS && !is_image;
+        // The claims omit the keys of a drive that is disconnected.
+        let limit = if is_image { MAX_RELATED_DEVICES } else { MAX_EXAMINED_LINKS };
+        let holders = volume_holders(source, key.volume.as_bytes(), limit + records.len())?;
+        candidates.extend(holders.into_iter().map(|(_, holder)| holder).chain(claimed));
+    }
+    for id in candidates {
+        if let Some(other) = source.device(id)?
+            && stored.iter().any(|key| other.volume_with(key.at.protector).is_some())
+        {
+            found.devices.insert(id);
         }
     }
     Ok(found)

@@ -6,14 +6,13 @@ use holdfast_core::domain::{
     Timestamp, limits,
 };
 
-use crate::query::controls::mode::{RestrictionKind, restriction_kinds};
-use crate::query::devices::dependants::dependant_blocker;
-use crate::query::escrow::ownership::claimants;
+use crate::query::controls::mode::{RestrictionKind, kinds_of, restriction_kinds};
+use crate::query::devices::dependants::{dependant_blocker, key_holders};
 use crate::query::{
     Source, all_keys_of, decode_records, device_from, device_restrictions, is_still_administrator,
-    key_successor, keys, read_record, setting_days_from, volume_holders, with_merged,
+    key_successor, keys, merge_family, read_record, setting_days_from, with_merged,
 };
-use crate::records::{CancelledDeletion, Claim, DeletedKey, Deletion, Device, DeviceState};
+use crate::records::{CancelledDeletion, DeletedKey, Deletion, Device, DeviceState};
 use crate::{Rejection, StateMeta, Store, StoreError, Table};
 
 impl Deletion {
@@ -121,7 +120,13 @@ pub(crate) fn deletion_blocker(
     if let Some(blocker) = dependant_blocker(source, &records, &own)? {
         return Ok(Some(blocker));
     }
-    Ok(key_holder(source, &records)?.map(Rejection::DeletionKeyInUse))
+    let holders = key_holders(source, &records)?;
+    for holder in holders.devices {
+        if source.device(holder)?.is_some_and(|other| other.state() == DeviceState::Active) {
+            return Ok(Some(Rejection::DeletionKeyInUse(holder)));
+        }
+    }
+    Ok(holders.is_incomplete.then_some(Rejection::DeletionTooManyLinks))
 }
 
 /// Returns true if an imported key of these records is under the hold of another device.
@@ -136,31 +141,6 @@ fn has_held_import(source: &impl Source, records: &[Device]) -> Result<bool, Sto
         }
     }
     Ok(false)
-}
-
-/// Returns an active device that has last reported a key of these records on a volume. A
-/// reinstalled machine relies on such a key until it has replaced it.
-fn key_holder(source: &impl Source, records: &[Device]) -> Result<Option<DeviceId>, StoreError> {
-    for record in records {
-        for key in all_keys_of(source, record, usize::MAX)? {
-            let id = key.at.protector;
-            // With a limit, a flood of claims could hide the genuine one.
-            let mut others = claimants(source, Claim::key(id), usize::MAX)?;
-            // The claims omit the keys of a drive that is disconnected.
-            let holders =
-                volume_holders(source, key.volume.as_bytes(), limits::MAX_RELATED_DEVICES + 1)?;
-            others.extend(holders.into_iter().map(|(_, holder)| holder));
-            let has_key = |other: &Device| {
-                other.state() == DeviceState::Active && other.volume_with(id).is_some()
-            };
-            for other in others {
-                if source.device(other)?.is_some_and(|other| has_key(&other)) {
-                    return Ok(Some(other));
-                }
-            }
-        }
-    }
-    Ok(None)
 }
 
 /// Returns whether `days` have passed at `now` since the device and the records
@@ -190,16 +170,19 @@ fn has_outlived_retention(
     Ok(cancelled.is_none_or(|cancelled| now >= cancelled.at.plus_days(days)))
 }
 
-/// Returns whether only administrators may delete a device, because one of its keys is restricted.
-/// One administrator can retire any device, and could otherwise destroy such a key, or end the
-/// restrictions that other keys have from the device, by waiting. An exclusion from self-service
-/// counts only in two-person mode.
+/// Returns whether only administrators may delete a device, because one of its keys is restricted
+/// or opens a volume of a restricted device. One administrator can retire any device, and could
+/// otherwise destroy such a key, or end the restrictions that other keys have from the device, by
+/// waiting. An exclusion from self-service counts only in two-person mode.
 fn is_kept_from_retention(
     source: &impl Source,
     mode: Mode,
     device: DeviceId,
 ) -> Result<bool, StoreError> {
-    let kinds = restriction_kinds(source, device)?;
+    let mut kinds = restriction_kinds(source, device)?;
+    for holder in key_holders(source, &merge_family(source, device)?)?.devices {
+        kinds.extend(kinds_of(source, [device_restrictions(source, holder)?])?);
+    }
     Ok(kinds.iter().any(|kind| mode.is_two_person() || *kind != RestrictionKind::NoSelfService))
 }
 

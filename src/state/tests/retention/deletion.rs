@@ -412,3 +412,52 @@ fn more_than_1000_links_prevent_a_deletion_until_a_volume_is_declared_as_cloned(
     rig.enact(CommandBody::EndInheritance { volume: volume(100), device: None });
     assert_eq!(rig.accept(operator(ROOT), delete(10)), CHANGED);
 }
+
+/// Returns the report of a device that has key 2 on this volume.
+fn report_with_key(device: DeviceId, volume: VolumeId) -> (Actor, CommandBody) {
+    let recovery_keys = [protector(2)].into();
+    let disk =
+        VolumeCompliance { volume, recovery_keys, ..compliance(1, EncryptionState::Encrypted) };
+    let report = ReportCompliance { device, ..report_of(3, vec![disk]) };
+    (Actor::Agent(device), CommandBody::ReportCompliance(report))
+}
+
+#[test]
+fn retention_keeps_the_old_key_of_a_restricted_device_that_is_retired_too() {
+    for is_scheduled_first in [false, true] {
+        let mut rig = rig_with_keys();
+        rig.enact(set("retention.retired_device_days", "100"));
+        assert!(rig.batch([report_with_key(device(3), volume(1))])[0].is_ok());
+        for d in [1, 3] {
+            rig.accept(operator(ROOT), mark(d, Transition::Retire));
+        }
+        rig.now += 100 * DAY_MS;
+        if is_scheduled_first {
+            assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), CHANGED);
+        }
+        rig.accept(operator(ROOT), mark(3, Transition::MarkLost));
+        assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), UNCHANGED);
+        step(&mut rig, AdvanceDeletion(device(1)));
+        assert!(has_key(&rig, 2) && !is_scheduled(&rig, 1));
+        assert_eq!(rig.accept(operator(ROOT), delete(1)), CHANGED);
+    }
+}
+
+#[test]
+fn more_than_1000_claims_to_a_key_prevent_a_deletion_unless_its_volume_is_cloned() {
+    let mut rig = rig_with_keys();
+    let claim = |n: u128| {
+        let id = uuid::Uuid::from_u128(n);
+        let (device, transition) = (DeviceId::new(id), Transition::Retire);
+        let retire = StateChange { device, transition, reason: name("x") };
+        let volume = if n == 1 { volume(1) } else { VolumeId::new(id) };
+        [report_with_key(device, volume), (operator(ROOT), CommandBody::ChangeDeviceState(retire))]
+    };
+    assert!(rig.batch((1..=1000).flat_map(claim)).iter().all(Result::is_ok));
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    assert_eq!(rig.fork().accept(operator(ROOT), delete(1)), CHANGED);
+    rig.batch(claim(1001));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionTooManyLinks);
+    rig.enact(CommandBody::EndInheritance { volume: volume(1), device: None });
+    assert_eq!(rig.accept(operator(ROOT), delete(1)), CHANGED);
+}
