@@ -78,6 +78,9 @@ impl<S: Store> Batch<'_, S> {
         let may_skip = is_own && self.meta.restored.is_some();
         let at = next_key(&device, volume.as_deref(), escrow, may_skip)?;
         self.mark_if_unknown(context, escrow.device)?;
+        if !is_own {
+            self.retain_added_key(context, escrow.device)?;
+        }
         let device = if is_own { self.end_retirement(context, device) } else { device };
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by })
     }

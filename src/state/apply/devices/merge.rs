@@ -50,7 +50,7 @@ impl<S: Store> Batch<'_, S> {
         })?;
         self.edit_device(new, |new| new.merged_from.extend([old]))?;
         self.refresh_shown_users(new)?;
-        self.void_proposed_deletion(context, new)?;
+        self.void_proposed_deletion(context, new, AuditCode::DeviceMerged)?;
         self.finish_change(context, true)
     }
 

@@ -60,6 +60,7 @@ impl<S: Store> Batch<'_, S> {
     ) -> RuleResult<()> {
         let device =
             self.device_for_import(imported.device, &imported.host_name, &imported.serial_number)?;
+        self.retain_added_key(context, imported.device)?;
         let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
         let now = self.meta.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());

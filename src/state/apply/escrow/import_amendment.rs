@@ -11,8 +11,7 @@ use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{
     ImportDifference, ImportField, claims_from, deletion_from, device_restrictions,
-    differences_from, imports_from, key_record, kinds_of, merge_targets_from, possible_holders,
-    referenced_key,
+    differences_from, imports_from, key_record, kinds_of, possible_holders, referenced_key,
 };
 use crate::records::{Claim, KeyRecord, KeyRef, SourceVolume, keys};
 use crate::{Accepted, ImportAmendment, Rejection, Store, Table, codec};
@@ -141,16 +140,7 @@ impl<S: Store> Batch<'_, S> {
             }
         }
         let target = self.device_for_import(new.device, &new.host_name, &new.serial_number)?;
-        let merged_into = merge_targets_from(&self.txn, &target)?;
-        for record in merged_into.iter().chain([&*target]) {
-            if record.retired.is_some() || record.id != target.id {
-                self.void_proposed_deletion(context, record.id)?;
-            }
-            // Otherwise one administrator could skip the period by moving a key to an old record.
-            if record.retired.is_some() {
-                self.restart_retention(record.id)?;
-            }
-        }
+        self.retain_added_key(context, new.device)?;
         let entry = |device| keys::import(device, new.protector);
         self.txn.remove(Table::Imports, &entry(key.device))?;
         self.txn.put(Table::Imports, &entry(target.id), Default::default())?;
@@ -203,7 +193,7 @@ impl<S: Store> Batch<'_, S> {
             && deletion_from(&self.txn, id)?.is_none()
             && kinds_of(&self.txn, [device_restrictions(&self.txn, id)?])?.is_empty()
         {
-            self.void_proposed_deletion(context, id)?;
+            self.void_proposed_deletion(context, id, AuditCode::DeviceMerged)?;
             self.delete_device_record(context, &device)?;
         }
         Ok(())

@@ -3,6 +3,8 @@
 //! A clock that jumps forward advances the state's clock permanently, so the waiting period is also
 //! counted in days, one command for each.
 
+use std::sync::Arc;
+
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Right, Text,
     limits,
@@ -14,7 +16,7 @@ use crate::query::{
     cancellation_cause_from, deletion_blocker, deletion_from, deletions_from, device_from,
     is_deletion_wanted_from, setting_days_from,
 };
-use crate::records::{CancelledDeletion, Deletion, RememberedResponse, keys};
+use crate::records::{CancelledDeletion, Deletion, Device, RememberedResponse, keys};
 use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
 
 impl<S: Store> Batch<'_, S> {
@@ -168,30 +170,54 @@ impl<S: Store> Batch<'_, S> {
             _ => return Ok(()),
         };
         for id in devices {
-            // The merges are read from the cache, because the transaction may lack an earlier
-            // change of the same batch.
-            let mut next = Some(id);
-            for _ in 0..limits::MAX_MERGED_DEVICES {
-                let Some(device) = next else { break };
-                if deletion_from(&self.txn, device)?.is_some() {
-                    self.cancel(context, device, cause(code))?;
+            for record in self.with_merge_targets(id)? {
+                if deletion_from(&self.txn, record.id)?.is_some() {
+                    self.cancel(context, record.id, cause(code))?;
                 }
-                next = self.device(device)?.and_then(|record| record.merged_into);
             }
         }
         Ok(())
     }
 
-    /// Discards the proposal to delete a device into which a record was merged. Its approval would
+    /// Gives a key that a person adds to a retired record, or to one that is merged into it, the
+    /// whole retention period, and keeps it out of a deletion that was proposed earlier.
+    pub(in crate::apply) fn retain_added_key(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> Result<(), StoreError> {
+        for record in self.with_merge_targets(device)? {
+            if record.retired.is_some() {
+                self.void_proposed_deletion(context, record.id, AuditCode::KeyImported)?;
+                self.restart_retention(record.id)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a device and the records into which it is merged. They are read from the cache,
+    /// because the transaction may lack an earlier change of the same batch.
+    fn with_merge_targets(&mut self, id: DeviceId) -> Result<Vec<Arc<Device>>, StoreError> {
+        let (mut found, mut next) = (Vec::new(), Some(id));
+        while let Some(id) = next.filter(|_| found.len() < limits::MAX_MERGED_DEVICES) {
+            let Some(record) = self.device(id)? else { break };
+            next = record.merged_into;
+            found.push(record);
+        }
+        Ok(found)
+    }
+
+    /// Discards the proposal to delete a device whose keys have changed. Its approval would
     /// otherwise delete keys that the proposal did not describe.
     pub(in crate::apply) fn void_proposed_deletion(
         &mut self,
         context: &Context<'_>,
         id: DeviceId,
+        code: AuditCode,
     ) -> Result<(), StoreError> {
         self.void_changes(
             context,
-            AuditCode::DeviceMerged,
+            code,
             |old| matches!(old.body, CommandBody::DeleteDevice { device, .. } if device == id),
         )?;
         Ok(())
@@ -223,10 +249,7 @@ impl<S: Store> Batch<'_, S> {
     }
 
     /// Lets the retention period of a retired device begin again now.
-    pub(in crate::apply) fn restart_retention(
-        &mut self,
-        device: DeviceId,
-    ) -> Result<(), StoreError> {
+    fn restart_retention(&mut self, device: DeviceId) -> Result<(), StoreError> {
         let cancelled = codec::encode(&CancelledDeletion { at: self.meta.time });
         self.txn.put(Table::Deletions, &keys::cancelled_deletion(device), cancelled)
     }

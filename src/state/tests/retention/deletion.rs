@@ -461,3 +461,24 @@ fn more_than_1000_claims_to_a_key_prevent_a_deletion_unless_its_volume_is_cloned
     rig.enact(CommandBody::EndInheritance { volume: volume(1), device: None });
     assert_eq!(rig.accept(operator(ROOT), delete(1)), CHANGED);
 }
+
+#[test]
+fn a_key_that_a_person_adds_restarts_retention_and_voids_a_proposed_deletion() {
+    let import = |d| CommandBody::ImportKeys(vec![imported(device(d), 9, 9)]);
+    for body in [import(1), import(2), CommandBody::Escrow(escrow_of(1, 9, 9, 0, 9))] {
+        let mut rig = rig_with_keys();
+        rig.enact(set("retention.retired_device_days", "100"));
+        merge(&mut rig, 1, 2);
+        rig.accept(operator(ROOT), mark(2, Transition::Retire));
+        rig.enter_two_person_mode();
+        rig.now += 100 * DAY_MS;
+        let id = held(&mut rig, delete(2)).id;
+        rig.accept(operator(MIA), body.clone());
+        assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
+        assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), UNCHANGED);
+        rig.now += 100 * DAY_MS;
+        // A repetition adds no key.
+        rig.accept(operator(MIA), body);
+        assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), CHANGED);
+    }
+}
