@@ -582,5 +582,6 @@ pub fn sealed_import(
         serial_number: Default::default(),
         source_volume: None,
         user: None,
+        derived_id: None,
     }
 }

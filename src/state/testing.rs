@@ -300,6 +300,7 @@ pub fn imported(device: DeviceId, p: u8, fill: u8) -> ImportedKey {
         serial_number: Default::default(),
         source_volume: None,
         user: None,
+        derived_id: None,
     }
 }
 

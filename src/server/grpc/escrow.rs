@@ -160,6 +160,7 @@ fn imported(n: usize, key: v1::ImportedKey) -> Result<ImportedKey, FieldError> {
             )?,
             created: Timestamp::from_millis(key.created_ms),
             disclosed: key.disclosed,
+            derived_id: None,
             source_volume: decode::optional_id("source_volume_id", &key.source_volume_id)?,
             user: key.user.map(|user| decode::user("user", user)).transpose()?,
         })

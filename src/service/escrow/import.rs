@@ -112,6 +112,7 @@ impl EscrowService {
         for ((index, mut key), (outcome, copy)) in keys.into_iter().zip(&compared) {
             if *outcome == ImportOutcome::Stored && mode != ImportMode::DryRun {
                 key.disclosed |= copy.as_ref().is_some_and(|copy| copy.values.disclosed);
+                key.derived_id = copy.as_ref().map(|copy| copy.values.protector);
                 positions.push(index);
                 new.push(key);
             }

@@ -307,7 +307,8 @@ message! {
         source_volume: source_volume_id,
     };
     ImportedKey = ImportedKey {
-        protector_kind, volume_kind, key, package, host_name, serial_number, disclosed, user;
+        protector_kind, volume_kind, key, package, host_name, serial_number, disclosed, user,
+        derived_id;
         device: device_id, protector: protector_id, created: created_ms,
         source_volume: source_volume_id,
     };

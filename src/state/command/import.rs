@@ -33,6 +33,9 @@ pub struct ImportedKey {
     pub source_volume: Option<VolumeId>,
     /// The device's user in the source system, who is shown and notified but gains no access.
     pub user: Option<User>,
+    /// The derived id under which the proposing server has found the same password. The new copy
+    /// gets the restrictions of that one.
+    pub derived_id: Option<ProtectorId>,
 }
 
 /// What a repeated import states about a stored key. The proposing server has verified that the

@@ -58,6 +58,11 @@ impl<S: Store> Batch<'_, S> {
         imported: &ImportedKey,
         by: Option<Grantee>,
     ) -> RuleResult<()> {
+        if let Some(derived) = imported.derived_id
+            && let Some(first) = key_record(&self.txn, derived, KeyVersion::IMPORTED)?
+        {
+            self.keep_restrictions(&first, imported.protector)?;
+        }
         let device =
             self.device_for_import(imported.device, &imported.host_name, &imported.serial_number)?;
         self.retain_added_key(context, imported.device)?;

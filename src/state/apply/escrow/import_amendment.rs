@@ -120,14 +120,9 @@ impl<S: Store> Batch<'_, S> {
         Ok(key.device)
     }
 
-    /// Moves a key to the import's computer. As in a merge, the key keeps its restrictions: each
-    /// device from which it has one counts as having reported its id.
-    fn change_computer(
-        &mut self,
-        context: &Context<'_>,
-        key: &mut KeyRecord,
-        new: &ImportAmendment,
-    ) -> RuleResult<()> {
+    /// Gives the key with the id `to` the restrictions that `key` has now, wherever it is stored:
+    /// each device from which `key` has one counts as having reported that id.
+    pub(super) fn keep_restrictions(&mut self, key: &KeyRecord, to: ProtectorId) -> RuleResult<()> {
         let holders = possible_holders(&self.txn, key)?;
         // Among too many holders, the restricted one may not have been read.
         let is_incomplete = holders.len() > limits::MAX_IMPORT_CLAIMANTS;
@@ -135,10 +130,21 @@ impl<S: Store> Batch<'_, S> {
             let kinds = kinds_of(&self.txn, [device_restrictions(&self.txn, id)?])?;
             if is_incomplete || !kinds.is_empty() {
                 let mut claims = claims_from(&self.txn, id)?;
-                claims.former_claims.insert(Claim::key(new.protector));
+                claims.former_claims.insert(Claim::key(to));
                 self.put_claims(id, &claims)?;
             }
         }
+        Ok(())
+    }
+
+    /// Moves a key to the import's computer. As in a merge, the key keeps its restrictions.
+    fn change_computer(
+        &mut self,
+        context: &Context<'_>,
+        key: &mut KeyRecord,
+        new: &ImportAmendment,
+    ) -> RuleResult<()> {
+        self.keep_restrictions(key, new.protector)?;
         let target = self.device_for_import(new.device, &new.host_name, &new.serial_number)?;
         self.retain_added_key(context, new.device)?;
         let entry = |device| keys::import(device, new.protector);

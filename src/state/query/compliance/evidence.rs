@@ -8,6 +8,7 @@ use holdfast_core::domain::{
 };
 
 use crate::query::devices::names::{SimilarRecord, similar_records};
+use crate::query::escrow::ownership::formerly_claimed_keys;
 use crate::query::{
     DeviceEvaluation, SCAN_RECORDS, audit_records, audit_span, device_from, device_restrictions,
     foreign_copies, key_history, key_record, merge_family, referenced_key, summary_of,
@@ -135,7 +136,8 @@ pub fn device_evidence(
     }))
 }
 
-/// Returns the key versions of these records, and those of other records whose ids they report.
+/// Returns the key versions of these records, and those of other records whose ids they report
+/// or have had.
 fn keys_of(store: &impl Store, records: &[Device]) -> Result<BTreeSet<KeyRef>, StoreError> {
     let mut keys = BTreeSet::new();
     for record in records {
@@ -150,6 +152,8 @@ fn keys_of(store: &impl Store, records: &[Device]) -> Result<BTreeSet<KeyRef>, S
             }
             keys.extend(foreign_copies(store, *protector)?.iter().map(|key| key.at));
         }
+        // A correction must not remove a disclosure from the evidence of a lost device.
+        keys.extend(formerly_claimed_keys(store, record.id)?);
     }
     Ok(keys)
 }

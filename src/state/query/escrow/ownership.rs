@@ -65,6 +65,23 @@ pub(in crate::query) fn claimants(
     records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
 }
 
+/// Returns the keys that keep the restrictions of a device, although a correction has moved them or
+/// the device no longer reports them.
+pub(crate) fn formerly_claimed_keys(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<Vec<KeyRef>, StoreError> {
+    let mut found = Vec::new();
+    for claim in claims_from(source, device)?.former_claims {
+        // The claim of a key begins with the first four bytes of the key's id.
+        let (prefix, _) = claim.0.split_at(4);
+        let page = source.range(Table::Keys, prefix, &[], limits::MAX_EXAMINED_KEYS)?;
+        let stored = page.iter().filter_map(|(key, _)| keys::key_ref(key));
+        found.extend(stored.filter(|at| Claim::key(at.protector) == claim));
+    }
+    Ok(found)
+}
+
 /// Returns the first stored keys with an id: the foreign copies, of which each device has at most
 /// one, and then the newest versions.
 pub(crate) fn keys_with_id(

@@ -178,3 +178,19 @@ fn importer_does_not_change_the_reported_kind_of_a_volume() {
     let record = query::device(rig.store(), device(1)).unwrap().unwrap();
     assert_eq!(record.volumes[0].kind, VolumeKind::FixedData);
 }
+
+#[test]
+fn moved_key_keeps_its_restrictions_and_its_evidence_also_under_its_real_id() {
+    let mut rig = rig_with(vec![key_of("pc-1", 1)]);
+    rig.disclose(1, 0);
+    rig.enact(mark("pc-1", Transition::MarkLost));
+    rig.enact(amend(&rig, &key_of("pc-2", 1), true));
+    let evidence = query::device_evidence(rig.store(), DeviceId::of_name("pc-1")).unwrap();
+    assert_eq!(evidence.unwrap().disclosures.len(), 1);
+    let with_id = ImportedKey { derived_id: Some(protector(1)), ..key_of("pc-2", 2) };
+    rig.accept(operator(MIA), CommandBody::ImportKeys(vec![with_id, key_of("pc-2", 4)]));
+    assert_eq!(rig.refuse(operator(ADA), disclose_of(2, 0, None)), Rejection::ApprovalRequired);
+    assert_eq!(stored(&rig, 4).summary.device_lost, None);
+    rig.enact(mark("pc-1", Transition::MarkFound));
+    rig.disclose(2, 0);
+}
