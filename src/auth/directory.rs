@@ -46,6 +46,8 @@ pub struct DirectoryRules {
     pub password: Zeroizing<String>,
     /// The names under which devices report this domain, for self-service.
     pub account_domains: Vec<String>,
+    /// The digest of the settings from which these rules were read, for the claims of a login.
+    pub login_digest: Option<[u8; 32]>,
 }
 
 /// The error for a request that no domain controller has answered. It lists each controller with
@@ -258,6 +260,7 @@ mod tests {
     #[tokio::test]
     async fn failed_login_does_not_suspend_the_refresh_of_sessions() {
         let rules = DirectoryRules {
+            login_digest: None,
             controllers: vec!["ldaps://127.0.0.1:1".to_owned()],
             user: String::new(),
             password: Zeroizing::default(),

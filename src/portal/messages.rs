@@ -74,6 +74,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "The person to be erased still has a role, or has proposed the erasure. Revoke the \
          roles or deny the person under People first.",
     ),
+    ("LOGIN_OUTDATED", "The login settings have changed. Log out, and log in again."),
     ("MERGE_CYCLE", "The other device is merged into this one. Undo that merge first."),
     ("NOTHING_INHERITED", "The device no longer inherits a restriction through this drive."),
     ("NOTHING_TO_ERASE", "No device and no audit record names this user."),

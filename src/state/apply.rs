@@ -226,6 +226,7 @@ impl<'a, S: Store> Batch<'a, S> {
             return Err(Rejection::NotBootstrapped.into());
         }
         self.refuse_denied(context)?;
+        self.refuse_outdated_login(context)?;
         if !uses_only_device_cache(&command.body) {
             self.flush_devices()?;
         }

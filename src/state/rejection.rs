@@ -411,6 +411,9 @@ rejections! {
     /// The settings require a second factor that the actor's login did not use.
     #[error("this needs a login with a second factor: log out, and log in again with your second factor")]
     SecondFactorRequired => "SECOND_FACTOR_REQUIRED", Permission;
+    /// The actor's login was verified under settings that have changed since.
+    #[error("the login settings have changed since this login was checked: log out, and log in again")]
+    LoginOutdated => "LOGIN_OUTDATED", Permission;
     /// A link would extend a denial to the other credentials.
     #[error("{0} is on the deny-list, so it cannot be linked: allow it first, or deny the other credentials too")]
     LinkDenied(credential: Actor) => "LINK_DENIED", Precondition("credentials");

@@ -146,6 +146,7 @@ pub(super) async fn read(
     let names = group_names(connection, base, &member_of).await?;
     let groups = member_of.iter().chain(&names).map(String::as_str);
     let claims = LoginClaims::new(entry.text("displayName").unwrap_or_default(), name, groups);
+    let claims = LoginClaims { login_digest: rules.login_digest, ..claims };
     let accounts = rules.account_domains.iter().map(|domain| User::new(domain.as_str(), name));
     let accounts = accounts.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
     let subject = OidcSubject::of_directory(&sid).map_err(|error| error.to_string())?;

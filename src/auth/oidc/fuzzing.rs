@@ -20,6 +20,7 @@ fn fixed() -> &'static (TokenRules, Signer) {
     #[allow(clippy::unwrap_used, reason = "both are constants")]
     FIXED.get_or_init(|| {
         let rules = TokenRules {
+            login_digest: None,
             issuer: ISSUER.parse().unwrap(),
             audience: Some("holdfast".to_owned()),
             algorithms: SigningAlgorithm::ALL.iter().copied().collect(),

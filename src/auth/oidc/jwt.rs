@@ -92,6 +92,8 @@ pub struct TokenRules {
     pub max_age_s: u64,
     /// Allowed skew between the OIDC provider's clock and the server's, in seconds.
     pub leeway_s: u64,
+    /// The digest of the settings from which these rules were read, for the claims of a login.
+    pub login_digest: Option<[u8; 32]>,
 }
 
 /// A token rejection, with the subject if validation got far enough to authenticate it.
@@ -211,6 +213,7 @@ impl TokenRules {
         let groups = claims.texts(name).unwrap_or_default();
         let asserted = LoginClaims {
             lacks_second_factor: self.lacks_second_factor(claims),
+            login_digest: self.login_digest,
             ..LoginClaims::new(full_name, account.unwrap_or_default(), groups)
         };
         let accounts = self.accounts_of(claims);

@@ -131,6 +131,7 @@ pub fn claims(issuer: &str, subject: &str, groups: &[&str]) -> Value {
 /// Returns the rules for the tokens of a test provider.
 pub fn rules(issuer: &str) -> TokenRules {
     TokenRules {
+        login_digest: None,
         issuer: issuer.parse().unwrap(),
         audience: Some(AUDIENCE.to_owned()),
         algorithms: [SigningAlgorithm::EdDsa, SigningAlgorithm::Es256].into(),

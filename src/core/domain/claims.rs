@@ -25,6 +25,9 @@ pub struct LoginClaims {
     pub is_from_login_link: bool,
     /// The token that a service account has presented. Once it is revoked, the caller has no roles.
     pub service_token: Option<TokenId>,
+    /// The [`login_digest`](super::Settings::login_digest) of the settings under which the
+    /// assertions were verified.
+    pub login_digest: Option<[u8; 32]>,
 }
 
 /// The facts about a user's certificate on which a login link and its session depend.

@@ -46,6 +46,7 @@ pub(super) fn directory(
     }
     let ca = required("directory.ca", reader.certificates("directory.ca")?)?;
     let rules = DirectoryRules {
+        login_digest: reader.settings.login_digest(),
         controllers,
         user: name("directory.user", required("directory.user", reader.text("directory.user"))?)?,
         password: required("directory.password", reader.secret("directory.password")?)?,

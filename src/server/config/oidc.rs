@@ -35,6 +35,7 @@ pub(super) fn oidc(
     let algorithms = reader.settings.list("oidc.algorithms").into_iter().map(str::parse);
     let algorithms: Result<BTreeSet<_>, _> = algorithms.collect();
     let rules = TokenRules {
+        login_digest: reader.settings.login_digest(),
         issuer: issuer.parse().map_err(invalid("oidc.issuer"))?,
         audience: reader
             .text("oidc.audience")

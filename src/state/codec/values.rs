@@ -260,6 +260,7 @@ by_hand! {
             is_self_service_only: claims.is_self_service_only,
             is_from_login_link: claims.is_from_login_link,
             service_token: claims.service_token.to_stored(),
+            login_digest: claims.login_digest.to_stored(),
         }),
         from |claims, field| {
             let claims = claims.unwrap_or_default();
@@ -271,6 +272,7 @@ by_hand! {
                 is_self_service_only: claims.is_self_service_only,
                 is_from_login_link: claims.is_from_login_link,
                 service_token: Codec::from_stored(claims.service_token, field)?,
+                login_digest: Codec::from_stored(claims.login_digest, field)?,
             })
         },
     }

@@ -123,8 +123,19 @@ impl Rig {
         }
     }
 
+    /// Encodes a command. A login that names no settings was verified under the current ones.
+    pub fn encode(&self, command: &Command) -> Bytes {
+        let mut command = command.clone();
+        if matches!(command.actor, Actor::Oidc(_)) && command.claims.login_digest.is_none() {
+            let login = [holdfast_core::domain::SettingGroup::Login];
+            command.claims.login_digest =
+                query::settings(self.store(), &login).unwrap().login_digest();
+        }
+        codec::encode_command(&command)
+    }
+
     fn command_entry(&self, command: &Command) -> Entry {
-        let bytes = codec::encode_command(command);
+        let bytes = self.encode(command);
         Entry::Command(match self.elapsed_ms {
             Some(elapsed_ms) => {
                 codec::with_clock_reading(&bytes, ClockReading { wall: at(self.now), elapsed_ms })

@@ -117,6 +117,19 @@ impl Settings {
         self.get("oidc.issuer").or(self.get("directory.controllers")).is_some()
     }
 
+    /// Returns a SHA-256 of the settings that determine the identity, the groups and the accounts
+    /// of a login, or `None` if none of them is set.
+    pub fn login_digest(&self) -> Option<[u8; 32]> {
+        let prefixes = ["oidc.", "directory.", "self_service.claims", "portal.client_id"];
+        let parts: Vec<&str> = self
+            .entries()
+            .filter(|set| set.definition().kind != SettingKind::Secret)
+            .filter(|set| prefixes.iter().any(|prefix| set.key().starts_with(prefix)))
+            .flat_map(|set| [set.key(), set.value()])
+            .collect();
+        (!parts.is_empty()).then(|| Sha256::digest(parts.join("\0")).into())
+    }
+
     /// Returns a SHA-256 of the settings of the group [`SettingGroup::Login`] that determine the
     /// identity of a login. If it changes, every person may have another identity.
     pub fn provider_digest(&self) -> [u8; 32] {

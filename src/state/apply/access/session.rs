@@ -3,7 +3,7 @@
 
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, DenialSubject, Detail, Grants,
-    Right, Text, Timestamp,
+    Right, SettingGroup, Text, Timestamp,
 };
 
 use crate::apply::audit::fields::AuditFields;
@@ -11,12 +11,32 @@ use crate::apply::{Batch, Context, RuleResult, require_node};
 use crate::bounds::{MAX_SESSIONS_PER_SWEEP, UNLOCK_TTL_MS};
 use crate::query::{
     SCAN_RECORDS, Source as _, credentials_from, granted_from, key_successor, login_attempts_from,
-    session_from,
+    session_from, settings_from,
 };
 use crate::records::{LoginAttempts, Session, keys};
-use crate::{Accepted, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table, codec};
+use crate::{
+    Accepted, Command, CommandBody, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table,
+    codec,
+};
 
 impl<S: Store> Batch<'_, S> {
+    /// Rejects claims that were verified under other login settings, because a request that is in
+    /// flight outlasts the end of its session. In standard mode, such claims only start and renew
+    /// no session, so that the author of a wrong setting can correct it.
+    pub(in crate::apply) fn refuse_outdated_login(&self, context: &Context<'_>) -> RuleResult<()> {
+        let Command { actor, claims, body, .. } = context.command;
+        if matches!(actor, Actor::Oidc(_))
+            && (self.meta.mode.is_two_person() || matches!(body, CommandBody::KeepSession(_)))
+            && !context.is_released
+            // The retried command may be the one that changed the settings.
+            && !self.is_remembered(context)
+            && claims.login_digest != settings_from(&self.txn, &[SettingGroup::Login])?.login_digest()
+        {
+            return Err(Rejection::LoginOutdated.into());
+        }
+        Ok(())
+    }
+
     /// Creates a portal session, or renews one with the current roles. `changed` in the response
     /// reports whether the session now exists; it does not if it has expired or the user has logged
     /// out in the meantime.

@@ -90,7 +90,9 @@ impl<S: Store> Batch<'_, S> {
         old: &Settings,
         new: &Settings,
     ) -> Result<(), StoreError> {
-        let is_outdated = changes_who_logs_in(old, new);
+        let is_outdated = old.login_digest() != new.login_digest();
+        // Only two people can vouch for claims from the old settings.
+        let is_approved = context.approver.is_some();
         let changes_factor = old.changed_keys(new).any(|key| key.starts_with("oidc.second_factor"));
         // With a session under the old identity and another under the new one, one person could
         // approve their own changes.
@@ -102,6 +104,9 @@ impl<S: Store> Batch<'_, S> {
                 && authors.contains(&Some(&session.person))
                 && !session.claims.is_self_service_only;
             session.has_changed_login |= is_author;
+            if is_author && is_approved && session.certificate.is_none() {
+                session.claims.login_digest = new.login_digest();
+            }
             if is_outdated {
                 session.accounts.clear();
             }
@@ -136,12 +141,4 @@ impl<S: Store> Batch<'_, S> {
         history.sequences.drain(..excess);
         self.txn.put(Table::Controls, &keys::SETTING_HISTORY.into(), codec::encode(&history))
     }
-}
-
-/// Returns whether the identities, groups or accounts that sessions have stored may be outdated.
-fn changes_who_logs_in(old: &Settings, new: &Settings) -> bool {
-    let prefixes = ["oidc.", "directory.", "self_service.claims", "portal.client_id"];
-    old.changed_keys(new).any(|key| {
-        key != "directory.password" && prefixes.iter().any(|prefix| key.starts_with(prefix))
-    })
 }

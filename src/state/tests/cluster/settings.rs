@@ -164,6 +164,9 @@ fn session_that_changes_the_login_lasts_unless_its_user_would_count_as_two_peopl
         let kept =
             [author, approver].map(|one| query::session(rig.store(), one).unwrap().is_some());
         assert_eq!(kept, [lasts, lasts && has_two_people], "{words}");
+        if let Some(own) = query::session(rig.store(), author).unwrap() {
+            rig.run_with_claims(own.person, own.claims, edit("portal.notice=x")).unwrap();
+        }
     }
 }
 
@@ -185,6 +188,28 @@ fn no_session_from_an_earlier_provider_lasts_into_two_person_mode() {
     assert_eq!(kept(&rig), [true; 2]);
     rig.enter_two_person_mode();
     assert_eq!(kept(&rig), [false; 2]);
+}
+
+#[test]
+fn request_in_flight_outlasts_neither_its_provider_nor_the_switch_to_two_person_mode() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), edit("oidc.issuer=a oidc.group_claim=forged"));
+    let keep = KeepSession { number: 0, digest: [1; 32], accounts: Vec::new() };
+    let keep = CommandBody::KeepSession(keep);
+    send_with_roles(&mut rig, person("puppet"), &[Role::Administrator], 901, keep.clone()).unwrap();
+    let old = query::session(rig.store(), rig.last_audit().log_index).unwrap().unwrap();
+    let send =
+        |rig: &mut Rig, body| rig.run_with_claims(old.person.clone(), old.claims.clone(), body);
+    rig.accept(operator(ROOT), edit("portal.notice=x"));
+    send(&mut rig, keep.clone()).unwrap();
+    send(&mut rig, edit("oidc.group_claim=")).unwrap();
+    assert_eq!(query::session(rig.store(), old.number).unwrap().unwrap().claims, old.claims);
+    assert_eq!(send(&mut rig, keep.clone()), Err(Rejection::LoginOutdated));
+    rig.enter_two_person_mode();
+    let id = held(&mut rig, "oidc.issuer=b");
+    for body in [keep, ApproveChange(id), grant("eve", Role::Administrator)] {
+        assert_eq!(send(&mut rig, body), Err(Rejection::LoginOutdated));
+    }
 }
 
 #[test]
