@@ -179,7 +179,7 @@ pub(crate) fn complete(
     let bodies = [
         CommandBody::Restore { details, state_time: meta.time, devices },
         CommandBody::Rotate(epoch),
-        CommandBody::Seal { reason: text("restored from a backup".to_owned())? },
+        CommandBody::Seal { reason: Text::default() },
     ];
     let now = SystemClock.now();
     let command = |body: CommandBody| Command {
@@ -273,10 +273,6 @@ fn administrator(
     let (peer, now) = (PeerCertificates::new(chain, nowhere), SystemClock.now());
     let caller = identify(&peer, &credentials.authorities, config.cluster_id, now);
     caller.map_err(|error| CliError::usage(format!("--cert: {}", with_causes(&error))))
-}
-
-fn text(text: String) -> Result<Text, CliError> {
-    Text::free("reason", text).map_err(|error| CliError::failed(error.to_string()))
 }
 
 pub(crate) async fn from_data_dir(context: &Context, args: FromDataDirArgs) -> CommandResult {

@@ -577,7 +577,7 @@ pub struct Keyring {
 pub struct Seal {
     pub sealed_by: Actor,
     pub sealed_at: Timestamp,
-    /// The administrator's reason; empty after a start from disk copies.
+    /// The administrator's reason; empty after a restore or a start from disk copies.
     pub reason: Text,
 }
 
@@ -586,6 +586,7 @@ impl Seal {
     pub fn shown_reason(&self) -> &str {
         match matches!(self.sealed_by, Actor::Node(_)) {
             true => "started from disk copies",
+            false if self.reason.is_empty() => "restored from a backup",
             false => self.reason.as_str(),
         }
     }

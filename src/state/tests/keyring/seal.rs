@@ -113,3 +113,10 @@ fn keyring_stores_the_share_set_of_a_split_root_key() {
     let plain = Rig::ready();
     assert_eq!(query::keyring(plain.store()).unwrap().unwrap().shares, None);
 }
+
+#[test]
+fn reason_of_a_restore_is_rendered_and_not_stored() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), seal(""));
+    assert_eq!(query::seal(rig.store()).unwrap().unwrap().shown_reason(), "restored from a backup");
+}
