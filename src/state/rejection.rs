@@ -164,7 +164,7 @@ rejections! {
     UserRequired => "USER_REQUIRED", Field("user");
     /// A disclosure quota is exhausted.
     #[error(
-        "the quota of {limit} {} is used up; wait, or ask for an approval (`holdfast approval key request`)",
+        "the quota of {limit} {} is used up; wait, or let a person at the help desk ask for an approval (`holdfast approval key request`)",
         .scope.phrase()
     )]
     QuotaExceeded {
@@ -339,7 +339,7 @@ rejections! {
     /// The device is under dual control or lost: disclosing its keys requires a second person's
     /// approval.
     #[error(
-        "the device is under dual control, marked as lost or unplaced after a restore: ask for an approval (`holdfast approval key request`), then disclose with it"
+        "the device is under dual control, marked as lost or unplaced after a restore: a person at the help desk must ask for an approval (`holdfast approval key request`), then disclose with it"
     )]
     ApprovalRequired => "APPROVAL_REQUIRED", Precondition("approval_id");
     /// The approval request does not exist.
