@@ -195,10 +195,9 @@ fn repeatable_records() -> Vec<AuditRecord> {
         Body::CreateGroup(group_name("-lab")),
         Body::DeleteGroup(group_name("lab")),
         Body::ForgetSync(name("corp.example")),
-        Body::SetCompliancePolicy(SetCompliancePolicy {
-            replaces: 0,
-            text: PolicyText::new(String::new()).unwrap(),
-        }),
+        Body::SetCompliancePolicy(
+            SetCompliancePolicy::new(0, PolicyText::new(String::new()).unwrap()).unwrap(),
+        ),
         Body::MergeDevice { old: device(1), new: device(2), automatic: false },
         Body::MergeDevice { old: device(1), new: device(2), automatic: true },
         Body::UnmergeDevice { old: device(1) },

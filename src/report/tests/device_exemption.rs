@@ -11,7 +11,7 @@ use holdfast_state::*;
 fn unencrypted() -> Rig {
     let mut rig = Rig::ready();
     let text = PolicyText::new("[all]\nencrypt_fixed_data = \"required\"\n".to_owned()).unwrap();
-    let set = SetCompliancePolicy { replaces: 0, text };
+    let set = SetCompliancePolicy::new(0, text).unwrap();
     rig.accept(operator(ROOT), CommandBody::SetCompliancePolicy(set));
     let volumes = [1, 2].map(|v| compliance(v, EncryptionState::NotEncrypted));
     rig.accept(agent(1), CommandBody::ReportCompliance(report_of(1, volumes.to_vec())));

@@ -174,7 +174,7 @@ fn policy_accepts_named_methods_for_a_group_and_the_evidence_says_so() {
     let mut site = Site::new();
     let text = "[all]\nencrypt_operating_system = 'required'\naccept_unexamined = ['keyscript:/a']\n\
         [groups.suse]\ntpm = 'with-pin'\naccept_unexamined = ['token:systemd-tpm2']";
-    let set = SetCompliancePolicy { replaces: 0, text: PolicyText::new(text.to_owned()).unwrap() };
+    let set = SetCompliancePolicy::new(0, PolicyText::new(text.to_owned()).unwrap()).unwrap();
     site.0.accept(operator(ROOT), CommandBody::SetCompliancePolicy(set));
     let pcrlock = finding(1, UnlockMethod::TpmPin, "token:systemd-tpm2");
     let script = finding(2, UnlockMethod::Other, "keyscript:/a");

@@ -19,7 +19,7 @@ impl Site {
     fn new() -> Self {
         let mut rig = Rig::ready();
         let text = PolicyText::new("[all]\nencrypt_fixed_data = \"required\"".to_owned()).unwrap();
-        let set = SetCompliancePolicy { replaces: 0, text };
+        let set = SetCompliancePolicy::new(0, text).unwrap();
         rig.accept(operator(ROOT), CommandBody::SetCompliancePolicy(set));
         let fleet = Fleet::read(rig.store(), at(rig.now)).unwrap();
         let mut site = Self { rig, fleet };

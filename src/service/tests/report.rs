@@ -248,7 +248,7 @@ async fn new_policy_or_exemption_applies_to_all_devices_immediately() {
     fixture.bench.create_groups(["lab"]).await;
     let text =
         PolicyText::new("[all]\n[groups.lab]\nencrypt_operating_system = \"forbidden\"".to_owned());
-    let set = SetCompliancePolicy { replaces: 0, text: text.unwrap() };
+    let set = SetCompliancePolicy::new(0, text.unwrap()).unwrap();
     fixture.change(Operation::SetCompliancePolicy, CommandBody::SetCompliancePolicy(set)).await;
     assert_eq!(fixture.status_of("pc-b").await, Cell::Compliance(ComplianceStatus::Compliant));
     let lab = CommandBody::AddToGroup { device: id(1), group: "lab".parse().unwrap() };

@@ -282,7 +282,7 @@ message! {
         device: device_id, run: run_id,
     };
     CheckIn = CheckIn { digest, address; device: device_id, certificate: (certificate, agent_ca) };
-    SetCompliancePolicy = SetCompliancePolicy { replaces, text };
+    SetCompliancePolicy = SetCompliancePolicy { replaces, text, groups };
     RequestExemption = RequestExemption { subject, reason; device: device_id };
     StateChange = StateChange { transition, reason; device: device_id };
     DayTotal = DayTotal { day, counts, policy_version, index } check |total| {

@@ -1,6 +1,10 @@
 //! Commands for the compliance policy and exemptions from it.
 
-use holdfast_core::domain::{DeviceId, ExemptionSubject, PolicyText, Text};
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    CompliancePolicy, DeviceId, ExemptionSubject, FieldError, GroupName, PolicyText, Text,
+};
 
 /// A command that sets the compliance policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,6 +13,17 @@ pub struct SetCompliancePolicy {
     /// prevents overwriting a concurrent change unnoticed.
     pub replaces: u64,
     pub text: PolicyText,
+    /// The groups that the text names. The state machine does not parse the text, because two
+    /// versions of the TOML library could accept different texts.
+    pub groups: BTreeSet<GroupName>,
+}
+
+impl SetCompliancePolicy {
+    /// Creates the command, unless the text is not a valid policy.
+    pub fn new(replaces: u64, text: PolicyText) -> Result<Self, FieldError> {
+        let groups = CompliancePolicy::parse(text.as_str())?.groups().cloned().collect();
+        Ok(Self { replaces, text, groups })
+    }
 }
 
 /// A command that requests an exemption from the compliance policy.

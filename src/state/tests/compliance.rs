@@ -15,7 +15,7 @@ const POLICY: &str = "[all]\nencrypt_fixed_data = \"required\"\n";
 
 fn set(replaces: u64, text: &str) -> CommandBody {
     let text = PolicyText::new(text.to_owned()).unwrap();
-    CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces, text })
+    CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces, text, groups: [].into() })
 }
 
 fn request(of: &str, device: Option<DeviceId>) -> CommandBody {

@@ -1,9 +1,7 @@
 //! `holdfast.v1.PolicyService`: the compliance policy and the exemptions from it.
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{
-    CompliancePolicy, DeviceId, ExemptionSubject, FieldError, PolicyText, limits,
-};
+use holdfast_core::domain::{DeviceId, ExemptionSubject, FieldError, PolicyText, limits};
 use holdfast_proto::v1;
 use holdfast_state::{CommandBody, DecideExemption, RequestExemption, SetCompliancePolicy};
 
@@ -98,8 +96,7 @@ fn subject(
 parser!(v1::SetCompliancePolicyRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let text = PolicyText::new(request.policy)?;
-    CompliancePolicy::parse(text.as_str())?;
-    let set = SetCompliancePolicy { replaces: request.replaces, text };
+    let set = SetCompliancePolicy::new(request.replaces, text)?;
     Ok((id, CommandBody::SetCompliancePolicy(set)))
 });
 

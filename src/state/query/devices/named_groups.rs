@@ -22,7 +22,7 @@ impl CommandBody {
             Self::RegisterDevice(new) => new.group.iter().cloned().collect(),
             Self::Grant { reach, .. } => reach.groups().cloned().collect(),
             Self::SetDisclosurePolicy(set) => set.policy.parts().dual_control,
-            Self::SetCompliancePolicy(set) => of_policy(&set.text),
+            Self::SetCompliancePolicy(set) => set.groups.clone(),
             Self::EditSettings(edits) => of_settings(&Settings::default().with(edits)),
             _ => BTreeSet::new(),
         }

@@ -199,7 +199,7 @@ fn every_command_refuses_a_group_that_was_not_created() {
         issue_for(1, group("Finance", 1)),
         grant_for("bea", Role::HelpDesk, &["finance", "Finance"]),
         set_policy(0, |parts| parts.dual_control = [mistyped.clone()].into()),
-        CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces: 0, text }),
+        CommandBody::SetCompliancePolicy(SetCompliancePolicy::new(0, text).unwrap()),
         crate::tests::cluster::settings::edit("self_service.without=finance,Finance"),
     ] {
         let unauthorised = rig.refuse(operator(HUGO), body.clone());
@@ -209,4 +209,14 @@ fn every_command_refuses_a_group_that_was_not_created() {
     let similar = rig.refuse(operator(ROOT), CommandBody::CreateGroup(mistyped));
     assert_eq!(similar, Rejection::SimilarGroup(known));
     assert_eq!(rig.run(operator(ROOT), add_to_group(1, "finance")).outcome, CHANGED);
+}
+
+#[test]
+fn applying_a_policy_does_not_parse_its_text() {
+    let mut rig = Rig::ready();
+    rig.creates_groups = false;
+    let text = PolicyText::new("a syntax of a later library".to_owned()).unwrap();
+    let set = SetCompliancePolicy { replaces: 0, text, groups: [group_name("lab")].into() };
+    let refused = rig.refuse(operator(ROOT), CommandBody::SetCompliancePolicy(set));
+    assert_eq!(refused, Rejection::UnknownGroup(group_name("lab")));
 }

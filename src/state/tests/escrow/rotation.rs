@@ -50,7 +50,7 @@ fn history() -> Vec<(Actor, CommandBody)> {
         (operator(ROOT), grant(HUGO, Role::HelpDesk)),
         (
             operator(ROOT),
-            CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces: 0, text }),
+            CommandBody::SetCompliancePolicy(SetCompliancePolicy::new(0, text).unwrap()),
         ),
         (agent(1), CommandBody::Escrow(Escrow { protector_kind, ..escrow_of(1, 1, 1, 0, 1) })),
         (operator(HUGO), disclose_of(1, 1, Some("eve"))),
