@@ -19,6 +19,7 @@ mod groups;
 mod host_name;
 mod ids;
 mod key;
+mod letters;
 pub mod limits;
 mod login;
 mod oidc;
@@ -61,6 +62,7 @@ pub use ids::{
     ProtectorId, RequestId, Timestamp, TokenId, VolumeId,
 };
 pub use key::{KeyStatus, ProtectorKind, Sealed, VolumeKind, sealed_digest};
+pub use letters::{is_letter_or_digit, lower_case};
 pub use login::Login;
 pub use oidc::{Issuer, OidcSubject};
 pub use people::{OperatorName, Role, Text, User};

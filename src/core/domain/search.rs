@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{FieldError, KeyIdPrefix, ProtectorId, Text, VolumeId};
+use super::{FieldError, KeyIdPrefix, ProtectorId, Text, VolumeId, is_letter_or_digit, lower_case};
 
 /// The prefix of the name under which a Linux boot prompt shows a LUKS UUID.
 const LUKS_PREFIX: &str = "luks-";
@@ -41,9 +41,9 @@ impl SearchTerm {
             return Err(FieldError::new(field, "must not be empty"));
         }
         // The characters are counted, because a key may be mistyped or pasted with other text.
-        let lower = text.as_str().to_lowercase();
+        let lower = lower_case(text.as_str());
         let longest_run = |alphabet: &str| {
-            let runs = lower.split(|c: char| c.is_alphanumeric() && !alphabet.contains(c));
+            let runs = lower.split(|c: char| is_letter_or_digit(c) && !alphabet.contains(c));
             runs.map(|run| run.chars().filter(|c| alphabet.contains(*c)).count()).max()
         };
         if KEY_ALPHABETS.into_iter().any(|alphabet| longest_run(alphabet) > Some(UUID_DIGITS)) {
@@ -102,7 +102,7 @@ fn bare(text: &str) -> String {
 /// Returns true if two host names can name the same machine. Case is ignored, and so is the domain
 /// if only one of the names has one.
 pub fn host_name_matches(one: &str, other: &str) -> bool {
-    let (one, other) = (one.to_lowercase(), other.to_lowercase());
+    let (one, other) = (lower_case(one), lower_case(other));
     let is_short_form = |short: &str, full: &str| {
         !short.is_empty() && full.split_once('.').is_some_and(|(first, _)| first == short)
     };

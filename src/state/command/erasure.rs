@@ -5,7 +5,7 @@ use std::fmt;
 
 use holdfast_core::domain::{
     Actor, AuditDetails, AuditRecord, Detail, DetailKind, FieldError, Reason, SettingDefinition,
-    SettingKind, Text, User, UserDomains, limits,
+    SettingKind, Text, User, UserDomains, is_letter_or_digit, limits,
 };
 
 /// A command that begins the erasure of a user's personal data.
@@ -123,7 +123,7 @@ impl DataSubject {
     /// Returns true if the lower-case `text` has the account as `name`, `domain\name` or
     /// `name@domain`.
     fn has_account_in(&self, text: &str, domains: &UserDomains) -> bool {
-        let is_in_domain = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+        let is_in_domain = |c: char| is_letter_or_digit(c) || matches!(c, '.' | '-' | '_');
         let name = self.user.name().to_ascii_lowercase();
         let is_own = |(before, after): (&str, &str)| {
             let domain = match (before.strip_suffix('\\'), after.strip_prefix('@')) {
@@ -203,7 +203,7 @@ fn occurrences<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = (&'a st
 /// at the end of a sentence.
 fn continues_name(mut neighbours: impl Iterator<Item = char>) -> bool {
     match neighbours.next() {
-        Some('.' | '-' | '_') => neighbours.next().is_some_and(char::is_alphanumeric),
-        next => next.is_some_and(char::is_alphanumeric),
+        Some('.' | '-' | '_') => neighbours.next().is_some_and(is_letter_or_digit),
+        next => next.is_some_and(is_letter_or_digit),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{ProtectorId, RequestId, Text, User};
+use holdfast_core::domain::{ProtectorId, RequestId, Text, User, lower_case};
 use sha2::{Digest as _, Sha256};
 
 use super::users::DeviceUsers;
@@ -80,7 +80,7 @@ impl Claim {
     /// Returns the index hash under which a search finds the devices that have this host name or
     /// serial number. It ignores case, and everything from the first dot on.
     pub(crate) fn search(text: &str) -> Self {
-        Self::new(b"find", text.split('.').next().unwrap_or_default().to_lowercase().as_bytes())
+        Self::new(b"find", lower_case(text.split('.').next().unwrap_or_default()).as_bytes())
     }
 
     fn new(kind: &[u8; 4], value: &[u8]) -> Self {
