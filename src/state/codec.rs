@@ -32,7 +32,7 @@ use super::StateVersion;
 pub use applied::{decode_applied, encode_applied};
 pub use command::{check_entry, command_time, decode_command, encode_command, with_clock_reading};
 
-pub(super) use command::{DecodedEntry, decode_entry};
+pub(super) use command::decode_entry;
 #[cfg(test)]
 pub(super) use content::check_content;
 pub(super) use fields::TableValue;

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    ComplianceStatus, DeviceId, Fingerprint, KeyIdPrefix, NodeId, PresentedCertificate, Timestamp,
-    TokenBinding, UserCertificate, limits,
+    CompliancePolicy, ComplianceStatus, DeviceId, Fingerprint, KeyIdPrefix, NodeId,
+    PresentedCertificate, Timestamp, TokenBinding, UserCertificate, limits,
 };
 use holdfast_proto::store::v1 as pb;
 use sha2::{Digest as _, Sha256};
@@ -88,8 +88,8 @@ pub fn command_time(bytes: &Bytes) -> Option<Timestamp> {
 pub(crate) type DecodedEntry = (Command, [u8; 32], Option<ClockReading>);
 
 /// Checks that a state of the version `active` can apply a log entry. The leader proposes only
-/// entries that pass, and the state machine stops at exactly those that fail. Returns the version
-/// to which the entry would raise the state, if any.
+/// entries that pass, and the state machine stops at none of them. Returns the version to which
+/// the entry would raise the state, if any.
 ///
 /// # Errors
 /// Fails if any part of the command is invalid, unknown, or of a later state version.
@@ -98,6 +98,9 @@ pub fn check_entry(
     active: StateVersion,
 ) -> Result<Option<StateVersion>, CodecError> {
     let (command, ..) = decode_entry(bytes, active)?;
+    if let CommandBody::SetCompliancePolicy(set) = &command.body {
+        CompliancePolicy::parse(set.text.as_str())?;
+    }
     let CommandBody::RaiseVersion(to) = command.body else { return Ok(None) };
     Ok((to > active).then_some(to))
 }

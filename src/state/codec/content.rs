@@ -96,8 +96,12 @@ impl Content<'_> {
                 let text = std::str::from_utf8(bytes);
                 let text = text.map_err(|_| FieldError::new(field.name, "must be UTF-8"))?;
                 self.note(Item::Text(field.name, text));
-                if field.name == "SetCompliancePolicy.text" {
-                    self.policy(&CompliancePolicy::parse(text)?);
+                // Only the leader refuses an invalid policy. No rule reads the text, and a server
+                // must not stop because it has another version of the TOML parser.
+                if field.name == "SetCompliancePolicy.text"
+                    && let Ok(policy) = CompliancePolicy::parse(text)
+                {
+                    self.policy(&policy);
                 }
             }
             Kind::Other if field.name == "Command.body" => {

@@ -24,7 +24,7 @@ fn setting(key: &str, value: &str) -> CommandBody {
 
 fn policy(text: &str) -> CommandBody {
     let text = PolicyText::new(text.to_owned()).unwrap();
-    CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces: 0, text })
+    CommandBody::SetCompliancePolicy(SetCompliancePolicy { replaces: 0, text, groups: [].into() })
 }
 
 /// Returns a command with an encoded body that the codec cannot produce.
@@ -117,7 +117,12 @@ fn undecodable_entry_stops_the_server() {
     for garbage in [&b""[..], b"\xff\xff\xff", b"\x0a\x02\x08\x01", &[0x22; 40]] {
         rig.assert_stops_at(Bytes::copy_from_slice(garbage));
     }
-    rig.assert_undecodable(operator(ROOT), policy("all.unknown_rule = 1"));
+}
+
+#[test]
+fn leader_refuses_a_policy_that_it_cannot_parse() {
+    codec::check_entry(&encoded(policy("all.grace_days = 1")), FIRST).unwrap();
+    codec::check_entry(&encoded(policy("all.unknown_rule = 1")), FIRST).unwrap_err();
 }
 
 #[test]

@@ -333,7 +333,8 @@ fn leaders_reading_replaces_one_that_the_proposer_has_added() {
     };
     let forged = codec::with_clock_reading(&codec::encode_command(&command), reading(9));
     let (decoded, _, found) =
-        codec::decode_entry(&codec::with_clock_reading(&forged, reading(0))).unwrap();
+        codec::decode_entry(&codec::with_clock_reading(&forged, reading(0)), StateVersion::FIRST)
+            .unwrap();
     assert_eq!((decoded, found), (command, Some(reading(0))));
 }
 
