@@ -1,7 +1,5 @@
 //! Tests of users who are authenticated by an OIDC provider.
 
-use std::collections::BTreeSet;
-
 use holdfast_core::domain::*;
 
 use crate::testing::*;

@@ -1,8 +1,7 @@
 //! Tests of the settings: their approval, the audit records and the history.
 
 use holdfast_core::domain::{
-    Actor, AuditAction, DAY_MS, Mode, Role, SETTINGS, SettingEdit, SettingGroup, SettingKind,
-    limits,
+    AuditAction, DAY_MS, Role, SETTINGS, SettingEdit, SettingGroup, SettingKind, limits,
 };
 
 use crate::CommandBody::{ApplyDueChanges, ApproveChange};
