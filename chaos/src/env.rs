@@ -4,6 +4,7 @@
 //! Without root, all servers are processes on loopback, every connection passes through a [`proxy`]
 //! that can cut or delay it, and faults that need more are skipped.
 
+pub mod cgroup;
 mod cluster;
 pub mod command;
 pub mod disk;

@@ -95,7 +95,10 @@ fn delayers() -> BTreeSet<String> {
 }
 
 fn groups() -> BTreeSet<String> {
-    let Ok(all) = std::fs::read_dir("/sys/fs/cgroup/cpu") else { return BTreeSet::new() };
+    let all = holdfast_chaos::env::cgroup::hierarchies()
+        .into_iter()
+        .flat_map(std::fs::read_dir)
+        .flatten();
     let names = all.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     names.filter(|name| name.starts_with("hfc-")).collect()
 }

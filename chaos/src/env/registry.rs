@@ -130,10 +130,7 @@ fn clean_up(dir: &Path, id: &str, out: &Path) -> Vec<anyhow::Error> {
             called("ip", &["netns", "del", &name]);
         }
     }
-    for group in ["cpu", "memory"]
-        .iter()
-        .flat_map(|kind| files::entries(&Path::new("/sys/fs/cgroup").join(kind)))
-    {
+    for group in super::cgroup::hierarchies().iter().flat_map(|root| files::entries(root)) {
         let name = group.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if name.starts_with(&prefix) {
             let removed = std::fs::remove_dir(&group);

@@ -221,7 +221,7 @@ impl Server {
 
     /// Returns the host's cgroup directory for a controller.
     pub fn group(&self, kind: &str) -> Option<PathBuf> {
-        let root = Path::new("/sys/fs/cgroup").join(kind);
+        let root = super::cgroup::hierarchy(kind);
         let found = self.groups.iter().find(|file| file.starts_with(&root))?;
         found.parent().map(Path::to_owned)
     }

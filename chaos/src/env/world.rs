@@ -191,9 +191,8 @@ impl World {
         server.network = Some(network);
         let image = plan.out.join(format!("host-{host}.img"));
         server.disk = Some(Disk::create(image, dir.join("disk"), DISK_MEBIBYTES)?);
-        for kind in ["cpu", "memory"] {
-            let group =
-                Path::new("/sys/fs/cgroup").join(kind).join(registry.name(&format!("{host}")));
+        for root in super::cgroup::hierarchies() {
+            let group = root.join(registry.name(&format!("{host}")));
             if std::fs::create_dir(&group).is_ok() {
                 server.groups.push(group.join("cgroup.procs"));
             }

@@ -25,7 +25,7 @@ pub enum Need {
     Fuse,
     /// dnsmasq, and a resolver that asks it.
     NameServers,
-    /// cgroups v1.
+    /// The CPU and memory controllers of cgroups.
     Groups,
     /// If hosts have no network namespaces, the proxy is sufficient and the other listed needs do
     /// not apply.
@@ -103,12 +103,9 @@ fn probe(need: Need) -> Option<String> {
                           date +%s > /dev/null && ls /usr/lib/*/faketime/libfaketimeMT.so.1";
             try_command("no libfaketime (Debian package libfaketime)", "sh", &["-c", script], "")
         }
-        Need::Groups => {
-            let missing = ["cpu/cpu.cfs_quota_us", "memory/memory.limit_in_bytes"]
-                .into_iter()
-                .find(|file| !std::path::Path::new("/sys/fs/cgroup").join(file).exists());
-            missing.map(|file| format!("no /sys/fs/cgroup/{file} (control groups, version 1)"))
-        }
+        Need::Groups => crate::env::cgroup::enable_controllers()
+            .err()
+            .map(|error| format!("cgroups: {error:#}")),
         Need::Proxy => None,
     }
 }

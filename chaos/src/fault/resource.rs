@@ -9,7 +9,7 @@ use super::{
     EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
     restart_stopped, targets,
 };
-use crate::env::{Server, World, files};
+use crate::env::{Server, World, cgroup, files};
 
 /// The resource that is limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,6 +22,37 @@ pub(crate) enum Resource {
 
 /// Lowers a cgroup limit of a server.
 pub(crate) struct Starve(pub(crate) Resource);
+
+/// The file names and values that differ between the versions of cgroups.
+struct Interface {
+    cpu_quota: &'static str,
+    memory_usage: &'static str,
+    memory_limit: &'static str,
+    /// The file and the line prefix of the number of allocations at the limit.
+    memory_events: (&'static str, &'static str),
+    unlimited: &'static str,
+}
+
+fn interface() -> Interface {
+    if cgroup::is_unified() {
+        Interface {
+            cpu_quota: "cpu.max",
+            memory_usage: "memory.current",
+            // Version 1 refuses a limit that is too low, whereas `memory.max` kills the server.
+            memory_limit: "memory.high",
+            memory_events: ("memory.events", "high"),
+            unlimited: "max",
+        }
+    } else {
+        Interface {
+            cpu_quota: "cpu.cfs_quota_us",
+            memory_usage: "memory.usage_in_bytes",
+            memory_limit: "memory.limit_in_bytes",
+            memory_events: ("memory.failcnt", ""),
+            unlimited: "-1",
+        }
+    }
+}
 
 fn group(server: &Server, kind: &str) -> anyhow::Result<PathBuf> {
     let group = server.group(kind).context("the server is in no control group")?;
@@ -38,26 +69,28 @@ impl Starve {
     /// Applies the limit. Returns the counter that shows its effect: file, line prefix and
     /// description.
     fn limit(&self, server: &Server) -> anyhow::Result<(PathBuf, &'static str, &'static str)> {
+        let names = interface();
         match self.0 {
             Resource::Cpu => {
                 let group = group(server, "cpu")?;
-                files::write_kernel_file(&group.join("cpu.cfs_period_us"), "100000")?;
-                files::write_kernel_file(&group.join("cpu.cfs_quota_us"), "5000")?;
+                // The period of a new cgroup is 100,000 microseconds.
+                files::write_kernel_file(&group.join(names.cpu_quota), "5000")?;
                 Ok((group.join("cpu.stat"), "nr_throttled", "throttled CPU periods"))
             }
             Resource::Memory => {
                 let group = group(server, "memory")?;
-                let used = counter(group.join("memory.usage_in_bytes"), "");
+                let used = counter(group.join(names.memory_usage), "");
                 // The page cache can be reclaimed, but the server needs some memory to keep
                 // running.
                 let mut limit = (used / 2).max(24 << 20);
-                let file = group.join("memory.limit_in_bytes");
+                let file = group.join(names.memory_limit);
                 while files::write_kernel_file(&file, &limit.to_string()).is_err()
                     && limit < used * 2
                 {
                     limit += 1 << 20;
                 }
-                Ok((group.join("memory.failcnt"), "", "allocations at the limit"))
+                let (events, line) = names.memory_events;
+                Ok((group.join(events), line, "allocations at the limit"))
             }
         }
     }
@@ -83,12 +116,13 @@ impl Fault for Starve {
 
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String> {
         Box::pin(async move {
+            let names = interface();
             for server in world.servers() {
                 if let Some(group) = server.group("cpu") {
-                    files::write_kernel_file(&group.join("cpu.cfs_quota_us"), "-1")?;
+                    files::write_kernel_file(&group.join(names.cpu_quota), names.unlimited)?;
                 }
                 if let Some(group) = server.group("memory") {
-                    files::write_kernel_file(&group.join("memory.limit_in_bytes"), "-1")?;
+                    files::write_kernel_file(&group.join(names.memory_limit), names.unlimited)?;
                 }
             }
             restart_stopped(world).await
