@@ -1,5 +1,5 @@
 # Builds the MSI on Linux, and tests it on real Windows.
-# THIS WORKFLOW HAS NEVER RUN. Only actionlint has checked it.
+# THIS WORKFLOW HAS NEVER RUN. Only actionlint and zizmor have checked it.
 name: Windows
 
 on:
@@ -19,26 +19,20 @@ permissions:
 jobs:
   build:
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
         with:
           persist-credentials: false
-      - name: Install the tools
-        run: |
-          apt-get update
-          apt-get install -y --no-install-recommends rustc-web rust-web-src gcc-mingw-w64-x86-64 \
-            wixl msitools python3-olefile
-          git config --global --add safe.directory "$PWD"
+      - uses: ./.github/actions/debian
+      - run: .ci/debian tests/install-tools release
       - name: Build the MSI, and the same files as a later version
         run: |
-          cargo fetch --locked
-          deploy/windows/package
           mkdir out
-          deploy/windows/msi target/windows/files 99.0.0 out/upgrade.msi
+          .ci/debian deploy/windows/package
+          .ci/debian deploy/windows/msi target/windows/files 99.0.0 out/upgrade.msi
           cp target/windows/holdfast-agent.msi deploy/windows/trial.ps1 tests/windows/installer.ps1 out
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: package
           path: out
@@ -48,14 +42,14 @@ jobs:
     runs-on: windows-2025
     timeout-minutes: 20
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
           name: package
       - name: Install, upgrade and remove the package
         shell: powershell
         run: .\installer.ps1
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: installer-logs
           path: "*.log"
@@ -65,8 +59,9 @@ jobs:
     needs: build
     runs-on: ${{ inputs.runner }}
     timeout-minutes: 40
+    environment: trial
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
           name: package
       - name: Run the trial, with the agent if there is a set-up file of reachable test servers
@@ -78,7 +73,7 @@ jobs:
           try { .\trial.ps1 -Disposable -WithoutAgent:(-not $env:SETUP_FILE) }
           finally { Remove-Item holdfast-setup.toml }
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@bbbca2ddaa5d8feaa63e36b76fdaad77386f024f # v7.0.0
         with:
           name: trial-answers
           path: trial-answers.json
