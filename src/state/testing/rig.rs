@@ -124,7 +124,7 @@ impl Rig {
     }
 
     /// Encodes a command. A login that names no settings was verified under the current ones.
-    pub fn encode(&self, command: &Command) -> Bytes {
+    pub fn encode_verified(&self, command: &Command) -> Bytes {
         let mut command = command.clone();
         if matches!(command.actor, Actor::Oidc(_)) && command.claims.login_digest.is_none() {
             let login = [holdfast_core::domain::SettingGroup::Login];
@@ -135,7 +135,7 @@ impl Rig {
     }
 
     fn command_entry(&self, command: &Command) -> Entry {
-        let bytes = self.encode(command);
+        let bytes = self.encode_verified(command);
         Entry::Command(match self.elapsed_ms {
             Some(elapsed_ms) => {
                 codec::with_clock_reading(&bytes, ClockReading { wall: at(self.now), elapsed_ms })

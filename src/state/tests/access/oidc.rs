@@ -36,7 +36,7 @@ pub(in crate::tests) fn send_with_roles(
         time: at(rig.now),
         body,
     };
-    rig.entry(Entry::Command(rig.encode(&command))).outcome
+    rig.entry(Entry::Command(rig.encode_verified(&command))).outcome
 }
 
 fn not_granted(outcome: &Outcome) -> bool {
