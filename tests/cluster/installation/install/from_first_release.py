@@ -28,8 +28,9 @@ COMMIT = "eb63a8ae"
 OLD, SOURCES = Path(sys.argv[4]).absolute(), WORK / "sources"
 SERVERS, LAPTOP = ("keys1", "keys2", "keys3"), "the laptop"
 BACKUP = "/var/tmp/upgrade.backup"
-# A device may have 64 volumes, so each writer can store keys for at least five minutes.
-WRITERS, DEVICES_PER_WRITER, WRITE_INTERVAL = 3, 10, 0.5
+# A device may have 64 volumes, so each writer can store keys for at least five minutes, and the
+# highest hourly quota covers all of them.
+WRITERS, DEVICES_PER_WRITER, WRITE_INTERVAL = 3, 5, 1
 os.environ["HOLDFAST_TEST_HOST_SECONDS"] = "3000"
 # The recovery key of each key id that has a receipt.
 acknowledged = {}
@@ -49,6 +50,8 @@ def install(disk):
     for name in *SERVERS, LAPTOP:
         manual.Host(name)
     hosts[LAPTOP].run(f"mknod {disk} b 7 {os.minor(os.stat(disk).st_rdev)}")
+    # The laptop has no TPM, so by default its agent would store no key with which to rotate.
+    hosts[LAPTOP].run("systemctl set-environment HOLDFAST_AGENT_KEYS_SEAL_WITH=host")
     sections = "Create the cluster", "Escrow the first key", "Work from your own machine"
     follow(commands("install/servers.md", *sections, sources=SOURCES), disk)
     follow(commands("install/servers.md", "Secure the root key and rehearse a restore", sources=SOURCES)[:1])
@@ -135,7 +138,7 @@ def restore_steps():
 
 
 def disclose(key):
-    return holdfast(f"key disclose {key} --reason LOST_PASSPHRASE --user bob")["recovery_key"]
+    return holdfast(f"key disclose {key} --reason LOST_PASSPHRASE --user bob@example.org")["recovery_key"]
 
 
 def laptop_key(disk):
@@ -158,12 +161,13 @@ def check_new_key(disk, previous, program):
 
 
 def check_receipts():
-    holdfast("key controls set --per-hour 5000 --per-day 5000 --cluster-per-hour 5000")
+    holdfast("key controls set --per-hour 1000 --per-day 1000 --cluster-per-hour 1000")
     with ThreadPoolExecutor(WRITERS) as pool:
         for (key, password), disclosed in zip(acknowledged.items(), pool.map(disclose, acknowledged), strict=True):
             assert disclosed == password, key
     holdfast("user grant alice auditor")
-    rig.run("holdfast", "audit", "verify", *(f"--receipt=receipts/{key}" for key in acknowledged))
+    holdfast("audit export --out audit.jsonl")
+    rig.run("holdfast", "audit", "verify", "audit.jsonl", *(f"--receipt=receipts/{key}" for key in acknowledged))
 
 
 def main():
