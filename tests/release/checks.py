@@ -30,8 +30,9 @@ ROOT = Path(__file__).resolve().parents[2]
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 # The commit of each release, oldest first.
 RELEASES = {"0.1.0": "eb63a8ae"}
-# 0.1.0 forms no cluster with a later version.
+# 0.1.0 forms no cluster with a later version, so 0.2.0 is mixed with its own programs.
 MIXABLE = [commit for version, commit in RELEASES.items() if version not in ("0.1.0", VERSION)]
+PREVIOUS = MIXABLE[-1] if MIXABLE else "target/programs"
 # Each release tries other seeds.
 SEED = int("".join(re.findall(r"\d+", VERSION))) * 10000
 MANUAL = "docs :!docs/develop :!docs/decisions"
@@ -63,12 +64,12 @@ CHECKS = [
     Check("ten-years", 60, f"{CI_BUILD} {CLUSTER_TEST} ten_years -- --ignored",
           reads="tests/cluster tests/quick-cryptsetup.sh", evidence=ONE_TEST, needs=(tools,)),
     packages,
-    Check("upgrade", 90, f"""old=$(tests/formats/earlier-programs {RELEASES["0.1.0"]}); mkdir "$OUT"
+    Check("upgrade", 90, f"""mkdir "$OUT"
+        old=$(cd tests/formats; python3 -B -c 'import mixed; print(mixed.programs_of("{RELEASES["0.1.0"]}"))')
         {REAL_PACKAGES} unshare --mount --net python3 -B tests/cluster/installation/install/from_first_release.py \\
             target/programs/holdfast{{,-agent}} "$OUT" "$old"
-        """, reads=HOSTS, evidence="^UPGRADE PASSED: (.*)", needs=(tools, packages)),
-    *(Check("mixed", 90, f"tests/formats/mixed.py {commit} --programs target/programs", reads="tests/formats", needs=(tools, packages))
-      for commit in MIXABLE[-1:]),
+        """, reads=f"{HOSTS} tests/formats/*.py", evidence="^UPGRADE PASSED: (.*)", needs=(tools, packages)),
+    Check("mixed", 90, f"tests/formats/mixed.py {PREVIOUS} --programs target/programs", reads="tests/formats", needs=(tools, packages)),
     Check("installation", 30, f"""mkdir "$OUT"; {REAL_PACKAGES} unshare --mount --net \\
         python3 -B tests/cluster/installation/install/manual.py target/programs/holdfast{{,-agent}} "$OUT"
         """, reads=HOSTS, needs=(tools, packages)),
