@@ -68,6 +68,8 @@ fn re_exports(code: &str, module: &Module) -> BTreeMap<Module, Module> {
         }
     }
     let own = |path: &Module| [&module[..], &path[path.len() - 1..]].concat();
+    // The re-export of a whole crate would resolve to itself without end.
+    found.retain(|path| own(path) != *path);
     found.into_iter().map(|path| (own(&path), path)).collect()
 }
 
@@ -154,4 +156,9 @@ fn braces_in_paths_are_expanded() {
         "use crate::a::{self, b::{C, d as e}, F}; let x = super::g::h(1); use super::super::i;";
     let found: Vec<_> = named(code, &module).iter().map(|path| path.join("::")).collect();
     assert_eq!(found, ["a::self", "a::b::C", "a::b::d", "a::F", "raft::g::h", "i"]);
+}
+
+#[test]
+fn re_exported_crate_is_not_followed() {
+    assert!(re_exports("pub use serde;", &vec!["enums".to_owned()]).is_empty());
 }
