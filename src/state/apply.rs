@@ -1,6 +1,6 @@
 //! The rules that apply each command to the state.
 //!
-//! There is one file per area. Every rule is checked again here, regardless of what the proposing
+//! They are grouped by subject. Every rule is checked again here, regardless of what the proposing
 //! node has checked: a node's own authorisation is not trusted. A rejected command changes only the
 //! log position, the clock and the audit log. The result does not depend on how the log is split
 //! into batches.
