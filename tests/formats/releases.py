@@ -237,13 +237,11 @@ def check(archive):
     print("the agent reports, rotates the key and renews its certificate")
 
 
-def main(actions, usage):
-    if len(sys.argv) != 4 or sys.argv[1] not in actions:
-        sys.exit(usage)
+def isolate(programs):
+    """Starts the script again in private namespaces, where this call prepares them and returns."""
     if "HOLDFAST_TEST_NAMESPACE" not in os.environ:
         namespaces = ["unshare", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc"]
         os.execvpe("unshare", [*namespaces, sys.executable, *sys.argv], {**os.environ, "HOLDFAST_TEST_NAMESPACE": "1"})
-    programs, archive = (Path(path).resolve() for path in sys.argv[2:])
     os.environ.clear()
     os.environ.update(PATH=f"{programs}:/usr/sbin:/usr/bin", HOLDFAST_AGENT_CONFIG=f"{HOME}/agent.toml")
     run("ip", "link", "set", "lo", "up")
@@ -254,6 +252,13 @@ def main(actions, usage):
     run("mount", "--bind", "/run/machine-id", "/etc/machine-id")
     HOME.mkdir()
     os.chdir(HOME)
+
+
+def main(actions, usage):
+    if len(sys.argv) != 4 or sys.argv[1] not in actions:
+        sys.exit(usage)
+    programs, archive = (Path(path).resolve() for path in sys.argv[2:])
+    isolate(programs)
     actions[sys.argv[1]](archive)
 
 
