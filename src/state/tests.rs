@@ -11,6 +11,7 @@
 
 mod access;
 mod audit;
+mod batching;
 mod boundaries;
 mod cluster;
 mod compliance;

@@ -130,7 +130,8 @@ fn no_bytes_that_a_leader_proposes_stop_the_state_machine() {
         let bytes = Bytes::copy_from_slice(bytes);
         let mut rig = rig.borrow_mut();
         // A leader raises the version only to one that all members support.
-        let is_proposed = matches!(codec::check_entry(&bytes, rig.machine.meta().version), Ok(None));
+        let is_proposed =
+            matches!(codec::check_entry(&bytes, rig.machine.meta().version), Ok(None));
         if is_proposed {
             rig.entry(Entry::Command(bytes));
         }

@@ -110,3 +110,18 @@ fn disclosure_covers_the_keys_of_the_clone_that_has_the_requested_key() {
     };
     assert_eq!([11, 21, 12, 22].map(is_disclosed), [true, true, false, false]);
 }
+
+#[test]
+fn many_clones_are_detected_and_their_runs_are_forgotten_after_four_hours() {
+    let mut clones = Clones::new(12);
+    let record = |clones: &Clones| query::device(clones.rig.store(), device(1)).unwrap().unwrap();
+    for clone in (0..12).cycle().take(36) {
+        clones.report(clone);
+    }
+    assert!(record(&clones).id_conflict_at.is_some());
+    for (later_ms, runs) in [(0, 8), (4 * 3_600_000, 8), (1, 1)] {
+        clones.rig.now += later_ms;
+        clones.report(0);
+        assert_eq!(record(&clones).runs.len(), runs);
+    }
+}

@@ -118,3 +118,22 @@ fn a_command_is_read_back_as_it_was_written() {
         assert_eq!(codec::decode_command(&bytes).unwrap(), command);
     }
 }
+
+#[test]
+fn rotation_waits_for_a_new_pin_only_if_the_agent_can_set_one() {
+    for (agent_version, waits) in [("0.1.0", false), ("0.2.0", true), ("0.10.0", true)] {
+        let mut rig = Rig::ready();
+        rig.escrow(escrow_of(1, 1, 1, 0, 1));
+        let system = VolumeCompliance {
+            kind: VolumeKind::OperatingSystem,
+            unlocks: [UnlockMethod::TpmPin].into(),
+            ..compliance(1, EncryptionState::Encrypted)
+        };
+        let report =
+            ReportCompliance { agent_version: name(agent_version), ..report_of(1, vec![system]) };
+        rig.accept(agent(1), CommandBody::ReportCompliance(report));
+        rig.disclose(1, 1);
+        let device = query::device(rig.store(), device(1)).unwrap().unwrap();
+        assert_eq!(device.volumes[0].rotation_deferrable, waits, "{agent_version}");
+    }
+}

@@ -150,6 +150,7 @@ fn beyond_64_clones_every_restriction_in_use_applies_until_the_image_is_declared
     rig.accept(operator(ROOT), mark(99, Transition::MarkLost));
     rig.accept(operator(ROOT), mark(99, Transition::PlaceHold));
     let assumed = restrictions(&rig, 66);
+    assert_eq!(rig.find(FindQuery::Protector(protector(66))).0[0].device_lost, assumed.lost);
     assert_eq!(assumed.lost.as_ref().unwrap().by.to_string(), "operator/withheld");
     assert!(assumed.lost.unwrap().reason.as_str().starts_with("assumed") && assumed.hold.is_some());
     let sources = query::restriction_sources(rig.store(), &record(&rig, 66)).unwrap();
