@@ -37,8 +37,8 @@ use audit::fields::AuditFields;
 use audit::{AuditState, DeviceName};
 
 /// A batch of log entries that is being applied.
-pub(super) struct Batch<'a, S> {
-    txn: Txn<'a, S>,
+pub(super) struct Batch<'a> {
+    txn: Txn<'a>,
     /// The devices that the batch has read, with its changes. Many entries of a batch may concern
     /// one device, so each device is decoded once, and encoded once at the end or before a rule
     /// reads devices from the transaction.
@@ -104,9 +104,9 @@ impl From<StoreError> for RuleError {
 
 type RuleResult<T> = Result<T, RuleError>;
 
-impl<'a, S: Store> Batch<'a, S> {
+impl<'a> Batch<'a> {
     pub(super) fn new(
-        store: &'a S,
+        store: &'a dyn Store,
         meta: StateMeta,
         requests: &'a mut RequestIndex,
         max_remembered_requests: u64,

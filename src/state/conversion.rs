@@ -52,7 +52,7 @@ pub fn convert(store: &impl Store) -> Result<Conversion, StoreError> {
 fn for_each_record<S: Store>(
     store: &S,
     table: Table,
-    mut change: impl FnMut(&mut Txn<'_, S>, &mut StateMeta, &Record) -> Result<(), StoreError>,
+    mut change: impl FnMut(&mut Txn<'_>, &mut StateMeta, &Record) -> Result<(), StoreError>,
 ) -> Result<(), StoreError> {
     let (mut meta, mut from) = (StateMeta::load(store)?, Vec::new());
     loop {

@@ -46,18 +46,18 @@ impl CachedRecord {
 
 /// A transaction on the state store that buffers the changes of one batch of log entries. Its reads
 /// see those changes.
-#[derive(Debug)]
-pub(super) struct Txn<'a, S> {
-    store: &'a S,
+pub(super) struct Txn<'a> {
+    /// With a type parameter, all rules would be compiled again for each kind of store.
+    store: &'a dyn Store,
     cells: BTreeMap<(Table, Bytes), CachedRecord>,
     /// Decoded device records, each with the value that encodes it. An entry is used only while
     /// the record has that value, so writes need not invalidate it.
     decoded: RefCell<BTreeMap<DeviceId, (Bytes, Arc<Device>)>>,
 }
 
-impl<'a, S: Store> Txn<'a, S> {
+impl<'a> Txn<'a> {
     /// Creates an empty transaction.
-    pub(super) const fn new(store: &'a S) -> Self {
+    pub(super) const fn new(store: &'a dyn Store) -> Self {
         Self { store, cells: BTreeMap::new(), decoded: RefCell::new(BTreeMap::new()) }
     }
 
@@ -182,7 +182,7 @@ impl<'a, S: Store> Txn<'a, S> {
     }
 }
 
-impl<S: Store> Source for Txn<'_, S> {
+impl Source for Txn<'_> {
     fn value(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         match self.cells.get(&(table, Bytes::copy_from_slice(key))) {
             Some(cell) => Ok(cell.current().cloned()),

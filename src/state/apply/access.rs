@@ -15,7 +15,7 @@ use super::audit::fields::AuditFields;
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::granted_from;
 use crate::records::RememberedResponse;
-use crate::{Accepted, Command, RefusalCount, Rejection, Store};
+use crate::{Accepted, Command, RefusalCount, Rejection};
 
 /// The result of a successful permission check.
 pub(super) struct Authorization {
@@ -25,7 +25,7 @@ pub(super) struct Authorization {
     pub(super) scope: DeviceScope,
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Checks that at least one of the actor's grants includes `right`, and returns the grants and
     /// the right's device scope. If the command concerns a device, the caller must also check the
     /// scope with [`Batch::check_device_scope`].

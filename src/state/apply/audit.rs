@@ -13,8 +13,8 @@ use super::{Batch, Context, RuleResult, require_node};
 use crate::query::{forwarded_from, read_record, requested_key};
 use crate::records::{Device, KeyRef, keys};
 use crate::{
-    Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, Store, StoreError,
-    Table, codec,
+    Accepted, CommandBody, DisclosureFailed, Forwarded, Position, RefusalCount, StoreError, Table,
+    codec,
 };
 use fields::AuditFields;
 
@@ -64,7 +64,7 @@ struct AuditEvent {
     address: Option<IpAddr>,
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Returns the audit fields of a command body, plus the device and volume of the key that it
     /// names, so that a search of the audit log by device finds the attempt.
     pub(super) fn audit_fields_for(&self, body: &CommandBody) -> Result<AuditFields, StoreError> {

@@ -16,11 +16,11 @@ use crate::query::{
 };
 use crate::records::{ExemptionRecord, ExemptionState, PolicyVersion, keys};
 use crate::{
-    Accepted, DayTotal, DecideExemption, Rejection, RequestExemption, SetCompliancePolicy, Store,
+    Accepted, DayTotal, DecideExemption, Rejection, RequestExemption, SetCompliancePolicy,
     StoreError, Table, codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Sets the compliance policy. Only the last [`limits::MAX_POLICY_VERSIONS`] versions are kept.
     pub(super) fn set_compliance_policy(
         &mut self,

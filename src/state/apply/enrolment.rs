@@ -20,12 +20,12 @@ use crate::query::{
 };
 use crate::records::{Device, Enrolment, Token, keys};
 use crate::{
-    Accepted, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa, Rejection, Renew, Store,
+    Accepted, DeviceCertificate, Enrol, Enrolled, IssueToken, NewAgentCa, Rejection, Renew,
     StoreError, Table, codec,
 };
 use placement::cluster_issued_certificate;
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores the cluster's first or next agent CA, which signs device certificates.
     pub(super) fn create_agent_ca(
         &mut self,

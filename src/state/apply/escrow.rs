@@ -17,9 +17,9 @@ use super::audit::fields::{AuditFields, kinds};
 use super::{Batch, Context, RuleError, RuleResult, check_users, require_own_device};
 use crate::query::{deleted_key_from, foreign_copies, key_record, owning_key, volume_from};
 use crate::records::{Device, KeyRecord, KeyRef, RememberedResponse, Volume, keys};
-use crate::{Accepted, Escrow, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, Escrow, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores a key that a device escrows for its own volume, or that an operator imports for the
     /// device.
     ///

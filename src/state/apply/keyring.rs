@@ -12,10 +12,10 @@ use crate::query::keyring_from;
 use crate::records::{PolicyRecord, RememberedResponse, keys};
 use crate::{
     Accepted, AgentCa, Bootstrap, EpochRecord, Rejection, Rekey, RenewSigner, Rotate, Signer,
-    Store, StoreError, Table, codec,
+    StoreError, Table, codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Creates the keyring and the first administrator. Any operator may do this, once per cluster.
     pub(super) fn bootstrap(
         &mut self,

@@ -9,9 +9,9 @@ use holdfast_core::bug_injection::{self, InjectedBug};
 
 use super::{Batch, Context, RuleResult};
 use crate::records::{RememberedResponse, RequestRecord, keys};
-use crate::{Digest, Rejection, Store, StoreError, Table, codec};
+use crate::{Digest, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Returns the remembered request that this command repeats, or `None` if the command is new.
     /// Rejects a request id that the actor has used with a different body.
     pub(super) fn earlier_request(

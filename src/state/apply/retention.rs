@@ -10,9 +10,9 @@ use holdfast_core::domain::{AuditAction, AuditOutcome};
 use super::{Batch, Context, RuleResult, require_node};
 use crate::query::droppable_prefix_from;
 use crate::records::keys;
-use crate::{Accepted, ArchivedAudit, AuditArchive, Rejection, RetentionStep, Store, Table};
+use crate::{Accepted, ArchivedAudit, AuditArchive, Rejection, RetentionStep, Table};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Carries out one step of retention. Every step is idempotent, so none is remembered.
     pub(super) fn retention_step(
         &mut self,

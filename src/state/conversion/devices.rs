@@ -256,11 +256,7 @@ impl OldRecords {
     }
 
     /// Keeps the restrictions that were derived from installations.
-    fn keep_restrictions<S: Store>(
-        &self,
-        txn: &mut Txn<'_, S>,
-        id: DeviceId,
-    ) -> Result<(), StoreError> {
+    fn keep_restrictions(&self, txn: &mut Txn<'_>, id: DeviceId) -> Result<(), StoreError> {
         // A machine that left the id is marked under its new id, and still has keys under this one.
         // The link is named by the new id, because the inheritance by the shared one may be ended.
         for left in self.enrolment.replaced.iter().filter(|one| !one.became.is_empty()) {
@@ -279,8 +275,8 @@ impl OldRecords {
     }
 }
 
-fn convert_device<S: Store>(
-    txn: &mut Txn<'_, S>,
+fn convert_device(
+    txn: &mut Txn<'_>,
     mut device: Device,
     today: u64,
 ) -> Result<Option<SharedDevice>, StoreError> {

@@ -10,7 +10,7 @@ use crate::txn::Txn;
 use crate::*;
 
 /// Changes the state without a command.
-fn edit(rig: &mut Rig, change: impl FnOnce(&mut Txn<'_, MemoryStore>, &mut StateMeta)) {
+fn edit(rig: &mut Rig, change: impl FnOnce(&mut Txn<'_>, &mut StateMeta)) {
     let (store, mut meta) = (Arc::clone(rig.machine.store()), rig.machine.meta().clone());
     let mut txn = Txn::new(store.as_ref());
     change(&mut txn, &mut meta);

@@ -10,9 +10,9 @@ use crate::apply::{Batch, Context, RuleResult};
 use crate::bounds::MIN_MEMBERS_FOR_DENIAL;
 use crate::query::{agent_ca_count, credentials_from, denied_by};
 use crate::records::{Denial, MarkKind, keys};
-use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, CommandBody, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Returns the deny-list entry that blocks an actor or its certificate at the current log
     /// position.
     pub(in crate::apply) fn denial_of(

@@ -10,7 +10,7 @@ use crate::apply::audit::fields::{self, AuditFields};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{credentials_from, grants_from};
 use crate::records::Grant;
-use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, Rejection, StoreError, Table, codec};
 
 /// Returns the audit details of the scope that a grant or a revocation ends.
 fn with_old_scope(details: AuditDetails, old: &DeviceScope) -> AuditDetails {
@@ -19,7 +19,7 @@ fn with_old_scope(details: AuditDetails, old: &DeviceScope) -> AuditDetails {
         .with_flag(Detail::OldAllDevices, !old.is_limited())
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Grants a role, or changes the device scope of an existing grant.
     pub(in crate::apply) fn grant(
         &mut self,

@@ -11,9 +11,9 @@ use holdfast_core::domain::{
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{session_from, settings_from};
 use crate::records::{RememberedResponse, Session, keys};
-use crate::{Accepted, CreateLoginLink, Rejection, Store, Table, UseLoginLink, codec};
+use crate::{Accepted, CreateLoginLink, Rejection, Table, UseLoginLink, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores a login link. `changed` in the response is false for a retry, which must not store a
     /// second link with the same secret.
     pub(in crate::apply) fn create_login_link(

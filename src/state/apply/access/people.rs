@@ -8,9 +8,9 @@ use holdfast_core::domain::{Actor, DAY_MS, Right, limits};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{credentials_from, known_login_from, person_from, provider_digest_from};
 use crate::records::{KnownLogin, Person, keys};
-use crate::{Accepted, Command, CommandBody, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, Command, CommandBody, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Declares that `credentials` are all credentials of one person. The earlier links of these
     /// credentials end, so that a certificate that is left over does not appear to have no login.
     pub(in crate::apply) fn link(

@@ -9,14 +9,14 @@ use holdfast_core::domain::{
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{last_known_grants, service_token_from, service_tokens_from};
 use crate::records::{ServiceToken, keys};
-use crate::{Accepted, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, Rejection, StoreError, Table, codec};
 
 /// Returns the audit details that name a token and its account.
 pub(in crate::apply) fn details(account: &OperatorName, id: TokenId) -> AuditDetails {
     AuditDetails::of(Detail::Identity, Actor::Service(account.clone())).with(Detail::Token, id)
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores a token. Its lifetime begins now, also if it has waited for an approval.
     pub(in crate::apply) fn issue_service_token(
         &mut self,

@@ -15,11 +15,10 @@ use crate::query::{
 };
 use crate::records::{LoginAttempts, Session, keys};
 use crate::{
-    Accepted, Command, CommandBody, KeepSession, LoginAttempt, Rejection, Store, StoreError, Table,
-    codec,
+    Accepted, Command, CommandBody, KeepSession, LoginAttempt, Rejection, StoreError, Table, codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Rejects claims that were verified under other login settings, because a request that is in
     /// flight outlasts the end of its session. In standard mode, such claims only start and renew
     /// no session, so that the author of a wrong setting can correct it.

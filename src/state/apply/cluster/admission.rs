@@ -5,9 +5,9 @@ use holdfast_core::domain::{DenialSubject, Fingerprint, NodeId, Right, Text};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::read_record;
 use crate::records::{Denial, keys};
-use crate::{Accepted, Rejection, Store, StoreError, Table};
+use crate::{Accepted, Rejection, StoreError, Table};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Permits the handover of a certificate and the root key to a new server, and records it.
     ///
     /// The same log entry denies the certificate. The inviting process allows it once the server

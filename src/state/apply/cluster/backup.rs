@@ -9,11 +9,11 @@ use crate::apply::{Batch, Context, RuleResult, require_node};
 use crate::query::{backups_from, key_record};
 use crate::records::{BackupFailure, BackupRecord, Device, keys};
 use crate::{
-    Accepted, Command, CommandBody, DiscardedLog, Rejection, RestoreStatus, Store, StoreError,
-    StoredFile, Table, codec,
+    Accepted, Command, CommandBody, DiscardedLog, Rejection, RestoreStatus, StoreError, StoredFile,
+    Table, codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Lets a node start the backup that is due, unless another node is running one, or has stored
     /// one after `newest`. The export of the state is audited.
     pub(in crate::apply) fn begin_backup(

@@ -14,7 +14,7 @@ use crate::records::{
     Approval, Deletion, Device, ExemptionRecord, Grant, LoginAttempts, MassRecovery, PendingChange,
     QuotaWindow, ServiceToken, Session, Syncs, Tallies, Token, keys,
 };
-use crate::{Accepted, ClockReading, ClockStatus, CommandBody, Store, StoreError, Table, codec};
+use crate::{Accepted, ClockReading, ClockStatus, CommandBody, StoreError, Table, codec};
 
 /// A step back of the state's time.
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +46,7 @@ impl Correction {
     }
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Advances the state's time for a command, by the leader's clocks.
     pub(in crate::apply) fn advance_clock(
         &mut self,

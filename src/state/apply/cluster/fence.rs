@@ -6,9 +6,9 @@ use holdfast_core::domain::{AuditOutcome, Right, limits};
 use crate::apply::{Batch, Context, RuleResult, require_node};
 use crate::query::former_servers_from;
 use crate::records::keys;
-use crate::{Accepted, FenceStep, FormerServers, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, FenceStep, FormerServers, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     pub(in crate::apply) fn fence_step(
         &mut self,
         context: &Context<'_>,

@@ -8,9 +8,9 @@ use holdfast_core::domain::{
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{setting_history_from, settings_from, settings_version};
 use crate::records::{GroupSettings, RememberedResponse, keys};
-use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, CommandBody, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Changes settings. Each changed value has an audit record with the old value and the
     /// new one.
     pub(in crate::apply) fn edit_settings(

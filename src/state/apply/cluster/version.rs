@@ -3,9 +3,9 @@
 use holdfast_core::domain::Right;
 
 use crate::apply::{Batch, Context, RuleResult};
-use crate::{Accepted, StateVersion, Store};
+use crate::{Accepted, StateVersion};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Raises the state version to `to`, unless it is at least that already.
     pub(in crate::apply) fn raise_version(
         &mut self,

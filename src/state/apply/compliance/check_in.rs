@@ -10,9 +10,9 @@ use holdfast_core::domain::Actor;
 use super::report::ReportSource;
 use crate::apply::{Batch, Context, RuleError, RuleResult, require_node};
 use crate::records::Device;
-use crate::{Accepted, CheckIn, Command, CommandBody, ReportCompliance, Store};
+use crate::{Accepted, CheckIn, Command, CommandBody, ReportCompliance};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores a node's batch of check-ins. The batch is not remembered for deduplication, because
     /// a stored check-in outdates its own digest.
     pub(in crate::apply) fn check_ins(

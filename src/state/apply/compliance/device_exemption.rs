@@ -4,9 +4,9 @@ use holdfast_core::domain::{DeviceId, ExemptionSubject, Right, limits};
 
 use crate::apply::{Batch, Context, RuleResult};
 use crate::records::{ExemptionRecord, ExemptionState, keys};
-use crate::{Accepted, Rejection, RequestExemption, Store, Table};
+use crate::{Accepted, Rejection, RequestExemption, Table};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Records a request to exempt a device or a volume. An exemption that has not expired stays as
     /// it is. The device itself cannot make this request, because it stops the encryption.
     pub(super) fn request_device_exemption(

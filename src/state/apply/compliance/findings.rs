@@ -15,7 +15,7 @@ use crate::apply::{Batch, Context, RuleResult};
 use crate::bounds::MAX_KEY_HOLDERS;
 use crate::query::Source as _;
 use crate::records::{Device, Volume};
-use crate::{Accepted, Rejection, Store, StoreError, Table};
+use crate::{Accepted, Rejection, StoreError, Table};
 
 fn index_key(hash: u64, device: DeviceId) -> Bytes {
     [&hash.to_be_bytes()[..], device.as_bytes()].concat().into()
@@ -42,7 +42,7 @@ pub(in crate::apply) fn remember_missing_volumes(
     }
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Records the volume keys of a report whose volumes are already in `device`.
     pub(in crate::apply) fn track_volume_keys(
         &mut self,

@@ -6,7 +6,7 @@ use crate::apply::escrow::listed_keys::ListedKeys;
 use crate::apply::{Batch, Context, RuleResult, check_users, require_own_device};
 use crate::query::volume_from;
 use crate::records::{Device, RememberedResponse};
-use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError};
+use crate::{Accepted, Rejection, ReportCompliance, StoreError};
 
 /// The origin of a report that is being stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(in crate::apply) enum ReportSource {
     Record,
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores a device's compliance report. A volume that the report omits is marked as gone and
     /// keeps its last state; for a volume listed twice, the last entry wins. An accepted
     /// report writes no audit record unless it reveals that several machines share the device id,

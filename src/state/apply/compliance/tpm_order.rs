@@ -6,9 +6,9 @@ use holdfast_core::domain::{DeviceId, Right, VolumeId};
 
 use crate::apply::{Batch, Context, RuleResult};
 use crate::records::{Device, Volume};
-use crate::{Accepted, Rejection, Store};
+use crate::{Accepted, Rejection};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Orders a new TPM enrolment for one volume, or for all volumes of a device that need one.
     pub(in crate::apply) fn order_tpm_enrolment(
         &mut self,

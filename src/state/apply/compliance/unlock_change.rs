@@ -6,9 +6,9 @@ use crate::apply::audit::fields;
 use crate::apply::{Batch, Context, RuleResult, require_own_device};
 use crate::query::claims_from;
 use crate::records::{DeviceClaims, LastUnlockChange, RememberedResponse};
-use crate::{Accepted, Store, UnlockChange};
+use crate::{Accepted, UnlockChange};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Audits a change of unlock methods, once. The record has [`Detail::Notification`] if the
     /// device's users are to be notified, so that every leader sends the same mail.
     pub(in crate::apply) fn report_unlock_change(

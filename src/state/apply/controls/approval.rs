@@ -23,11 +23,11 @@ use crate::records::{
     Approval, ApprovalState, Decision, KeyRecord, KeyRef, RememberedResponse, keys,
 };
 use crate::{
-    Accepted, DecideApproval, Disclose, Rejection, RequestApproval, Store, StoreError, Table,
-    Unusable, codec,
+    Accepted, DecideApproval, Disclose, Rejection, RequestApproval, StoreError, Table, Unusable,
+    codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Creates a help-desk request for a second person's approval to disclose a key, whether or not
     /// the disclosure will need an approval.
     pub(in crate::apply) fn request_approval(

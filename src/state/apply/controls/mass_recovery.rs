@@ -13,10 +13,10 @@ use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{mass_recovery_from, policy_from};
 use crate::records::{MassRecovery, PolicyRecord, keys};
 use crate::{
-    Accepted, Rejection, SetDisclosurePolicy, StartMassRecovery, Store, StoreError, Table, codec,
+    Accepted, Rejection, SetDisclosurePolicy, StartMassRecovery, StoreError, Table, codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Sets the disclosure policy. Disclosures counted under the previous policy still count
     /// towards the quotas.
     pub(in crate::apply) fn set_policy(

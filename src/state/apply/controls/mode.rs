@@ -13,9 +13,9 @@ use crate::query::{
     backups_from, credentials_from, grants_from, has_two_administrators_from,
     is_still_administrator, restriction_kinds, settings_from,
 };
-use crate::{Accepted, Appointment, CommandBody, Rejection, Store, StoreError};
+use crate::{Accepted, Appointment, CommandBody, Rejection, StoreError};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Applies a command, or stores it as a pending change if it lacks the second administrator or
     /// the waiting time that its class requires. No rule takes part in this decision.
     pub(in crate::apply) fn apply_or_hold(

@@ -14,9 +14,9 @@ use crate::apply::audit::fields::AuditFields;
 use crate::apply::{Batch, Context, RuleError, RuleResult, require_node};
 use crate::query::{is_still_administrator, pending_changes_from, two_people_refusal};
 use crate::records::{PendingChange, RememberedResponse, keys};
-use crate::{Accepted, Command, CommandBody, Held, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, Command, CommandBody, Held, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores the command as a proposal if it `needs_approval`, and else begins its waiting time.
     pub(in crate::apply) fn hold(
         &mut self,

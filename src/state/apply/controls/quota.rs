@@ -8,7 +8,7 @@ use holdfast_core::domain::{Actor, QuotaScope, limits};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::credentials_from;
 use crate::records::{QuotaWindow, Tallies, keys};
-use crate::{Rejection, Store, StoreError, Table, codec};
+use crate::{Rejection, StoreError, Table, codec};
 
 /// The quota counters after counting one permitted disclosure, not yet written to the state.
 pub(in crate::apply) struct QuotaCharge {
@@ -20,7 +20,7 @@ pub(in crate::apply) struct QuotaCharge {
     keys: [Bytes; 2],
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Returns the quota counters with one more help-desk disclosure, without storing them, or
     /// rejects the disclosure if a quota is exhausted.
     pub(in crate::apply) fn charge(&mut self, context: &Context<'_>) -> RuleResult<QuotaCharge> {

@@ -7,9 +7,9 @@ use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, limits};
 use crate::apply::{Batch, Context};
 use crate::query::{claims_from, key_record, keys_with_id, users_and_removals};
 use crate::records::{Claim, Device, DeviceClaims, keys};
-use crate::{ReportCompliance, Store, StoreError, Table, codec};
+use crate::{ReportCompliance, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores the claims of a compliance report. Returns true if a change of the device's primary
     /// user is pending.
     pub(in crate::apply) fn record_claims(

@@ -13,9 +13,9 @@ use crate::query::{
     created_groups_from, device_groups_from, groups_from, is_in_scope, is_unplaced,
 };
 use crate::records::{DeviceGroups, KeyRecord, keys};
-use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, CommandBody, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Rejects a command that names an unknown group. A mistyped name would otherwise escape the
     /// restrictions of the intended group.
     pub(in crate::apply) fn check_groups_exist(&mut self, body: &CommandBody) -> RuleResult<()> {

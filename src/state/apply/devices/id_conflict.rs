@@ -12,9 +12,9 @@ use crate::apply::{Batch, Context};
 use crate::bounds::CONFLICT_DAYS;
 use crate::query::key_record;
 use crate::records::{Device, KeyRef, RunKey, record_run, record_run_key};
-use crate::{ReportCompliance, Store, StoreError};
+use crate::{ReportCompliance, StoreError};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Keeps the verified keys of the device's previous report, which may have come from a clone.
     /// `device` is the record before `report` is applied.
     pub(in crate::apply) fn track_run_keys(&self, device: &mut Device, report: &ReportCompliance) {

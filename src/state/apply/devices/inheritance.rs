@@ -17,9 +17,9 @@ use crate::apply::audit::fields::{AuditFields, cause};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{Source as _, is_cloned, key_record, volume_holders};
 use crate::records::{Device, Extent, Inheritance, MarkKind, Volume, keys};
-use crate::{Accepted, Rejection, ReportCompliance, Store, StoreError, Table, codec};
+use crate::{Accepted, Rejection, ReportCompliance, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Records the claims of a compliance report. `device` is the record before the report is
     /// applied. A report that lists only known volumes and keys reads and writes nothing here.
     pub(in crate::apply) fn claim_reported_volumes(

@@ -15,9 +15,9 @@ use crate::apply::audit::fields::cause;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{device_groups_from, merge_targets_from, with_merged};
 use crate::records::{Device, moves_imports};
-use crate::{Accepted, Rejection, Store, StoreError};
+use crate::{Accepted, Rejection, StoreError};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Merges the record `old` into the record `new`. Neither may be merged into a third.
     pub(in crate::apply) fn merge(
         &mut self,

@@ -13,9 +13,9 @@ use crate::apply::audit::fields::cause;
 use crate::apply::{Batch, Context, RuleResult, require_node};
 use crate::query::{Source as _, merge_family, setting_days_from};
 use crate::records::{Device, DeviceState, Mark, MarkKind};
-use crate::{Accepted, Rejection, StateChange, Store, StoreError, Table, Transition};
+use crate::{Accepted, Rejection, StateChange, StoreError, Table, Transition};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Retires a device, or sets or removes its lost mark or its legal hold.
     pub(in crate::apply) fn change_device_state(
         &mut self,

@@ -13,11 +13,11 @@ use crate::query::{
 };
 use crate::records::{Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys};
 use crate::{
-    Accepted, CommandBody, Escrow, Rejection, ReportCompliance, Store, StoreError, Table,
-    UserChange, UserRemoval, codec,
+    Accepted, CommandBody, Escrow, Rejection, ReportCompliance, StoreError, Table, UserChange,
+    UserRemoval, codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Assigns a user to a device, which gives that user its keys through self-service.
     pub(in crate::apply) fn assign_user(
         &mut self,

@@ -9,9 +9,9 @@ use crate::apply::Batch;
 use crate::apply::compliance::findings::remember_missing_volumes;
 use crate::query::{read_record, referenced_key};
 use crate::records::{Device, Volume, keys};
-use crate::{Store, StoreError, Table, codec};
+use crate::{StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores the volumes of a report, and marks all others as gone.
     pub(in crate::apply) fn update_volumes(
         &mut self,

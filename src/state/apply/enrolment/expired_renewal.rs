@@ -8,9 +8,9 @@ use super::{earlier_certificates, enrolment_response, issued};
 use crate::apply::{Batch, Context, RuleResult, require_own_device};
 use crate::query::{ExpiredCertificate, enrolment_from, expired_renewal_refusal_from};
 use crate::records::Enrolment;
-use crate::{Accepted, Rejection, Renew, Store};
+use crate::{Accepted, Rejection, Renew};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Renews a device's newest or adopted certificate after it has expired.
     pub(in crate::apply) fn renew_expired(
         &mut self,

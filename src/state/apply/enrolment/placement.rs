@@ -18,7 +18,7 @@ use crate::query::{
     unknown_certificates_from,
 };
 use crate::records::{Device, keys};
-use crate::{Accepted, Registration, Rejection, Store, StoreError, Table};
+use crate::{Accepted, Registration, Rejection, StoreError, Table};
 
 /// Returns the fingerprint of the device's certificate, if one of the cluster's own CAs signed it.
 pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Fingerprint> {
@@ -28,7 +28,7 @@ pub(super) fn cluster_issued_certificate(context: &Context<'_>) -> Option<Finger
         .map(|presented| presented.fingerprint)
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Creates a device's empty record unless it has one, and adds what the registration states.
     pub(in crate::apply) fn register(
         &mut self,

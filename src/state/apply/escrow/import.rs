@@ -18,9 +18,9 @@ use crate::query::{
     users_and_removals,
 };
 use crate::records::{Device, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
-use crate::{Accepted, ImportedKey, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, ImportedKey, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores keys imported from another system. A key whose id was imported before is left
     /// unchanged; the importer compares the two keys.
     pub(in crate::apply) fn import(

@@ -14,9 +14,9 @@ use crate::query::{
     differences_from, imports_from, key_record, kinds_of, possible_holders, referenced_key,
 };
 use crate::records::{Claim, KeyRecord, KeyRef, SourceVolume, keys};
-use crate::{Accepted, ImportAmendment, Rejection, Store, Table, codec};
+use crate::{Accepted, ImportAmendment, Rejection, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Fills in what imported keys lack. With `correct`, which has the right and the class of a
     /// merge, it also replaces values and moves keys.
     pub(in crate::apply) fn amend_imports(

@@ -9,7 +9,7 @@ use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, VolumeKind};
 use crate::apply::Batch;
 use crate::query::{deleted_key_from, key_record};
 use crate::records::{Device, DeviceState};
-use crate::{ReportCompliance, Store, StoreError};
+use crate::{ReportCompliance, StoreError};
 
 /// The keys that a report lists on volumes without a verified key. A key that no device has
 /// escrowed for its volume is in neither list: it may belong to another cluster.
@@ -21,7 +21,7 @@ pub(in crate::apply) struct ListedKeys {
     pub(in crate::apply) replaceable: Vec<ProtectorId>,
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Classifies the keys on those volumes of a report on which `sender` has verified no key.
     pub(in crate::apply) fn classify_listed_keys(
         &mut self,

@@ -6,9 +6,9 @@ use holdfast_core::domain::{DeviceId, ProtectorKind, Right, VolumeId};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{keyring_from, referenced_key};
 use crate::records::{Device, KeyRecord};
-use crate::{Accepted, Escrow, Rejection, Store, StoreError};
+use crate::{Accepted, Escrow, Rejection, StoreError};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Orders a new key for one volume, or for all volumes of a device that have a key.
     pub(in crate::apply) fn order_rotation(
         &mut self,

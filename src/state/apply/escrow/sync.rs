@@ -5,9 +5,9 @@ use holdfast_core::domain::{Actor, AuditAction, Right, Text, limits};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::syncs_from;
 use crate::records::{Syncs, keys};
-use crate::{Accepted, Rejection, Store, SyncOutcome, SyncReport, SyncStatus, Table, codec};
+use crate::{Accepted, Rejection, SyncOutcome, SyncReport, SyncStatus, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores a service's report under the name in its certificate, so that no service can hide the
     /// failure of another. Reports arrive several times a minute, so they are neither audited nor
     /// remembered.

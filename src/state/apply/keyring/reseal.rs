@@ -6,9 +6,9 @@ use holdfast_core::domain::{AuditOutcome, KeyVersion, Right, sealed_digest};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::key_record;
 use crate::records::{RememberedResponse, keys};
-use crate::{Accepted, Rejection, Reseal, ResealedKey, Store, Table, codec};
+use crate::{Accepted, Rejection, Reseal, ResealedKey, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Stores keys that an administrator had re-encrypted to a newer epoch. Keys that were written
     /// in the meantime are left unchanged. Only the ciphertext is replaced: the key keeps its
     /// receipt and the digest of the ciphertext as first received, which identifies a repeated

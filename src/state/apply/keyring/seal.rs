@@ -5,9 +5,9 @@ use holdfast_core::domain::{Actor, AuditAction, NodeId, Right, Text};
 
 use crate::apply::{Batch, Context, RuleResult};
 use crate::records::{Seal, keys};
-use crate::{Accepted, Rejection, Store, Table, Unseal, UnsealedBy, codec};
+use crate::{Accepted, Rejection, Table, Unseal, UnsealedBy, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Seals all nodes. Sealing a sealed cluster keeps the record of who sealed it first, but still
     /// increments the seal count: an unseal in progress must start again, and a node that holds
     /// decrypted keys discards them.

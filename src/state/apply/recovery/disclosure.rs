@@ -17,7 +17,7 @@ use crate::query::{
 use crate::records::{
     Approval, Device, KeyRecord, KeyRef, RememberedResponse, RequestRecord, keys,
 };
-use crate::{Accepted, Disclose, DisclosureFailed, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, Disclose, DisclosureFailed, Rejection, StoreError, Table, codec};
 
 /// The basis on which keys may be disclosed.
 enum Clearance {
@@ -29,7 +29,7 @@ enum Clearance {
     Quota(QuotaCharge),
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Discloses keys to the help desk. Grants are checked for a repeated request too, so that a
     /// revoked role cannot obtain a key.
     pub(in crate::apply) fn disclose(

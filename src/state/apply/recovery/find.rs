@@ -8,9 +8,9 @@ use crate::query::{
     matching_devices, summaries_by_prefix, summaries_of_records, volume_from, with_merged,
 };
 use crate::records::{Device, RememberedResponse};
-use crate::{Accepted, DeviceMatch, FindQuery, KeySummary, Rejection, Store, StoreError};
+use crate::{Accepted, DeviceMatch, FindQuery, KeySummary, Rejection, StoreError};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Searches for keys. A repeated request searches again and gets its own audit record. A search
     /// by key id returns only keys within the scope of the actor's grants; a search for a device
     /// outside that scope is rejected.

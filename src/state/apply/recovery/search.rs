@@ -9,12 +9,12 @@ use crate::apply::Batch;
 use crate::query::{MatchedDevice, merge_family, summaries_of_records};
 use crate::records::{Claim, Device, keys};
 use crate::txn::Txn;
-use crate::{DeviceMatch, KeySummary, Store, StoreError, Table};
+use crate::{DeviceMatch, KeySummary, StoreError, Table};
 
 /// Updates the search index for a device record that is about to be replaced by `new`, or removed
 /// if `new` is `None`. Writes nothing if no attribute for a search changes.
-pub(in crate::apply) fn update_search_index<S: Store>(
-    txn: &mut Txn<'_, S>,
+pub(in crate::apply) fn update_search_index(
+    txn: &mut Txn<'_>,
     id: DeviceId,
     new: Option<&Device>,
 ) -> Result<(), StoreError> {
@@ -47,7 +47,7 @@ impl DeviceMatch {
     }
 }
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Adds the keys of the matching devices, and of the records merged with them, to
     /// `keys`, the matches by key id. Returns true if keys were left out.
     ///

@@ -6,9 +6,9 @@ use holdfast_core::domain::{Actor, KeyVersion};
 use crate::apply::audit::fields::AuditFields;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{BootLayout, SelfServiceUser, key_record, trusted_user_domains_from};
-use crate::{Accepted, DiscloseOwn, Rejection, Store};
+use crate::{Accepted, DiscloseOwn, Rejection};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Discloses a key, and the other keys that the same boot needs, to a user of the device. A key
     /// that is not the user's, or that is reserved for the help desk, is reported as unknown.
     pub(in crate::apply) fn disclose_own(

@@ -17,9 +17,9 @@ use crate::query::{
     is_deletion_wanted_from, setting_days_from,
 };
 use crate::records::{CancelledDeletion, Deletion, Device, RememberedResponse, keys};
-use crate::{Accepted, CommandBody, Rejection, Store, StoreError, Table, codec};
+use crate::{Accepted, CommandBody, Rejection, StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Schedules the deletion of a device.
     pub(in crate::apply) fn delete_device(
         &mut self,

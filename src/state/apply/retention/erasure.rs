@@ -17,11 +17,10 @@ use crate::query::{
 };
 use crate::records::{Erasure, ErasureStage, keys};
 use crate::{
-    Accepted, CommandBody, DataSubject, Destination, EraseUser, Rejection, Store, StoreError,
-    Table, codec,
+    Accepted, CommandBody, DataSubject, Destination, EraseUser, Rejection, StoreError, Table, codec,
 };
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Begins an erasure, once its waiting time has passed.
     pub(in crate::apply) fn erase_user(
         &mut self,

@@ -15,9 +15,9 @@ use crate::query::{
     key_scope, referenced_key, with_merged,
 };
 use crate::records::{DeletedKey, Device, DeviceClaims, KeyRecord, KeyRef, MarkKind, Volume, keys};
-use crate::{Store, StoreError, Table, codec};
+use crate::{StoreError, Table, codec};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Deletes at most [`limits::MAX_DELETED_RECORDS`] keys of a device and of the
     /// records that were merged into it. Once none is left, deletes the device records and returns
     /// true.

@@ -15,9 +15,9 @@ use crate::query::{
 use crate::records::{
     Approval, Device, DeviceClaims, ExemptionRecord, KeyRecord, RemovedUsers, keys,
 };
-use crate::{Record, Store, StoreError, Table};
+use crate::{Record, StoreError, Table};
 
-impl<S: Store> Batch<'_, S> {
+impl Batch<'_> {
     /// Removes the user from the next [`SCAN_RECORDS`] records that can hold user names, except
     /// under a legal hold. Returns true when all of them have been read.
     ///
