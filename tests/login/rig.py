@@ -18,6 +18,7 @@ import glewlwyd
 
 HERE = Path(__file__).resolve().parent
 TOOLS = HERE.parent.parent / "target/tools"
+NODE = shutil.which("node", path=TOOLS / "conda/bin") or "node"
 PEOPLE = json.loads((HERE / "people.json").read_text())
 SECRET = "secret-of-the-portal-at-the-provider-0123456789-0123456789-0123456789"
 DOMAIN_PASSWORD = "Passw0rd-12"
@@ -157,7 +158,7 @@ class Provider:
         log = directory / "provider.log"
         if kind == "oidc-provider":
             modules = TOOLS / "npm/node_modules"
-            self.process = spawn(log, "node", HERE / "oidc_provider.mjs", modules, *arguments)
+            self.process = spawn(log, NODE, HERE / "oidc_provider.mjs", modules, *arguments)
         elif kind in ("django", "allauth"):
             run("openssl", "genrsa", "-out", directory / "signing.key", 2048)
             self.issuer += "/o" * (kind == "django")
