@@ -128,8 +128,22 @@ def sized(data):
 
 
 PERSONAL_DETAILS = {
-    "approver", "credentials", "filter_actor", "grantee", "grantee_login", "identity", "kept_value", "logins", "new_value",
-    "old_value", "proposer", "reason", "requester", "search_term", "setting", "tested",
+    "approver",
+    "credentials",
+    "filter_actor",
+    "grantee",
+    "grantee_login",
+    "identity",
+    "kept_value",
+    "logins",
+    "new_value",
+    "old_value",
+    "proposer",
+    "reason",
+    "requester",
+    "search_term",
+    "setting",
+    "tested",
 }
 
 
@@ -176,11 +190,19 @@ def canonical(record):
         b"holdfast audit v1\0"
         + b"".join(number(record[n], 8) for n in ("sequence", "time_ms", "term", "index", "count"))
         + number(record["version"], 4)
-        + text("caller_kind") + text("action") + text("outcome")
-        + id_of("request_id") + id_of("device_id") + id_of("volume_id") + id_of("protector_id")
-        + text("reason_code") + numbers("erased_callers") + numbers("erased_subjects")
+        + text("caller_kind")
+        + text("action")
+        + text("outcome")
+        + id_of("request_id")
+        + id_of("device_id")
+        + id_of("volume_id")
+        + id_of("protector_id")
+        + text("reason_code")
+        + numbers("erased_callers")
+        + numbers("erased_subjects")
         + sized(b"".join(map(sized, details(record, personal=False))))
-        + digest(record, "caller") + digest(record, "subject")
+        + digest(record, "caller")
+        + digest(record, "subject")
     )
 
 
@@ -207,9 +229,12 @@ if end != {"line": "end", "count": len(records), "last": sequence - 1, "hash": b
     fail("another end")
 if sequence - 1 != header["last"]:
     fail("another last record")
-for source in (checkpoint["sequence"], checkpoint["hash"]), (
-    receipt["audit_sequence"],
-    receipt["audit_hash"],
+for source in (
+    (checkpoint["sequence"], checkpoint["hash"]),
+    (
+        receipt["audit_sequence"],
+        receipt["audit_hash"],
+    ),
 ):
     if known.get(source[0]) != source[1]:
         fail(f"record {source[0]} is not as it is known")

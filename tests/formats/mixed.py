@@ -75,8 +75,7 @@ def main():
         except AssertionError as error:
             parser.error(f"{source} is neither a commit nor a directory with both programs: {error}")
         if version.startswith("0.1."):
-            parser.error(f"{source} is Holdfast {version}, which forms no cluster with another "
-                         f"version: {REMEDY}")
+            parser.error(f"{source} is Holdfast {version}, which forms no cluster with another version: {REMEDY}")
     if os.geteuid() != 0:
         parser.error("the agents and the namespaces need root")
     earlier = directory_of(arguments.earlier)

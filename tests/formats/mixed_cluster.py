@@ -60,9 +60,7 @@ class Program:
         command[command.index("--addr") + 1] = ",".join(servers)
         timeout = command.index("--timeout")
         del command[timeout : timeout + 2]
-        return subprocess.run(
-            command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False
-        )
+        return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False)
 
     def __call__(self, *arguments, code=0, **options):
         done = self.attempt(*arguments, **options)
@@ -124,8 +122,11 @@ class Agent:
             shutil.copy(name, self.home)
         run("cryptsetup", "luksUUID", "--batch-mode", "--uuid", self.id, self.volume)
         text = AGENT_CONFIG.replace("/run/", "{home}/").format(
-            servers=json.dumps(addresses()), node_ca=cluster()["node_ca"], home=self.home,
-            host_name=f"{program.name}.corp.example")
+            servers=json.dumps(addresses()),
+            node_ca=cluster()["node_ca"],
+            home=self.home,
+            host_name=f"{program.name}.corp.example",
+        )
         (self.home / "agent.toml").write_text(text)
         variable = f"HOLDFAST_AGENT_CONFIG={self.home}/agent.toml"
         self.command = ["env", variable, program.directory / "holdfast-agent"]
@@ -196,8 +197,7 @@ class Site:
 
     def spawn(self, name, *command):
         with self.log(name).open("a") as log:
-            self.processes[name] = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=log, stderr=log)
+            self.processes[name] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     def start(self, node, program):
         self.installed[node] = program
@@ -316,8 +316,20 @@ class Site:
         sender("escrow-key", "rotate", node=leader)
         sender("backup", "create", "--to", f"{node}.backup", node=leader)
         receiver("backup", "verify", f"{node}.backup", "--key-file", "cluster/root.key")
-        run("holdfast", "cert", "issue", "node", "--dir", "cluster/pki", "--id", str(node),
-            "--host", "127.0.0.1", "--out", f"cluster/nodes/{node}")
+        run(
+            "holdfast",
+            "cert",
+            "issue",
+            "node",
+            "--dir",
+            "cluster/pki",
+            "--id",
+            str(node),
+            "--host",
+            "127.0.0.1",
+            "--out",
+            f"cluster/nodes/{node}",
+        )
         text = re.sub(r"(nodes/|node-|node_id = )1\b", rf"\g<1>{node}", Path(config(1)).read_text())
         for port, name in enumerate(["client", "peer", "http", "portal"]):
             text = re.sub(f"{name}_listen = .*", f'{name}_listen = "127.0.0.1:70{node}{port}"', text)
@@ -368,8 +380,10 @@ class Site:
             for node in VOTERS:
                 self.new("audit", "verify", *options, user="auditor", node=node)
             self.wait("all servers to reach one log index", self.has_one_digest)
-            self.note(f"passed: no escrow or disclosure failed, all {len(keys)} keys were disclosed "
-                      f"again, and each server's audit chain has all {len(receipts)} receipts")
+            self.note(
+                f"passed: no escrow or disclosure failed, all {len(keys)} keys were disclosed "
+                f"again, and each server's audit chain has all {len(receipts)} receipts"
+            )
 
 
 def upgrade_and_go_back(old, new, logs):

@@ -87,7 +87,19 @@ def command_line(*arguments, user="administrator"):
     """Returns a command for a user of cluster.json, or for the identity in the directory `user`."""
     files = cluster().get(user) or {"cert": next(Path(user).glob("*.pem")), "key": next(Path(user).glob("*.key"))}
     connection = ["--addr", ",".join(addresses()), "--cacert", cluster()["node_ca"]]
-    return ["holdfast", *arguments, *connection, "--cert", files["cert"], "--key", files["key"], "--timeout", "60", "-o", "json"]
+    return [
+        "holdfast",
+        *arguments,
+        *connection,
+        "--cert",
+        files["cert"],
+        "--key",
+        files["key"],
+        "--timeout",
+        "60",
+        "-o",
+        "json",
+    ]
 
 
 def holdfast(*arguments, user="administrator", stdin=""):
@@ -131,22 +143,36 @@ def new_installation(devices):
     """Runs a new cluster, and prepares a volume and the configuration of an agent."""
     Path("systemd").mkdir()
     run("truncate", "--size=3M", "volume.img")
-    run("cryptsetup", "luksFormat", "--batch-mode", "--key-file=-", "--key-size=256", "--pbkdf=pbkdf2",
-        "--pbkdf-force-iterations=1000", "--luks2-keyslots-size=768k", "volume.img", stdin="test passphrase")
+    run(
+        "cryptsetup",
+        "luksFormat",
+        "--batch-mode",
+        "--key-file=-",
+        "--key-size=256",
+        "--pbkdf=pbkdf2",
+        "--pbkdf-force-iterations=1000",
+        "--luks2-keyslots-size=768k",
+        "volume.img",
+        stdin="test passphrase",
+    )
     with running(["holdfast", "dev", "--dir", "cluster", "--devices", str(devices)]):
         eventually(Path("cluster/dev.json").exists)
         description = json.loads(Path("cluster/dev.json").read_text())
         Path("cluster.json").write_text(json.dumps({**description, "program": "holdfast"}))
-        Path("agent.toml").write_text(AGENT_CONFIG.format(
-            servers=json.dumps(addresses()), node_ca=cluster()["node_ca"], home=HOME, host_name=HOST_NAME))
+        Path("agent.toml").write_text(
+            AGENT_CONFIG.format(
+                servers=json.dumps(addresses()), node_ca=cluster()["node_ca"], home=HOME, host_name=HOST_NAME
+            )
+        )
         yield
 
 
 def set_clock(seconds):
     """Makes the programs start this long after the archive was written."""
     offset = int(Path("written").read_text()) + seconds - int(time.time())
-    os.environ.update(FAKETIME=f"{offset:+}", FAKETIME_DONT_FAKE_MONOTONIC="1",
-                      LD_PRELOAD="/usr/$LIB/faketime/libfaketimeMT.so.1")
+    os.environ.update(
+        FAKETIME=f"{offset:+}", FAKETIME_DONT_FAKE_MONOTONIC="1", LD_PRELOAD="/usr/$LIB/faketime/libfaketimeMT.so.1"
+    )
 
 
 @contextlib.contextmanager
@@ -155,8 +181,20 @@ def restored():
     shutil.rmtree("cluster/nodes/1/data", ignore_errors=True)
     # A restored server needs a new id.
     if not Path("cluster/nodes/1/node-4.pem").exists():
-        run("holdfast", "cert", "issue", "node", "--dir", "cluster/pki", "--id", "4", "--host", "127.0.0.1",
-            "--out", "cluster/nodes/1")
+        run(
+            "holdfast",
+            "cert",
+            "issue",
+            "node",
+            "--dir",
+            "cluster/pki",
+            "--id",
+            "4",
+            "--host",
+            "127.0.0.1",
+            "--out",
+            "cluster/nodes/1",
+        )
     text = Path(config(1)).read_text().replace("node_id = 1", "node_id = 4")
     Path(config(1)).write_text(text.replace("node-1.", "node-4."))
     holdfast("backup", "restore", "state.backup", "--keep-node-id", "--config", config(1))

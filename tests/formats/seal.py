@@ -69,11 +69,7 @@ def seal(public_key, info, plaintext, seed):
     shared = ephemeral.exchange(X25519PublicKey.from_public_bytes(public_key))
     prk = labeled_extract(KEM, b"", b"eae_prk", shared)
     shared = labeled_expand(KEM, prk, b"shared_secret", encapsulated + public_key, 32)
-    context = (
-        b"\0"
-        + labeled_extract(SUITE, b"", b"psk_id_hash", b"")
-        + labeled_extract(SUITE, b"", b"info_hash", info)
-    )
+    context = b"\0" + labeled_extract(SUITE, b"", b"psk_id_hash", b"") + labeled_extract(SUITE, b"", b"info_hash", info)
     secret = labeled_extract(SUITE, shared, b"secret", b"")
     key = labeled_expand(SUITE, secret, b"key", context, 32)
     nonce = labeled_expand(SUITE, secret, b"base_nonce", context, 12)
@@ -157,8 +153,16 @@ parts = [bytes.fromhex(hybrid[name]) for name in ("encapsulated key", "ciphertex
 blob = b"\1" + number(2, 4) + b"".join(number(len(part), 4) + part for part in parts)
 equal("digest of the X-Wing vector", digest(blob, b"\0"), hybrid["digest"])
 receipt = (
-    b"holdfast receipt v1\0" + IDS + number(7, 4) + b"\xd1" * 32 + number(3, 8) + number(258, 8)
-    + number(40, 8) + b"\xa1" * 32 + number(1795392000123, 8) + number(2, 8)
+    b"holdfast receipt v1\0"
+    + IDS
+    + number(7, 4)
+    + b"\xd1" * 32
+    + number(3, 8)
+    + number(258, 8)
+    + number(40, 8)
+    + b"\xa1" * 32
+    + number(1795392000123, 8)
+    + number(2, 8)
 )
 equal("receipt statement", receipt, signed[4][1])
 verify("receipt statement", signed[5][1], receipt)
@@ -176,7 +180,6 @@ wrapped = bytes.fromhex(root["wrapped"])
 associated = b"holdfast wrap v1\0" + bytes([2]) + ID["cluster"] + number(1, 4) + number(0x20, 2)
 equal("version of what is wrapped", wrapped[:1], "01")
 equal("secret", AESGCM(wrapping).decrypt(wrapped[1:13], wrapped[13:], associated), root["secret"])
-
 
 
 def multiply(a, b):

@@ -50,8 +50,10 @@ keys = {}
 # The records with several installations, and the help desks that lose a key with a token's group or
 # with a group that was added after an automatic merge.
 SHARED = ["reinstalled", "victim", "twin"]
-LOST_ACCESS = {"people/fiona": ["reinstalled", "reinstalled-again", "victim", "twin", "imported-matched-and-grouped"],
-               "people/sam": ["impostor", "other-twin"]}
+LOST_ACCESS = {
+    "people/fiona": ["reinstalled", "reinstalled-again", "victim", "twin", "imported-matched-and-grouped"],
+    "people/sam": ["impostor", "other-twin"],
+}
 
 
 def id_of(name):
@@ -96,9 +98,25 @@ def exchange(url, request, *options):
         Path("request").write_bytes(b"\0" + len(request).to_bytes(4, "big") + request)
         body = ["--data-binary", "@request"]
     done = subprocess.run(
-        ["curl", "--silent", "--show-error", "--http2", "--cacert", cluster()["node_ca"], "--dump-header", "/dev/stderr",
-         "--header", "content-type: application/grpc", *body, *options, url],
-        capture_output=True, timeout=TIMEOUT, check=False)
+        [
+            "curl",
+            "--silent",
+            "--show-error",
+            "--http2",
+            "--cacert",
+            cluster()["node_ca"],
+            "--dump-header",
+            "/dev/stderr",
+            "--header",
+            "content-type: application/grpc",
+            *body,
+            *options,
+            url,
+        ],
+        capture_output=True,
+        timeout=TIMEOUT,
+        check=False,
+    )
     return urllib.parse.unquote(done.stderr.decode()), done.stdout[5:]
 
 
@@ -117,7 +135,9 @@ def identity(directory):
 
 
 def attempt(*arguments, user="administrator"):
-    return subprocess.run(command_line(*arguments, user=user), capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    return subprocess.run(
+        command_line(*arguments, user=user), capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
 
 
 def propose(*arguments):
@@ -145,24 +165,57 @@ def new_key(name):
 
 def escrow(name, device, volume, user):
     key, password = new_key(name)
-    holdfast("key", "escrow", "--device", id_of(device), "--volume", id_of(f"volume {volume}"), "--protector", key,
-             "--receipt-out", f"receipts/{name}.json", user=user, stdin=password)
+    holdfast(
+        "key",
+        "escrow",
+        "--device",
+        id_of(device),
+        "--volume",
+        id_of(f"volume {volume}"),
+        "--protector",
+        key,
+        "--receipt-out",
+        f"receipts/{name}.json",
+        user=user,
+        stdin=password,
+    )
 
 
 def report(name, device=None, volume=None, lists=None):
     """Returns the report of an encrypted system volume, with a configured user and a login."""
     volume = {1: id_of(f"volume {volume or name}"), 2: 1, 3: "C:", 6: 3, 7: 1, 13: id_of(f"key {lists or name}")}
     login = {1: {1: "corp.example", 2: "colleague"}, 2: int(time.time()) * 1000, 900: 4}
-    return encode({1: str(uuid.uuid4()), 2: id_of(device or name), 3: f"{name}.corp.example", 4: "Windows 11",
-                   7: {1: "corp.example", 2: f"{name}-user"}, 8: volume, 11: login, 12: f"SN-{device or name}", 14: "0.1.0"})
+    return encode(
+        {
+            1: str(uuid.uuid4()),
+            2: id_of(device or name),
+            3: f"{name}.corp.example",
+            4: "Windows 11",
+            7: {1: "corp.example", 2: f"{name}-user"},
+            8: volume,
+            11: login,
+            12: f"SN-{device or name}",
+            14: "0.1.0",
+        }
+    )
 
 
 def machine(name, token, device=None, volume=None, lists=None):
     """Adds an installation with one key. Without a token, its certificate is from `tls.agent_ca`."""
     own = ["--device", id_of(device or name), "--out", f"machines/{name}"]
     if token:
-        run("holdfast", "device", "enrol", "--token-file", f"{token}.token", *own,
-            "--addr", addresses()[0], "--cacert", cluster()["node_ca"])
+        run(
+            "holdfast",
+            "device",
+            "enrol",
+            "--token-file",
+            f"{token}.token",
+            *own,
+            "--addr",
+            addresses()[0],
+            "--cacert",
+            cluster()["node_ca"],
+        )
     else:
         run("holdfast", "cert", "issue", "agent", "--dir", "cluster/pki", *own)
     call("ComplianceService/ReportCompliance", report(name, device, volume, lists), *identity(f"machines/{name}"))
@@ -238,7 +291,17 @@ def write_imports():
 def log_in():
     """Leaves a session of the portal in cookies.txt, and an unused login link in link.json."""
     link = holdfast("user", "login-link")["url"]
-    browser = ["curl", "--silent", "--show-error", "--fail", "--insecure", "--cookie", "cookies.txt", "--cookie-jar", "cookies.txt"]
+    browser = [
+        "curl",
+        "--silent",
+        "--show-error",
+        "--fail",
+        "--insecure",
+        "--cookie",
+        "cookies.txt",
+        "--cookie-jar",
+        "cookies.txt",
+    ]
     hidden = re.findall(r'type="hidden" name="(\w+)" value="([^"]+)"', run(*browser, link))
     run(*browser, "--data", urllib.parse.urlencode([*hidden, ("link", link)]), link)
     Path("link.json").write_text(json.dumps(holdfast("user", "login-link", user="people/ruth")))
@@ -280,8 +343,18 @@ def write_evidence():
         holdfast("device", "evidence", id_of(name), "--out", f"{name}.evidence", user="auditor")
     holdfast("audit", "checkpoint", "--out", "checkpoint.json", user="auditor")
     holdfast("audit", "export", "--out", "audit.jsonl", user="auditor")
-    listings = ["device list", "device list --state retired", "device deletions", "user list", "user erasures", "token list",
-                "cert list", "key controls show", "approval change list", "approval key list --all"]
+    listings = [
+        "device list",
+        "device list --state retired",
+        "device deletions",
+        "user list",
+        "user erasures",
+        "token list",
+        "cert list",
+        "key controls show",
+        "approval change list",
+        "approval key list --all",
+    ]
     listings += [f"device user list {id_of(name)}" for name in ("finance", "shop", "reinstalled", "victim", "twin")]
     Path("seen.json").write_text(json.dumps({line: holdfast(*line.split()) for line in listings}, indent=1))
 
@@ -297,8 +370,15 @@ def answer(key, user):
 
 def back_up(node):
     """Backs up a stopped server, and returns the position of its log."""
-    made = holdfast("backup", "from-data-dir", f"cluster/nodes/{node}/data", "--to", f"/run/{node}.backup",
-                    "--key-file", "cluster/root.key")
+    made = holdfast(
+        "backup",
+        "from-data-dir",
+        f"cluster/nodes/{node}/data",
+        "--to",
+        f"/run/{node}.backup",
+        "--key-file",
+        "cluster/root.key",
+    )
     return made["log_term"], made["log_index"]
 
 
@@ -345,8 +425,11 @@ def write(archive):
 def check_refusals():
     """Checks that calls of an administrator, a new device and a server of 0.1.0 get the remedy."""
     peer = f"https://{cluster()['nodes'][0]['peer_address']}/holdfast.peer.v1.PeerService/Hello"
-    for url, options in [(url_of("AdminService/ListGrants"), identity("people/ruth")),
-                         (url_of("EnrolmentService/Enrol"), []), (peer, identity("cluster/nodes/2"))]:
+    for url, options in [
+        (url_of("AdminService/ListGrants"), identity("people/ruth")),
+        (url_of("EnrolmentService/Enrol"), []),
+        (peer, identity("cluster/nodes/2")),
+    ]:
         # The server refuses by the headers, and resets a stream whose body is still to come. curl 7.88
         # then discards the response, so no body is sent. Only a peer states its version in the body.
         headers, _ = exchange(url, b"" if url == peer else None, *options)
@@ -383,8 +466,24 @@ def check_mode(conversion, has_dual_control):
 
 
 def new_csr():
-    run("openssl", "req", "-new", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", "/CN=agent",
-        "-keyout", "renewed.key", "-outform", "DER", "-out", "csr")
+    run(
+        "openssl",
+        "req",
+        "-new",
+        "-newkey",
+        "ec",
+        "-pkeyopt",
+        "ec_paramgen_curve:P-256",
+        "-nodes",
+        "-subj",
+        "/CN=agent",
+        "-keyout",
+        "renewed.key",
+        "-outform",
+        "DER",
+        "-out",
+        "csr",
+    )
     return Path("csr").read_bytes()
 
 
@@ -396,7 +495,9 @@ def check_agents():
     call("EscrowService/EscrowRecoveryKey", decode(kept.read_bytes()[16:])[3], *own)
     assert answer(json.loads(Path("late-key.json").read_text()), "help_desk") == "disclosed"
 
-    renewed = call("CertificateService/RenewCertificate", encode({1: str(uuid.uuid4()), 2: new_csr()}), *identity("machines/shop"))
+    renewed = call(
+        "CertificateService/RenewCertificate", encode({1: str(uuid.uuid4()), 2: new_csr()}), *identity("machines/shop")
+    )
     Path("renewed.pem").write_text(ssl.DER_cert_to_PEM_cert(renewed[1]))
     own = ["--cert", "renewed.pem", "--key", "renewed.key"]
     digest = call("ComplianceService/ReportCompliance", report("shop"), *own)[11]

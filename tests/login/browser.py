@@ -20,7 +20,12 @@ class Page(html.parser.HTMLParser):
         attributes = dict(attributes)
         if tag == "form":
             self.forms.append((urllib.parse.urljoin(self.url, attributes.get("action") or self.url), {}))
-        elif tag == "input" and self.forms and "name" in attributes and attributes.get("type") not in ("submit", "checkbox"):
+        elif (
+            tag == "input"
+            and self.forms
+            and "name" in attributes
+            and attributes.get("type") not in ("submit", "checkbox")
+        ):
             self.forms[-1][1][attributes["name"]] = attributes.get("value") or ""
         elif tag == "input" and self.forms and "name" in attributes and "checked" in attributes:
             ticked = self.forms[-1][1].get(attributes["name"]) or []
@@ -67,12 +72,17 @@ class Browser:
 
     def send_json(self, method, url, body=None):
         """Calls an API as a script of the page would, with the browser's cookies."""
-        request = urllib.request.Request(url, body and json.dumps(body).encode(), {"Content-Type": "application/json"}, method=method)
+        request = urllib.request.Request(
+            url, body and json.dumps(body).encode(), {"Content-Type": "application/json"}, method=method
+        )
         return json.loads(self.opener.open(request, timeout=60).read() or "null")
 
     def answer_glewlwyd(self, page, name, password):
         """Makes the calls of Glewlwyd's login page, which is a script, and presses Continue."""
-        api, query = urllib.parse.urljoin(page.url, "api"), dict(urllib.parse.parse_qsl(urllib.parse.urlsplit(page.url).query))
+        api, query = (
+            urllib.parse.urljoin(page.url, "api"),
+            dict(urllib.parse.parse_qsl(urllib.parse.urlsplit(page.url).query)),
+        )
         if query.get("prompt") == "login" or not any(cookie.name.startswith("GLEWLWYD") for cookie in self.cookies):
             self.typed_password = True
             self.send_json("POST", f"{api}/auth/", {"username": name, "password": password})

@@ -14,16 +14,20 @@ from canaille.app import models
 from canaille.backends import Backend
 
 directory, port, certificate, key, redirect, secret = sys.argv[1:]
-app = create_app({
-    "SECRET_KEY": "only for a test",
-    "SERVER_NAME": f"localhost:{port}",
-    "CANAILLE_SQL": {"DATABASE_URI": f"sqlite:///{directory}/canaille.db"},
-})
+app = create_app(
+    {
+        "SECRET_KEY": "only for a test",
+        "SERVER_NAME": f"localhost:{port}",
+        "CANAILLE_SQL": {"DATABASE_URI": f"sqlite:///{directory}/canaille.db"},
+    }
+)
 with app.app_context():
     backend, members = Backend.instance, {}
     with backend.session():
         for name, person in json.loads(Path(__file__).with_name("people.json").read_text()).items():
-            user = models.User(user_name=name, formatted_name=person["name"], display_name=name, family_name=name, password=name)
+            user = models.User(
+                user_name=name, formatted_name=person["name"], display_name=name, family_name=name, password=name
+            )
             backend.save(user)
             for group in person["groups"]:
                 members.setdefault(group, []).append(user)

@@ -13,7 +13,9 @@ import rig
 LAPTOP, PHONE = (1366, 768), (360, 740)
 MAX_PAGE_BYTES = 100_000
 # Commands, permanent identities, error codes within a text, paths of the manual, and unformatted times.
-INTERNAL = re.compile(r"holdfast [a-z]+ |`| --[a-z]|\b(?:oidc|operator|node|agent|docs)/\S+|\b[A-Z]+_[A-Z_]+\b|Log Index|\d-\d\dT\d\d:")
+INTERNAL = re.compile(
+    r"holdfast [a-z]+ |`| --[a-z]|\b(?:oidc|operator|node|agent|docs)/\S+|\b[A-Z]+_[A-Z_]+\b|Log Index|\d-\d\dT\d\d:"
+)
 AXE = rig.TOOLS / "npm/node_modules/axe-core/axe.min.js"
 
 
@@ -26,14 +28,25 @@ class Chromium:
         rig.spawn(directory / "chromedriver.log", "chromedriver", f"--port={port}")
         rig.wait_for_port("127.0.0.1", port)
         self.base = f"http://127.0.0.1:{port}/session"
-        flags = ["--headless", "--hide-scrollbars", "--no-proxy-server", "--disable-background-networking", f"--user-data-dir={directory}/chromium"]
-        options = {"args": flags + ["--no-sandbox"] * (os.geteuid() == 0), "prefs": {"download.default_directory": str(self.downloads)}}
+        flags = [
+            "--headless",
+            "--hide-scrollbars",
+            "--no-proxy-server",
+            "--disable-background-networking",
+            f"--user-data-dir={directory}/chromium",
+        ]
+        options = {
+            "args": flags + ["--no-sandbox"] * (os.geteuid() == 0),
+            "prefs": {"download.default_directory": str(self.downloads)},
+        }
         wanted = {"acceptInsecureCerts": True, "goog:chromeOptions": options, "timeouts": {"script": 120_000}}
         self.base += "/" + self.call("", {"capabilities": {"alwaysMatch": wanted}})["sessionId"]
         self.resize(*LAPTOP)
 
     def call(self, path, body=None, method=None):
-        request = urllib.request.Request(self.base + path, body if body is None else json.dumps(body).encode(), method=method)
+        request = urllib.request.Request(
+            self.base + path, body if body is None else json.dumps(body).encode(), method=method
+        )
         try:
             return json.load(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request))["value"]
         except urllib.error.HTTPError as error:
@@ -46,10 +59,14 @@ class Chromium:
         return self.call("/execute/sync", {"script": script, "args": arguments})
 
     def resize(self, width, height):
-        self.devtools("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+        self.devtools(
+            "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False
+        )
 
     def prefer(self, language):
-        self.devtools("Emulation.setUserAgentOverride", userAgent=self.run("return navigator.userAgent"), acceptLanguage=language)
+        self.devtools(
+            "Emulation.setUserAgentOverride", userAgent=self.run("return navigator.userAgent"), acceptLanguage=language
+        )
 
     def open(self, path):
         self.call("/url", {"url": self.url + path})
@@ -78,7 +95,9 @@ class Chromium:
         rig.wait_for("the next page", lambda: self.run(script))
 
     def find(self, selector):
-        found = self.call("/element", {"using": "xpath" if selector.startswith(("/", "(")) else "css selector", "value": selector})
+        found = self.call(
+            "/element", {"using": "xpath" if selector.startswith(("/", "(")) else "css selector", "value": selector}
+        )
         return f"/element/{next(iter(found.values()))}"
 
     def click(self, selector):
@@ -132,7 +151,10 @@ class Chromium:
                 continue
             if 'type="password"' in form:
                 # A provider that knows the person already asks only for the password.
-                self.run("for (const field of document.querySelectorAll('[name=login], [name=name]')) field.value = arguments[0]", name)
+                self.run(
+                    "for (const field of document.querySelectorAll('[name=login], [name=name]')) field.value = arguments[0]",
+                    name,
+                )
                 self.call(self.find("[type=password]") + "/value", {"text": password})
             self.leave_by("form button")
 
@@ -154,11 +176,16 @@ class Chromium:
     def inspect(self, name):
         """Saves screenshots for a laptop and a phone, and collects what is wrong with the page."""
         # Each submission of a form of settings fetches a page of its own.
-        size = self.run("return performance.getEntries().filter((entry) => entry.initiatorType != 'fetch').reduce((sum, entry) => sum + (entry.encodedBodySize ?? 0), 0)")
+        size = self.run(
+            "return performance.getEntries().filter((entry) => entry.initiatorType != 'fetch').reduce((sum, entry) => sum + (entry.encodedBodySize ?? 0), 0)"
+        )
         found = [f"{size} bytes"] * (size >= MAX_PAGE_BYTES)
         # Signed statements and the errors of a pasted file quote their source exactly.
         if not self.run("return !!document.querySelector('pre, textarea[aria-invalid]')"):
-            found += [f"shows {text}" for text in sorted(set(INTERNAL.findall(re.sub(r"(?m)^(Error code: )?[A-Z_]+$", "", self.text()))))]
+            found += [
+                f"shows {text}"
+                for text in sorted(set(INTERNAL.findall(re.sub(r"(?m)^(Error code: )?[A-Z_]+$", "", self.text()))))
+            ]
         self.run(AXE.read_text())
         for suffix, screen in ("-phone", PHONE), ("", LAPTOP):
             self.resize(*screen)
@@ -166,6 +193,8 @@ class Chromium:
                 (self.screenshots / f"{name}{suffix}.png").write_bytes(base64.b64decode(self.call("/screenshot")))
             if self.run("return document.documentElement.scrollWidth > document.documentElement.clientWidth"):
                 found.append(f"wider than {screen[0]} pixels")
-            found += self.run("return axe.run({resultTypes: ['violations']}).then((all) => all.violations.map((one) => one.id + ': ' + one.nodes[0].html))")
+            found += self.run(
+                "return axe.run({resultTypes: ['violations']}).then((all) => all.violations.map((one) => one.id + ': ' + one.nodes[0].html))"
+            )
         self.findings += [f"{name}: {one}" for one in found]
         print("FAILED:" if found else "ok:", name, size, "bytes", *found, flush=True)

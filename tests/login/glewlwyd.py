@@ -32,8 +32,14 @@ def install(directory, port, cluster):
     """Creates the configuration and the database as the package does, and returns the command."""
     prefix = Path(shutil.which("glewlwyd")).resolve().parents[1]
     database, config = directory / "glewlwyd.db", directory / "glewlwyd.conf"
-    sqlite3.connect(database).executescript((prefix / "share/dbconfig-common/data/glewlwyd/install/sqlite3").read_text()).connection.close()
-    text = (prefix / "share/glewlwyd/templates/glewlwyd-debian.conf.properties").read_text().replace('"/usr/', f'"{prefix}/')
+    sqlite3.connect(database).executescript(
+        (prefix / "share/dbconfig-common/data/glewlwyd/install/sqlite3").read_text()
+    ).connection.close()
+    text = (
+        (prefix / "share/glewlwyd/templates/glewlwyd-debian.conf.properties")
+        .read_text()
+        .replace('"/usr/', f'"{prefix}/')
+    )
     local = {
         "port": port,
         "bind_address": "127.0.0.1",
@@ -67,17 +73,52 @@ class Administrator:
         self.call("PUT", "mod/user/database", backend)
         self.call("PUT", "mod/user/database/reset")
         for name, person in people.items():
-            self.call("POST", "user/", {"username": name, "password": name, "scope": ["openid", "g_profile"], "enabled": True, **person})
-        self.call("POST", "client/", {
-            "client_id": "holdfast", "name": "Holdfast", "confidential": True, "enabled": True, "password": secret, "scope": [],
-            "redirect_uri": [redirect], "authorization_type": ["code"], "token_endpoint_auth_method": ["client_secret_basic"],
-        })
+            self.call(
+                "POST",
+                "user/",
+                {"username": name, "password": name, "scope": ["openid", "g_profile"], "enabled": True, **person},
+            )
+        self.call(
+            "POST",
+            "client/",
+            {
+                "client_id": "holdfast",
+                "name": "Holdfast",
+                "confidential": True,
+                "enabled": True,
+                "password": secret,
+                "scope": [],
+                "redirect_uri": [redirect],
+                "authorization_type": ["code"],
+                "token_endpoint_auth_method": ["client_secret_basic"],
+            },
+        )
         key = subprocess.run(["openssl", "genrsa", "2048"], capture_output=True, text=True, check=True).stdout
-        public = subprocess.run(["openssl", "rsa", "-pubout"], input=key, capture_output=True, text=True, check=True).stdout
-        claims = [{"name": name, "user-property": source, "type": "string", "mandatory": True, "on-demand": False, "scope": []}
-                  for name, source in (("groups", "groups"), ("preferred_username", "username"))]
-        parameters = {**PLUGIN_DEFAULTS, "iss": f"{self.url}/api/oidc", "key": key, "cert": public, "name-claim": "mandatory", "claims": claims}
-        self.call("POST", "mod/plugin/", {"module": "oidc", "name": "oidc", "display_name": "OIDC", "parameters": parameters})
+        public = subprocess.run(
+            ["openssl", "rsa", "-pubout"], input=key, capture_output=True, text=True, check=True
+        ).stdout
+        claims = [
+            {
+                "name": name,
+                "user-property": source,
+                "type": "string",
+                "mandatory": True,
+                "on-demand": False,
+                "scope": [],
+            }
+            for name, source in (("groups", "groups"), ("preferred_username", "username"))
+        ]
+        parameters = {
+            **PLUGIN_DEFAULTS,
+            "iss": f"{self.url}/api/oidc",
+            "key": key,
+            "cert": public,
+            "name-claim": "mandatory",
+            "claims": claims,
+        }
+        self.call(
+            "POST", "mod/plugin/", {"module": "oidc", "name": "oidc", "display_name": "OIDC", "parameters": parameters}
+        )
 
     def allow_pkce(self):
         plugin = self.call("GET", "mod/plugin/oidc")

@@ -72,11 +72,13 @@ def reserve(port):
 
 def free_port():
     """Returns a port below the ephemeral range, where no outgoing connection can take it."""
+
     def reserved():
         port = random.randrange(20_000, 32_000)
         reserve(port)
         socket.create_server(("127.0.0.1", port)).close()
         return port
+
     return wait_for("a free port", reserved)
 
 
@@ -86,7 +88,9 @@ class Cluster:
     def __init__(self, program, directory, devices=0):
         self.program, self.directory = program, directory / "cluster"
         dev = spawn(directory / "dev.log", program, "dev", f"--devices={devices}", "--dir", self.directory)
-        self.dev = wait_for("holdfast dev", lambda: dev.poll() is not None or json.loads((self.directory / "dev.json").read_text()))
+        self.dev = wait_for(
+            "holdfast dev", lambda: dev.poll() is not None or json.loads((self.directory / "dev.json").read_text())
+        )
         assert dev.poll() is None, (directory / "dev.log").read_text()
         dev.terminate()
         dev.wait()
@@ -96,19 +100,27 @@ class Cluster:
                 reserve(port)
         self.ports = [int(re.search(r'portal_listen = ".*:(\d+)"', one.read_text())[1]) for one in self.configs]
         self.url = f"https://localhost:{self.ports[0]}"
-        self.ca, self.certificate, self.key = (self.directory / "portal" / name for name in ("ca.pem", "portal.pem", "portal.key"))
+        self.ca, self.certificate, self.key = (
+            self.directory / "portal" / name for name in ("ca.pem", "portal.pem", "portal.key")
+        )
         ports = [free_port() for _ in self.configs]
         self.self_service = types.SimpleNamespace(ports=ports, url=f"https://localhost:{ports[0]}", ca=self.ca)
         for config, port in zip(self.configs, ports, strict=True):
-            config.write_text(f'portal_self_service_listen = "127.0.0.1:{port}"\nclient_proxies = ["{PROXY_SOURCE}"]\n{config.read_text()}')
+            config.write_text(
+                f'portal_self_service_listen = "127.0.0.1:{port}"\nclient_proxies = ["{PROXY_SOURCE}"]\n{config.read_text()}'
+            )
 
     def start(self, login):
         """Starts the servers, and replaces their logins. `login` continues the [portal] table."""
         self.settings = self.directory.with_name("settings.toml")
         self.settings.write_text(f'[portal]\nurl = "{self.url}"\nself_service_url = "{self.self_service.url}"\n{login}')
-        self.servers = [spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs]
+        self.servers = [
+            spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs
+        ]
         try:
-            wait_for("the cluster", lambda: self.command("admin", "cluster", "status", "--safe-to-stop").returncode == 0)
+            wait_for(
+                "the cluster", lambda: self.command("admin", "cluster", "status", "--safe-to-stop").returncode == 0
+            )
         except SystemExit:
             logs = (one.with_name("server.log").read_text() for one in self.configs)
             print(self.command("admin", "cluster", "status").stdout, *logs, sep="\n", file=sys.stderr)
@@ -121,14 +133,34 @@ class Cluster:
 
     def apply_settings(self):
         """Sets the file of the settings, and waits until every server has applied it."""
-        done = self.command("admin", "settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings)
+        done = self.command(
+            "admin",
+            "settings",
+            "set",
+            "--unset=oidc",
+            "--unset=portal",
+            "--unset=self_service",
+            "--file",
+            self.settings,
+        )
         assert done.returncode == 0, done
 
     def command(self, operator, *words, address=None):
         """Runs `holdfast` with the certificate of one of the operators of `holdfast dev`."""
         stem = self.directory / f"identities/operator-{operator}"
-        connection = "--addr", address or self.dev["endpoints"], "--cacert", self.dev["node_ca"], "--cert", f"{stem}.pem", "--key", f"{stem}.key"
-        return subprocess.run([*map(str, (self.program, *words, *connection))], capture_output=True, text=True, check=False)
+        connection = (
+            "--addr",
+            address or self.dev["endpoints"],
+            "--cacert",
+            self.dev["node_ca"],
+            "--cert",
+            f"{stem}.pem",
+            "--key",
+            f"{stem}.key",
+        )
+        return subprocess.run(
+            [*map(str, (self.program, *words, *connection))], capture_output=True, text=True, check=False
+        )
 
 
 def start_device_proxy(program, directory, cluster):
@@ -138,11 +170,19 @@ def start_device_proxy(program, directory, cluster):
     for number, address in enumerate(cluster.dev["endpoints"].split(","), 1):
         text = text.replace(f"10.0.0.{number}:7401", address.replace("localhost", "127.0.0.1"))
     if program == "haproxy":
-        config.write_text(text.replace(":::443 v4v6", f"127.0.0.1:{port}").replace("default-server ", f"default-server source {PROXY_SOURCE} "))
+        config.write_text(
+            text.replace(":::443 v4v6", f"127.0.0.1:{port}").replace(
+                "default-server ", f"default-server source {PROXY_SOURCE} "
+            )
+        )
         spawn(directory / "haproxy.log", "haproxy", "-db", "-f", config)
     else:
-        text = text.replace("listen 443;", f"listen 127.0.0.1:{port};").replace("listen [::]:443;", f"proxy_bind {PROXY_SOURCE};")
-        config.write_text(f"load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; pid nginx.pid; error_log stderr; events {{}}\n{text}")
+        text = text.replace("listen 443;", f"listen 127.0.0.1:{port};").replace(
+            "listen [::]:443;", f"proxy_bind {PROXY_SOURCE};"
+        )
+        config.write_text(
+            f"load_module /usr/lib/nginx/modules/ngx_stream_module.so; daemon off; pid nginx.pid; error_log stderr; events {{}}\n{text}"
+        )
         spawn(directory / "nginx.log", "nginx", "-p", directory, "-c", config)
     wait_for_port("127.0.0.1", port)
     return f"localhost:{port}"
@@ -164,13 +204,27 @@ class Provider:
             self.issuer += "/o" * (kind == "django")
             self.process = spawn(log, sys.executable, HERE / f"{kind}_provider.py", directory, *arguments)
         elif kind == "canaille":
-            self.process = spawn(log, sys.executable, HERE / "canaille_provider.py", directory, *arguments, cwd=directory)
+            self.process = spawn(
+                log, sys.executable, HERE / "canaille_provider.py", directory, *arguments, cwd=directory
+            )
         elif kind == "glewlwyd":
             self.process = spawn(log, *glewlwyd.install(directory, port, cluster))
         else:
-            environment = {**os.environ, "LLNG_DEFAULTCONFFILE": self.configure_lemonldap(directory, redirect), "PEOPLE": str(HERE / "people.json")}
+            environment = {
+                **os.environ,
+                "LLNG_DEFAULTCONFFILE": self.configure_lemonldap(directory, redirect),
+                "PEOPLE": str(HERE / "people.json"),
+            }
             listen = "--listen", f"127.0.0.1:{port}:ssl", "--ssl-cert", cluster.certificate, "--ssl-key", cluster.key
-            self.process = spawn(log, "starman", *listen, "--disable-keepalive", "--preload-app", HERE / "lemonldap.psgi", env=environment)
+            self.process = spawn(
+                log,
+                "starman",
+                *listen,
+                "--disable-keepalive",
+                "--preload-app",
+                HERE / "lemonldap.psgi",
+                env=environment,
+            )
         wait_for_port("127.0.0.1", port)
         if kind == "glewlwyd":
             self.administrator = glewlwyd.Administrator(self.issuer, cluster)
@@ -201,7 +255,9 @@ ca_file = "{cluster.ca}"
             domain="localhost",
             issuerDBOpenIDConnectActivation=1,
             oidcServiceMetaDataIssuer=self.issuer,
-            oidcRPMetaDataOptions={"holdfast": {f"oidcRPMetaDataOptions{name}": value for name, value in client.items()}},
+            oidcRPMetaDataOptions={
+                "holdfast": {f"oidcRPMetaDataOptions{name}": value for name, value in client.items()}
+            },
             oidcRPMetaDataExportedVars={"holdfast": {"name": "cn", "preferred_username": "uid", "groups": "groups"}},
         )
         (state / "conf/lmConf-1.json").write_text(json.dumps(config))
@@ -218,16 +274,29 @@ class Domain:
         if provisioned:
             self.copy(Path(provisioned), self.homes[0])
         else:
-            run("samba-tool", "domain", "provision", "--realm=CORP.EXAMPLE", "--domain=CORP", "--server-role=dc", "--dns-backend=NONE",
-                "--host-name=dc1", f"--host-ip={self.addresses[0]}", f"--adminpass={DOMAIN_PASSWORD}", "--option=server services=ldap",
-                f"--targetdir={self.homes[0]}")
+            run(
+                "samba-tool",
+                "domain",
+                "provision",
+                "--realm=CORP.EXAMPLE",
+                "--domain=CORP",
+                "--server-role=dc",
+                "--dns-backend=NONE",
+                "--host-name=dc1",
+                f"--host-ip={self.addresses[0]}",
+                f"--adminpass={DOMAIN_PASSWORD}",
+                "--option=server services=ldap",
+                f"--targetdir={self.homes[0]}",
+            )
         self.fill()
         self.copy(*self.homes)
         self.processes = [self.start(*pair) for pair in zip(self.homes, self.addresses, strict=True)]
         for address in self.addresses:
             wait_for_port(address, 636)
         # Samba's own certificates name no host, so the file lists them instead of their CA.
-        (directory / "controllers.pem").write_text("".join((home / "private/tls/cert.pem").read_text() for home in self.homes))
+        (directory / "controllers.pem").write_text(
+            "".join((home / "private/tls/cert.pem").read_text() for home in self.homes)
+        )
         (directory / "password").write_text(f"{DOMAIN_PASSWORD}\n")
         self.settings = f"""[self_service.claims]
 CORP = "sAMAccountName"
@@ -240,26 +309,41 @@ password_file = "{directory}/password"
 
     @staticmethod
     def copy(source, target):
-        shutil.copytree(source, target, symlinks=True, ignore=shutil.ignore_patterns("*.pid", "msg.*", "ldapi", "ldap_priv"))
+        shutil.copytree(
+            source, target, symlinks=True, ignore=shutil.ignore_patterns("*.pid", "msg.*", "ldapi", "ldap_priv")
+        )
         config = target / "etc/smb.conf"
         config.write_text(config.read_text().replace(str(source), str(target)))
 
     @staticmethod
     def start(home, address):
         options = f"interfaces={address}/8", "bind interfaces only=yes", f"log file={home}/log", f"pid directory={home}"
-        return spawn(home / "output", "samba", "--interactive", "--model=single", f"--configfile={home}/etc/smb.conf", *(f"--option={one}" for one in options))
+        return spawn(
+            home / "output",
+            "samba",
+            "--interactive",
+            "--model=single",
+            f"--configfile={home}/etc/smb.conf",
+            *(f"--option={one}" for one in options),
+        )
 
     def fill(self):
         """Adds the people. Each is in the group with a role only through the group of a team."""
         base, entries = "CN=Users,DC=corp,DC=example", []
         password = base64.b64encode(f'"{DOMAIN_PASSWORD}"'.encode("utf-16-le")).decode()
         for name, person in {**PEOPLE, "holdfast": {"name": "Holdfast"}}.items():
-            entries.append(f"dn: CN=User {name},{base}\nobjectClass: user\nsAMAccountName: {name}\nuserPrincipalName: {name}.x@mail.example\n"
-                           f"displayName: {person['name']}\nunicodePwd:: {password}\nuserAccountControl: 512\n")
+            entries.append(
+                f"dn: CN=User {name},{base}\nobjectClass: user\nsAMAccountName: {name}\nuserPrincipalName: {name}.x@mail.example\n"
+                f"displayName: {person['name']}\nunicodePwd:: {password}\nuserAccountControl: 512\n"
+            )
         for group in sorted({group for person in PEOPLE.values() for group in person["groups"]}):
-            members = "".join(f"member: CN=User {name},{base}\n" for name, person in PEOPLE.items() if group in person["groups"])
+            members = "".join(
+                f"member: CN=User {name},{base}\n" for name, person in PEOPLE.items() if group in person["groups"]
+            )
             entries.append(f"dn: CN=team-{group},{base}\nobjectClass: group\nsAMAccountName: team-{group}\n{members}")
-            entries.append(f"dn: CN={group},{base}\nobjectClass: group\nsAMAccountName: {group}\nmember: CN=team-{group},{base}\n")
+            entries.append(
+                f"dn: CN={group},{base}\nobjectClass: group\nsAMAccountName: {group}\nmember: CN=team-{group},{base}\n"
+            )
         self.ldb("ldbadd", 0, "\n".join(entries))
         self.change("", "lockoutThreshold", LOCKOUT_THRESHOLD, controllers=[0])
 
@@ -272,9 +356,14 @@ password_file = "{directory}/password"
         """Sets an attribute of a person, or of the domain if `name` is empty."""
         dn = f"CN=User {name},CN=Users," * bool(name) + "DC=corp,DC=example"
         for controller in controllers:
-            self.ldb("ldbmodify", controller, f"dn: {dn}\nchangetype: modify\nreplace: {attribute}\n{attribute}: {value}\n")
+            self.ldb(
+                "ldbmodify", controller, f"dn: {dn}\nchangetype: modify\nreplace: {attribute}\n{attribute}: {value}\n"
+            )
 
     def wrong_passwords(self, name):
         """Returns how many wrong passwords both controllers have counted for a person."""
-        found = (run("ldbsearch", "-H", home / "private/sam.ldb", f"(sAMAccountName={name})", "badPwdCount") for home in self.homes)
+        found = (
+            run("ldbsearch", "-H", home / "private/sam.ldb", f"(sAMAccountName={name})", "badPwdCount")
+            for home in self.homes
+        )
         return sum(int(re.search(r"badPwdCount: (\d+)", one)[1]) for one in found)

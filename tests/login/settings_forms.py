@@ -34,8 +34,23 @@ class ObjectStore:
         port, self.bucket = rig.free_port(), directory / "minio/backups"
         self.url = f"http://127.0.0.1:{port}"
         self.bucket.mkdir(parents=True)
-        environment = {**os.environ, "HOME": str(directory), "MINIO_ROOT_USER": self.key_id, "MINIO_ROOT_PASSWORD": self.secret, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
-        rig.spawn(directory / "minio.log", rig.TOOLS / "conda/bin/minio", "server", self.bucket.parent, "--address", f"127.0.0.1:{port}", env=environment)
+        environment = {
+            **os.environ,
+            "HOME": str(directory),
+            "MINIO_ROOT_USER": self.key_id,
+            "MINIO_ROOT_PASSWORD": self.secret,
+            "MINIO_BROWSER": "off",
+            "MINIO_UPDATE": "off",
+        }
+        rig.spawn(
+            directory / "minio.log",
+            rig.TOOLS / "conda/bin/minio",
+            "server",
+            self.bucket.parent,
+            "--address",
+            f"127.0.0.1:{port}",
+            env=environment,
+        )
         rig.wait_for("MinIO", lambda: "API: http" in (directory / "minio.log").read_text())
 
 
@@ -49,13 +64,19 @@ class Webhook:
             def do_POST(self):
                 body = self.rfile.read(int(self.headers["content-length"]))
                 signed = f"{self.headers['webhook-id']}.{self.headers['webhook-timestamp']}.".encode() + body
-                is_valid = self.headers["webhook-signature"] == "v1," + base64.b64encode(hmac.digest(signing_key, signed, "sha256")).decode()
+                is_valid = (
+                    self.headers["webhook-signature"]
+                    == "v1," + base64.b64encode(hmac.digest(signing_key, signed, "sha256")).decode()
+                )
                 bodies.extend([body] * is_valid)
                 self.send_response_only(200 if is_valid else 401)
                 self.send_header("content-length", "0")
                 self.end_headers()
 
-        server, tls = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        server, tls = (
+            http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler),
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
+        )
         tls.load_cert_chain(certificate, key)
         server.socket = tls.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -66,7 +87,10 @@ class Webhook:
 def fill(page, values):
     """Unfolds and fills in fields by the names of their settings. A path is chosen as a file."""
     for key, value in values.items():
-        while page.run("return !!document.querySelector(arguments[0])", folded := f"details:not([open]):has([name='{key}']) > summary"):
+        while page.run(
+            "return !!document.querySelector(arguments[0])",
+            folded := f"details:not([open]):has([name='{key}']) > summary",
+        ):
             page.click(folded)
         if isinstance(value, os.PathLike):
             page.call(page.find(f".file:has([name='{key}']) [type=file]") + "/value", {"text": str(value)})
@@ -111,14 +135,26 @@ def test_and_save(page, name, values, mistake, problem):
 
 
 def set_up_mail(page, server):
-    values = {"mail.server": server.url, "mail.from": "Holdfast <holdfast@example.org>", "mail.addresses": "CORP = {name}@example.org", "mail_recipient": "ruth@example.org"}
-    waits = test_and_save(page, "mail", values, {"mail.server": server.url + "?tls=required"}, "failed at “Encryption with STARTTLS”")
+    values = {
+        "mail.server": server.url,
+        "mail.from": "Holdfast <holdfast@example.org>",
+        "mail.addresses": "CORP = {name}@example.org",
+        "mail_recipient": "ruth@example.org",
+    }
+    waits = test_and_save(
+        page, "mail", values, {"mail.server": server.url + "?tls=required"}, "failed at “Encryption with STARTTLS”"
+    )
     assert "Subject: Test mail from Holdfast" in server.log.read_text()
     return waits
 
 
 def set_up_backups(page, store):
-    values = {"backup.to": store.location, "backup.endpoint": store.url, "backup.access_key_id": store.key_id, "backup.secret_access_key": store.secret}
+    values = {
+        "backup.to": store.location,
+        "backup.endpoint": store.url,
+        "backup.access_key_id": store.key_id,
+        "backup.secret_access_key": store.secret,
+    }
     return test_and_save(page, "backups", values, {"backup.to": "s3://missing"}, "the bucket does not exist")
 
 
@@ -132,13 +168,17 @@ def set_up_webhook(page, receiver):
 def set_up_login(page, issuer, ca):
     """Sets up rig.Provider."""
     values = {"oidc.issuer": issuer, "oidc.ca": ca, "portal.client_id": "holdfast", "portal.client_secret": rig.SECRET}
-    return test_and_save(page, "login", values, {"portal.client_secret": "wrong"}, "does not accept the client ID or the secret")
+    return test_and_save(
+        page, "login", values, {"portal.client_secret": "wrong"}, "does not accept the client ID or the secret"
+    )
 
 
 def back_up_now(page, store):
     """Stores a backup after the first scheduled one, and returns its name."""
     rig.wait_for("the first backup", lambda: page.open("/settings/backups") or "Up to date" in page.text())
-    newest = lambda: page.run("return document.querySelector('[aria-label=\"List of backups\"] td:last-child').textContent.trim()")
+    newest = lambda: page.run(
+        "return document.querySelector('[aria-label=\"List of backups\"] td:last-child').textContent.trim()"
+    )
     before = newest()
     page.follow("Back up now")
     rig.wait_for("the backup", lambda: newest() != before)
@@ -155,7 +195,9 @@ def turn_off(page, subject, label):
 
 def test_syslog(page):
     received = []
-    with socketserver.TCPServer(("127.0.0.1", 0), lambda stream, *_: received.append(stream.makefile().read())) as server:
+    with socketserver.TCPServer(
+        ("127.0.0.1", 0), lambda stream, *_: received.append(stream.makefile().read())
+    ) as server:
         threading.Thread(target=server.handle_request, daemon=True).start()
         page.open("/settings/audit-feeds")
         press(page, "Test syslog", {"audit.syslog": f"tcp://127.0.0.1:{server.server_address[1]}"})
@@ -198,7 +240,9 @@ def administrator_changes_settings(page, directory, cluster, service):
     page.follow("Cancel", row="365")
     page.submit()
     assert not turn_off(page, "audit-feeds", "Turn the webhook off")
-    rig.wait_for("the announcement", lambda: any(f'"old_value":"{receiver.url}"'.encode() in body for body in receiver.bodies))
+    rig.wait_for(
+        "the announcement", lambda: any(f'"old_value":"{receiver.url}"'.encode() in body for body in receiver.bodies)
+    )
     for path in "settings/self-service", "settings/portal", "settings":
         page.open(f"/{path}")
         page.inspect(path.replace("/", "-"))

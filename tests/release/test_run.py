@@ -39,7 +39,9 @@ class RunTest(unittest.TestCase):
 
     def check(self, arguments, code, ran=""):
         self.sh(": > target/ran")
-        done = subprocess.run([*self.command, *arguments.split()], capture_output=True, text=True, timeout=120, check=False)
+        done = subprocess.run(
+            [*self.command, *arguments.split()], capture_output=True, text=True, timeout=120, check=False
+        )
         self.assertEqual((done.returncode, self.sh("xargs < target/ran")), (code, ran), done)
         return done.stdout + done.stderr
 

@@ -69,7 +69,11 @@ def new_password():
 def is_password(text):
     digits = re.sub("[ -]", "", text)
     groups = re.findall(r"\d{6}", digits)
-    return len(digits) == 48 and len(groups) == 8 and all(int(group) % 11 == 0 and int(group) < 11 * 65536 for group in groups)
+    return (
+        len(digits) == 48
+        and len(groups) == 8
+        and all(int(group) % 11 == 0 and int(group) < 11 * 65536 for group in groups)
+    )
 
 
 @dataclass
@@ -144,7 +148,10 @@ class Drive:
     @method(PrecisionFactor=NUMBER)
     def GetConversionStatus(self):
         self._open()
-        return {"ConversionStatus": self.conversion, "EncryptionPercentage": {PLAIN: 0, ENCRYPTING: 50, PAUSED: 50, ENCRYPTED: 100}[self.conversion]}
+        return {
+            "ConversionStatus": self.conversion,
+            "EncryptionPercentage": {PLAIN: 0, ENCRYPTING: 50, PAUSED: 50, ENCRYPTED: 100}[self.conversion],
+        }
 
     @method()
     def GetEncryptionMethod(self):
@@ -301,12 +308,23 @@ class BitLocker(socketserver.TCPServer):
     def query(self, text):
         if text.split()[-1] == "MSFT_Partition":
             reserved = written({"DiskNumber": 0, "AccessPaths": None})
-            return reserved + "".join(written({"DiskNumber": number, "AccessPaths": [f"{drive.letter}\\", drive.device]}) for number, drive in enumerate(self.drives))
+            return reserved + "".join(
+                written({"DiskNumber": number, "AccessPaths": [f"{drive.letter}\\", drive.device]})
+                for number, drive in enumerate(self.drives)
+            )
         if text.split()[-1] == "MSFT_Disk":
-            return "".join(f"BusType\t{SHORT}\t{drive.bus}\n" + written({"Number": number}) for number, drive in enumerate(self.drives))
+            return "".join(
+                f"BusType\t{SHORT}\t{drive.bus}\n" + written({"Number": number})
+                for number, drive in enumerate(self.drives)
+            )
         assert text.split()[-2:] == ["FROM", "Win32_EncryptableVolume"], text
         drives = [
-            {"__Path": drive.path, "DeviceID": drive.device, "DriveLetter": drive.letter, "VolumeType": bool(drive.system) + drive.removable}
+            {
+                "__Path": drive.path,
+                "DeviceID": drive.device,
+                "DriveLetter": drive.letter,
+                "VolumeType": bool(drive.system) + drive.removable,
+            }
             for drive in self.drives
         ]
         return "".join(map(written, drives))

@@ -36,7 +36,10 @@ def enrol(pc):
     pc.agent("report")
     status = pc.windows.status()
     assert status["certificate"] and status["served_at_ms"] and not status["faults"], status
-    assert [(volume["path"], volume["status"]) for volume in status["volumes"]] == [("C:", "not-managed"), ("D:", "not-managed")], status
+    assert [(volume["path"], volume["status"]) for volume in status["volumes"]] == [
+        ("C:", "not-managed"),
+        ("D:", "not-managed"),
+    ], status
     assert not pc.bitlocker.changes
 
 
@@ -101,7 +104,9 @@ def locked_drive(pc):
     pc.d.locked = False
     pc.agent("report")
     assert pc.protected(pc.d) is not first
-    assert kinds(pc.d) == [PASSWORD, PASSPHRASE] and not pc.d.auto_unlock, "it is to be opened by its passphrase as before"
+    assert kinds(pc.d) == [PASSWORD, PASSPHRASE] and not pc.d.auto_unlock, (
+        "it is to be opened by its passphrase as before"
+    )
 
 
 @case
@@ -124,7 +129,9 @@ def suspended_protection(pc):
 
 def assert_needs_pin(pc):
     assert kinds(pc.c).count(TPM_AND_PIN) == 1 and set(kinds(pc.c)) == {TPM_AND_PIN, PASSWORD}, pc.c.protectors
-    assert not {method for _, method in pc.bitlocker.changes} & {"ProtectKeyWithTPM", "ProtectKeyWithExternalKey"}, pc.bitlocker.changes
+    assert not {method for _, method in pc.bitlocker.changes} & {"ProtectKeyWithTPM", "ProtectKeyWithExternalKey"}, (
+        pc.bitlocker.changes
+    )
 
 
 @case
@@ -140,7 +147,9 @@ def tpm_and_pin_taken_over(pc):
     pc.agent("prompt", typed=f"{first.password}\n{states.PIN}\n{states.PIN}\n")
     pc.agent("report")
     assert pc.protected(pc.c, beside=theirs) is not first
-    [change] = pc.servers.ask("auditor", "audit", "list", "--action", "unlock-change", "--device", pc.windows.status()["device_id"])["records"]
+    [change] = pc.servers.ask(
+        "auditor", "audit", "list", "--action", "unlock-change", "--device", pc.windows.status()["device_id"]
+    )["records"]
     assert "pin" in str(change["details"]).lower(), change
     pc.agent("protect", "C:", "--tpm2")
     assert_needs_pin(pc)
@@ -212,7 +221,9 @@ def two_recovery_passwords_stay(pc):
 def two_recovery_passwords_and_the_imported_one_goes_once_disclosed(pc):
     tpm, imported, unknown = pc.c.encrypted_with(TPM, PASSWORD, PASSWORD)
     export = pc.servers.directory / "mbam.csv"
-    export.write_text(f"ComputerName,DomainName,RecoveryKeyId,RecoveryKey\n{pc.name},CORP,{imported.id},{imported.password}\n")
+    export.write_text(
+        f"ComputerName,DomainName,RecoveryKeyId,RecoveryKey\n{pc.name},CORP,{imported.id},{imported.password}\n"
+    )
     pc.servers.ask("admin", "key", "import", export, "--yes")
     pc.install("C:")
     first = pc.protected(pc.c, beside=[tpm, imported, unknown])
@@ -268,7 +279,18 @@ def killed_service(pc):
 @case
 def mbam_policy_left_behind(pc):
     told = f"MBAM's policy is still set on this machine ({MBAM})"
-    pc.windows.wine("reg", "add", MBAM, "/v", "KeyRecoveryServiceEndPoint", "/t", "REG_EXPAND_SZ", "/d", "https://mbam.corp.example/", "/f")
+    pc.windows.wine(
+        "reg",
+        "add",
+        MBAM,
+        "/v",
+        "KeyRecoveryServiceEndPoint",
+        "/t",
+        "REG_EXPAND_SZ",
+        "/d",
+        "https://mbam.corp.example/",
+        "/f",
+    )
     try:
         pc.c.encrypted_with(TPM)
         pc.install("C:")
@@ -291,7 +313,10 @@ def passes(function, pc):
         pc.check_afterwards()
     except Exception:  # noqa: BLE001 (the case fails with this traceback)
         fault = "".join([traceback.format_exc(), *pc.bitlocker.faults, "The agent's log:\n", pc.windows.log()])
-    print(f"{'FAIL' if fault else 'PASS'}  {function.__name__.replace('_', ' ')} ({time.monotonic() - begun:.0f} s)", flush=True)
+    print(
+        f"{'FAIL' if fault else 'PASS'}  {function.__name__.replace('_', ' ')} ({time.monotonic() - begun:.0f} s)",
+        flush=True,
+    )
     print(fault, end="", flush=True)
     pc.remove()
     return not fault

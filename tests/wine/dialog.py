@@ -35,7 +35,12 @@ def logged_on(pc, rules):
     """Starts a machine that the TPM alone unlocks, under a policy that requires a PIN."""
     windows = pc.windows
     # Xvfb prints the number of a free display when it is ready.
-    with subprocess.Popen(["Xvfb", "-displayfd", "1", "-noreset", "-screen", "0", "800x500x24"], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as server:
+    with subprocess.Popen(
+        ["Xvfb", "-displayfd", "1", "-noreset", "-screen", "0", "800x500x24"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.DEVNULL,
+        text=True,
+    ) as server:
         try:
             windows.env["DISPLAY"] = f":{server.stdout.readline().strip()}"
             states.arrange(pc, {"rules": f'tpm = "with-pin"\n{rules}', "C": {"state": "on", "protectors": ["tpm"]}})
@@ -61,7 +66,10 @@ def dialog_sets_and_replaces_the_pin(pc):
         display.answer("Return")
         assert [protector.password for protector in pc.c.of_kind(TPM_AND_PIN)] == [states.PIN] and not pc.c.of_kind(TPM)
         pc.passwords.add(states.PIN)
-        until("the device complies", lambda: pc.servers.ask("admin", "device", "show", pc.name)["device"]["compliance"] == "compliant")
+        until(
+            "the device complies",
+            lambda: pc.servers.ask("admin", "device", "show", pc.name)["device"]["compliance"] == "compliant",
+        )
         [disclosed] = pc.c.of_kind(PASSWORD)
         pc.read_out(disclosed)
         states.report(pc)

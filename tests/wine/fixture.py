@@ -31,7 +31,9 @@ class Machine:
     def watch(self, drive, method):
         self.passwords |= {protector.password for protector in drive.of_kind(PASSWORD)}
         if method in ("Encrypt", "ResumeConversion", "EnableKeyProtectors", "ProtectKeyWithTPMAndPIN"):
-            assert any(map(self.servers.find, drive.of_kind(PASSWORD))), f"{method} was called before the servers had a key"
+            assert any(map(self.servers.find, drive.of_kind(PASSWORD))), (
+                f"{method} was called before the servers had a key"
+            )
         if self.kill_after[:1] == [method]:
             self.windows.kill()
             del self.kill_after[0]
@@ -43,25 +45,37 @@ class Machine:
 
     def volume(self, drive):
         status = self.windows.status()
-        return next((volume for volume in status.get("volumes", []) if status["running"] and volume["path"] == drive.letter), {})
+        return next(
+            (volume for volume in status.get("volumes", []) if status["running"] and volume["path"] == drive.letter), {}
+        )
 
     def wait_for_status(self, drive, status):
-        return until(f"{drive.letter} is {status}", lambda: (volume := self.volume(drive)).get("status") == status and volume)
+        return until(
+            f"{drive.letter} is {status}", lambda: (volume := self.volume(drive)).get("status") == status and volume
+        )
 
     def protected(self, drive, beside=()):
         """Waits until the agent has finished, then checks the volume's recovery passwords.
 
         Apart from `beside`, there must be exactly one: the newest escrowed key.
         """
-        volume = until(f"{drive.letter} is protected", lambda: (volume := self.volume(drive)).get("key_id") and volume["finished"] and volume)
+        volume = until(
+            f"{drive.letter} is protected",
+            lambda: (volume := self.volume(drive)).get("key_id") and volume["finished"] and volume,
+        )
         own = [protector for protector in drive.of_kind(PASSWORD) if protector not in beside]
         assert [protector.id for protector in own] == [f"{{{volume['key_id']}}}".upper()], (volume, drive.protectors)
         assert drive.is_protected and all(protector in drive.protectors for protector in beside), drive.protectors
-        assert [(key["status"], key["rotation_due"]) for key in self.servers.find(own[0])] in ([("verified", False)], [("not-verified", False)]), self.servers.find(own[0])
+        assert [(key["status"], key["rotation_due"]) for key in self.servers.find(own[0])] in (
+            [("verified", False)],
+            [("not-verified", False)],
+        ), self.servers.find(own[0])
         return own[0]
 
     def read_out(self, protector):
-        assert self.servers.disclose(protector) == protector.password, "the help desk has another password than the drive"
+        assert self.servers.disclose(protector) == protector.password, (
+            "the help desk has another password than the drive"
+        )
 
     def is_well(self):
         """Returns the result of the monitoring check, `status --check`."""
@@ -76,7 +90,9 @@ class Machine:
     def check_afterwards(self):
         assert not self.bitlocker.faults, "BitLocker was asked amiss"
         kept = b"".join(file.read_bytes() for file in self.windows.state.rglob("*") if file.is_file())
-        assert not any(password.encode() in kept for password in self.passwords), "a recovery password is in the agent's log or files"
+        assert not any(password.encode() in kept for password in self.passwords), (
+            "a recovery password is in the agent's log or files"
+        )
 
     def remove(self):
         """Stops the service. The package stays installed for the next case."""

@@ -45,7 +45,9 @@ def event_ids(windows, known):
 
 
 def wait_for_event(windows, known, number):
-    return until(f"event {number} is logged", lambda: [text for found, text in windows.events()[known:] if found == number])[-1]
+    return until(
+        f"event {number} is logged", lambda: [text for found, text in windows.events()[known:] if found == number]
+    )[-1]
 
 
 @contextmanager
@@ -63,14 +65,28 @@ def proxy(pc, is_open=lambda: True):
                 pass
             tunnels.append(target)
             # The agent resets its connections when it stops.
-            with socket.create_connection(("127.0.0.1", int(target.rsplit(":", 1)[1]))) as server, suppress(ConnectionError):
+            with (
+                socket.create_connection(("127.0.0.1", int(target.rsplit(":", 1)[1]))) as server,
+                suppress(ConnectionError),
+            ):
                 self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
                 other = {self.connection: server, server: self.connection}
                 while (data := (source := select.select(list(other), [], [])[0][0]).recv(65536)) and is_open():
                     other[source].sendall(data)
 
     # Wine has no `netsh winhttp`, so a small program calls the same function of WinHTTP.
-    run(["x86_64-w64-mingw32-gcc", "-Wall", "-Werror", "-municode", "-o", windows.c / "set-proxy.exe", Path(__file__).with_name("set_proxy.c"), "-lwinhttp"])
+    run(
+        [
+            "x86_64-w64-mingw32-gcc",
+            "-Wall",
+            "-Werror",
+            "-municode",
+            "-o",
+            windows.c / "set-proxy.exe",
+            Path(__file__).with_name("set_proxy.c"),
+            "-lwinhttp",
+        ]
+    )
     with socketserver.ThreadingTCPServer(("127.0.0.1", 0), Handler) as server:
         server.daemon_threads = True
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -79,7 +95,10 @@ def proxy(pc, is_open=lambda: True):
         try:
             windows.configure(pc.servers, ["C:"], firmware_uuid=str(uuid.uuid4()), host_name=pc.name)
             # The agent reaches `localhost` and its addresses directly, but not the absolute name.
-            windows.set_policy(windows.policy | {"servers": [name.replace("127.0.0.1", "localhost.") for name in windows.policy["servers"]]})
+            windows.set_policy(
+                windows.policy
+                | {"servers": [name.replace("127.0.0.1", "localhost.") for name in windows.policy["servers"]]}
+            )
             windows.start()
             yield address, tunnels
         finally:
@@ -91,7 +110,24 @@ def proxy(pc, is_open=lambda: True):
 def msi_properties_upgrade_and_downgrade(pc):
     windows = pc.windows
     key, certificate = windows.directory / "signer.key", windows.directory / "signer.pem"
-    run(["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=Example", "-addext", "extendedKeyUsage=codeSigning", "-keyout", key, "-out", certificate])
+    run(
+        [
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "rsa:2048",
+            "-nodes",
+            "-subj",
+            "/CN=Example",
+            "-addext",
+            "extendedKeyUsage=codeSigning",
+            "-keyout",
+            key,
+            "-out",
+            certificate,
+        ]
+    )
     newer = repack(windows, "99.0.0", f"-certs {certificate} -key {key}")
     [version] = installed_versions(windows)
     assert f"FileVersion\0\0{version}\0".encode("utf-16-le") in (windows.programs / "holdfast-agent.exe").read_bytes()
@@ -114,7 +150,11 @@ def msi_properties_upgrade_and_downgrade(pc):
             run(["osslsigncode", "verify", "-CAfile", certificate, "-in", file])
 
     def is_unchanged():
-        return (installed_versions(windows), windows.processes(), (windows.state / "agent.toml").read_text()) == ([version], service, configuration)
+        return (installed_versions(windows), windows.processes(), (windows.state / "agent.toml").read_text()) == (
+            [version],
+            service,
+            configuration,
+        )
 
     for bad in "VOLUMES=sda1", "SETUPFILE=missing.toml", f"SETUPFILE={windows_path(certificate)}":
         [text] = [text for number, text in windows.msiexec("/i", newer, bad, exits=ACTION_FAILED) if number == 103]
@@ -166,7 +206,9 @@ def msi_removal_keeps_undelivered_keys(pc):
         is_failing = False
         pc.servers.send_signal(signal.SIGCONT)
     assert not list(windows.programs.glob("*")) and not installed_versions(windows)
-    assert "Holdfast" not in windows.wine("reg", "query", r"HKLM\Software\Microsoft\Windows\CurrentVersion\Run", exits=(0, 1))
+    assert "Holdfast" not in windows.wine(
+        "reg", "query", r"HKLM\Software\Microsoft\Windows\CurrentVersion\Run", exits=(0, 1)
+    )
     [second] = [protector for protector in pc.c.of_kind(PASSWORD) if protector is not first]
     assert first in pc.c.protectors and not pc.servers.find(second)
 

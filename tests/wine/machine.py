@@ -39,7 +39,9 @@ def run(command, exits=(0,), env=None, typed=""):
     """Returns a command's output, including standard error if it is expected to fail."""
     # Use files, because Wine's background processes would keep a pipe open.
     with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
-        ended = subprocess.run(command, input=typed.encode(), stdout=out, stderr=err, env=env, timeout=PATIENCE, check=False).returncode
+        ended = subprocess.run(
+            command, input=typed.encode(), stdout=out, stderr=err, env=env, timeout=PATIENCE, check=False
+        ).returncode
         out.seek(0), err.seek(0)
         printed, said = out.read(), err.read()
     if ended not in exits:
@@ -66,7 +68,9 @@ class Servers:
     def __init__(self, program, directory):
         self.program, self.directory = program, directory / "servers"
         with open(directory / "servers.log", "w") as log:
-            self.process = subprocess.Popen([program, "dev", "--devices=0", "--dir", self.directory], stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                [program, "dev", "--devices=0", "--dir", self.directory], stdout=log, stderr=log
+            )
 
     def prepare(self):
         described = self.directory / "dev.json"
@@ -95,7 +99,12 @@ class Servers:
 
     def ask(self, who, *words, exits=(0,)):
         identity = f"{self.dev['identities']}/operator-{who}"
-        env = {"HOLDFAST_ADDR": self.dev["endpoints"], "HOLDFAST_CACERT": self.dev["node_ca"], "HOLDFAST_CERT": f"{identity}.pem", "HOLDFAST_KEY": f"{identity}.key"}
+        env = {
+            "HOLDFAST_ADDR": self.dev["endpoints"],
+            "HOLDFAST_CACERT": self.dev["node_ca"],
+            "HOLDFAST_CERT": f"{identity}.pem",
+            "HOLDFAST_KEY": f"{identity}.key",
+        }
         return json.loads(run([self.program, "-o", "json", *words], exits, env))
 
     def find(self, protector):
@@ -105,7 +114,9 @@ class Servers:
     def disclose(self, protector):
         # A foreign password may also have been imported.
         [key] = {key["protector_id"] for key in self.find(protector)}
-        return self.ask("helpdesk", "key", "disclose", key, "--reason", "LOST_PIN", "--user", r"CORP\alice")["recovery_key"]
+        return self.ask("helpdesk", "key", "disclose", key, "--reason", "LOST_PIN", "--user", r"CORP\alice")[
+            "recovery_key"
+        ]
 
 
 class Windows:
@@ -117,9 +128,17 @@ class Windows:
         self.trace = directory / "wine.log"
         self.c = self.prefix / "drive_c"
         self.programs, self.state = self.c / "Program Files/Holdfast", self.c / "ProgramData/holdfast-agent"
-        self.env = {name: value for name, value in os.environ.items() if not name.startswith(("HOLDFAST", "WINE", "DISPLAY", "WAYLAND"))}
+        self.env = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(("HOLDFAST", "WINE", "DISPLAY", "WAYLAND"))
+        }
         # Disable .NET, the browser, and the creation of entries in the user's desktop menus.
-        self.env |= {"WINEPREFIX": str(self.prefix), "WINEDEBUG": "-all", "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe="}
+        self.env |= {
+            "WINEPREFIX": str(self.prefix),
+            "WINEDEBUG": "-all",
+            "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe=",
+        }
 
     def prepare(self, package, port):
         self.wine("wineboot", "--init")
@@ -127,7 +146,18 @@ class Windows:
             ("random.c", "bcryptprimitives.dll", ["-lbcrypt"]),
             ("relay.c", "relay.dll", [f"-DPORT={port}", "-lws2_32", "-lole32", "-loleaut32", "-lwbemuuid", "-luuid"]),
         ]:
-            run(["x86_64-w64-mingw32-gcc", "-Wall", "-Werror", "-shared", "-o", self.c / "windows/system32" / library, Path(__file__).with_name(source), *flags])
+            run(
+                [
+                    "x86_64-w64-mingw32-gcc",
+                    "-Wall",
+                    "-Werror",
+                    "-shared",
+                    "-o",
+                    self.c / "windows/system32" / library,
+                    Path(__file__).with_name(source),
+                    *flags,
+                ]
+            )
         wbem_locator = r"HKCR\CLSID\{4590F811-1D3A-11D0-891F-00AA004B2E24}\InprocServer32"
         self.wine("reg", "add", wbem_locator, "/ve", "/d", r"C:\windows\system32\relay.dll", "/f")
         self.restart()
@@ -146,12 +176,24 @@ class Windows:
         """Runs a program whose Event Log calls, and those of its descendants, are traced."""
         with open(self.trace, "a") as trace:
             env = self.env | {"WINEDEBUG": "-all,fixme+advapi,+eventlog"}
-            ended = subprocess.run(["wine", *words], stdin=subprocess.DEVNULL, stdout=trace, stderr=trace, env=env, timeout=3 * PATIENCE, check=False).returncode
+            ended = subprocess.run(
+                ["wine", *words],
+                stdin=subprocess.DEVNULL,
+                stdout=trace,
+                stderr=trace,
+                env=env,
+                timeout=3 * PATIENCE,
+                check=False,
+            ).returncode
         assert ended in exits, f"{words} has ended with {ended}: see {self.trace}"
 
     def events(self):
         """Returns all Event Log entries so far, as (id, beginning of the text)."""
-        calls = re.findall(r'^(\w+):fixme:\w+:ReportEventW \(\w+,\w+,\w+,(\w+),(?s:.*?)^\1:\w+:eventlog:ReportEventW L"(.*)', self.trace.read_text(errors="replace"), re.MULTILINE)
+        calls = re.findall(
+            r'^(\w+):fixme:\w+:ReportEventW \(\w+,\w+,\w+,(\w+),(?s:.*?)^\1:\w+:eventlog:ReportEventW L"(.*)',
+            self.trace.read_text(errors="replace"),
+            re.MULTILINE,
+        )
         return [(int(number, 16), text) for _, number, text in calls]
 
     def restart(self):
@@ -194,14 +236,24 @@ class Windows:
         if self.state.exists():
             shutil.rmtree(self.state)
         self.state.mkdir()
-        (self.state / "agent.toml").write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()), newline="\r\n")
+        (self.state / "agent.toml").write_text(
+            "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items()), newline="\r\n"
+        )
 
     def configure(self, servers, volumes=(), **keys):
         """Resets the agent. The registry gets all that a fleet shares, and the file gets `keys`."""
         self.reset(**keys)
         shutil.copy(servers.token, self.c / "setup.toml")
         node_ca = Path(servers.dev["node_ca"]).read_text().splitlines()
-        self.set_policy({"servers": servers.dev["endpoints"].split(","), "node_ca": node_ca, "token_file": r"C:\setup.toml", "volumes": volumes, "report.jitter_s": 0})
+        self.set_policy(
+            {
+                "servers": servers.dev["endpoints"].split(","),
+                "node_ca": node_ca,
+                "token_file": r"C:\setup.toml",
+                "volumes": volumes,
+                "report.jitter_s": 0,
+            }
+        )
 
     def has_service(self):
         return SERVICE in self.wine("reg", "query", r"HKLM\System\CurrentControlSet\Services")

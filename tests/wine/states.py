@@ -28,7 +28,15 @@ RESTART = {
 PRODUCT = r"HKLM\SYSTEM\CurrentControlSet\Control\ProductOptions"
 SERVICES = r"HKLM\SYSTEM\CurrentControlSet\Services"
 RULES = 'encrypt_operating_system = "required"\nencrypt_fixed_data = "required"\n'
-KINDS = {"tpm": TPM, "external-key": EXTERNAL_KEY, "foreign": PASSWORD, "tpm-pin": TPM_AND_PIN, "tpm-startup-key": 5, "certificate": 7, "passphrase": PASSPHRASE}
+KINDS = {
+    "tpm": TPM,
+    "external-key": EXTERNAL_KEY,
+    "foreign": PASSWORD,
+    "tpm-pin": TPM_AND_PIN,
+    "tpm-startup-key": 5,
+    "certificate": 7,
+    "passphrase": PASSPHRASE,
+}
 CONVERSIONS = {"plain": PLAIN, "encrypting": ENCRYPTING, "paused": PAUSED, "off": ENCRYPTED, "on": ENCRYPTED}
 PIN = "73914682"
 
@@ -39,7 +47,9 @@ def drives(pc, table):
 
 
 def arrange(pc, state):
-    pc.servers.set_policy(RULES + ("enforce_on_windows = true\n" if state.get("enforce", True) else "") + state.get("rules", ""))
+    pc.servers.set_policy(
+        RULES + ("enforce_on_windows = true\n" if state.get("enforce", True) else "") + state.get("rules", "")
+    )
     pc.bitlocker.drives = [drive for drive, _ in drives(pc, state)]
     for drive, given in drives(pc, state):
         drive.encrypted_with(*(KINDS[name] for name in given.get("protectors", [])))
@@ -47,7 +57,9 @@ def arrange(pc, state):
         drive.suspend_count, drive.thin = given.get("suspend_count"), given.get("thin", False)
         drive.bus = given.get("bus", drive.bus)
         if given.get("windows"):
-            hive = pc.windows.prefix / "dosdevices" / drive.device.strip("\\?").lower() / "Windows/System32/config/SYSTEM"
+            hive = (
+                pc.windows.prefix / "dosdevices" / drive.device.strip("\\?").lower() / "Windows/System32/config/SYSTEM"
+            )
             hive.parent.mkdir(parents=True)
             hive.touch()
     pc.bitlocker.policy.update(state.get("registry", {}))
@@ -134,13 +146,21 @@ def check(pc, step):
     for drive, expected in drives(pc, step):
         conversions = [name for name, number in CONVERSIONS.items() if number == drive.conversion]
         state = "on" if drive.is_protected else conversions[0]
-        found = {"state": state, "protectors": sorted(map(protector_name, drive.protectors)), "method": drive.method, "flags": drive.flags}
+        found = {
+            "state": state,
+            "protectors": sorted(map(protector_name, drive.protectors)),
+            "method": drive.method,
+            "flags": drive.flags,
+        }
         expected = {"protectors": [], **expected}
         assert {name: found[name] for name in expected} == expected, (step, found)
     device = pc.servers.ask("admin", "device", "show", pc.name)["device"]
     assert (device["compliance"], device["reasons"]) == (step["verdict"], step.get("codes", [])), (step, device)
     failures = [volume["failure"] for volume in device["volumes"] if volume.get("failure")]
-    assert any(step["failure"] in failure for failure in failures) if "failure" in step else not failures, (step, failures)
+    assert any(step["failure"] in failure for failure in failures) if "failure" in step else not failures, (
+        step,
+        failures,
+    )
 
 
 def play(pc, state):
@@ -159,7 +179,9 @@ def play(pc, state):
                 assert key["has_key_package"] or not drive.is_protected or protector_name(one) != "own", key
         # Only a completed encryption and a disclosure cause a second key.
         count = [method for _, method in pc.bitlocker.changes].count
-        assert count("ProtectKeyWithNumericalPassword") <= len(pc.bitlocker.drives) + count("Encrypt") + bool(pc.disclosed), pc.bitlocker.changes
+        assert count("ProtectKeyWithNumericalPassword") <= len(pc.bitlocker.drives) + count("Encrypt") + bool(
+            pc.disclosed
+        ), pc.bitlocker.changes
     finally:
         clear_policies(pc, state.get("drivers", ()))
 

@@ -95,15 +95,30 @@ def address(host, ipv4=True):
 
 def boot(records, name_servers, ipv4=True):
     """Creates the hosts. `records` are the addresses of each name, with {} for the host's number."""
-    run(SWITCH, f"mount -t tmpfs -o mode=755 tmpfs {WORK}; ip link add eth0 address 02:00:00:00:00:53 type bridge; {address(SWITCH)}")
-    (WORK / "records").write_text("".join(f"{record.format(host)} {name}\n" for host, name in NAMES.items() for record in records))
-    run(SWITCH, f"dnsmasq --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --addn-hosts={WORK}/records --user=root --pid-file=")
+    run(
+        SWITCH,
+        f"mount -t tmpfs -o mode=755 tmpfs {WORK}; ip link add eth0 address 02:00:00:00:00:53 type bridge; {address(SWITCH)}",
+    )
+    (WORK / "records").write_text(
+        "".join(f"{record.format(host)} {name}\n" for host, name in NAMES.items() for record in records)
+    )
+    run(
+        SWITCH,
+        f"dnsmasq --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --addn-hosts={WORK}/records --user=root --pid-file=",
+    )
     (WORK / "systemctl").write_text(SYSTEMCTL)
     for host in (*SERVERS, LAPTOP):
-        holder = holders[host] = subprocess.Popen(["unshare", "--mount", "--net", "sh", "-c", "echo; exec sleep infinity"], stdout=subprocess.PIPE)
+        holder = holders[host] = subprocess.Popen(
+            ["unshare", "--mount", "--net", "sh", "-c", "echo; exec sleep infinity"], stdout=subprocess.PIPE
+        )
         holder.stdout.readline()
-        run(SWITCH, f"ip link add host{host} type veth peer name eth0 netns {holder.pid}; ip link set host{host} master eth0 up")
-        run(host, f"""for dir in etc usr var; do
+        run(
+            SWITCH,
+            f"ip link add host{host} type veth peer name eth0 netns {holder.pid}; ip link set host{host} master eth0 up",
+        )
+        run(
+            host,
+            f"""for dir in etc usr var; do
                 mkdir -p ~/$dir ~/$dir.work; mount -t overlay overlay -o lowerdir=/$dir,upperdir=$HOME/$dir,workdir=$HOME/$dir.work /$dir
             done
             mount -t tmpfs tmpfs /run; install {WORK}/systemctl /usr/local/bin/
@@ -112,7 +127,8 @@ def boot(records, name_servers, ipv4=True):
             rm -rf /etc/resolv.conf /etc/holdfast; printf 'nameserver %s\\n' {name_servers} > /etc/resolv.conf
             echo 127.0.0.1 localhost > /etc/hosts; echo 'hosts: files dns' >> /etc/nsswitch.conf
             printf 'precedence %s\\n' '::/0 50' '::ffff:10.9.1.0/120 40' '::ffff:0:0/96 10' > /etc/gai.conf
-            {address(host, ipv4)}""")
+            {address(host, ipv4)}""",
+        )
 
 
 def install(hosts=NAMES):
@@ -166,7 +182,10 @@ def wait_until_ready():
 
 def wait_for_fault(is_failing):
     sample = 'holdfast_fault{kind="name_resolution",severity="warning",node="%d"} %d'
-    wait_for(f"name resolution fails: {is_failing}", lambda: all(sample % (host, is_failing) in page(host, "metrics")[1] for host in SERVERS))
+    wait_for(
+        f"name resolution fails: {is_failing}",
+        lambda: all(sample % (host, is_failing) in page(host, "metrics")[1] for host in SERVERS),
+    )
 
 
 def fault(host, rule=None):
@@ -176,7 +195,9 @@ def fault(host, rule=None):
 def fails(host, script, code, expected):
     """Asserts the exit code, a part of the message, and that it does not suggest a restore."""
     found, output, seconds = attempt(host, script)
-    note(f"host {host}: {script.split(' --addr')[0]}: exit code {found} after {seconds:.1f} s: {output.strip().splitlines()[-1]}")
+    note(
+        f"host {host}: {script.split(' --addr')[0]}: exit code {found} after {seconds:.1f} s: {output.strip().splitlines()[-1]}"
+    )
     assert found == code and expected in output and "Restore a cluster" not in output, output
     return output, seconds
 
@@ -201,15 +222,22 @@ def all_name_servers_fail():
     boot(["10.9.0.{}"], GOOD_DNS)
     install()
     enrol()
-    wait_for("the servers have saved the addresses", lambda: all(
-        attempt(host, "test $(grep -c keys /var/lib/holdfast/data/resolved-names.json) = 3")[0] == 0 for host in SERVERS))
+    wait_for(
+        "the servers have saved the addresses",
+        lambda: all(
+            attempt(host, "test $(grep -c keys /var/lib/holdfast/data/resolved-names.json) = 3")[0] == 0
+            for host in SERVERS
+        ),
+    )
     # With the kernel's rate limit, most refusals would be silent.
     run(SWITCH, "echo 0 > /proc/sys/net/ipv4/icmp_ratemask")
     # A command on the laptop has no saved addresses.
     change = laptop("user grant admin auditor --timeout 4")
     for rule, message in (("drop", "name resolution has had no response"), ("reject", "name resolution failed")):
         fault(SWITCH, f"udp dport 53 {rule}")
-        _, (output, seconds) = at_once(lambda: wait_for_fault(True), lambda message=message: fails(LAPTOP, change, 3, message))
+        _, (output, seconds) = at_once(
+            lambda: wait_for_fault(True), lambda message=message: fails(LAPTOP, change, 3, message)
+        )
         assert seconds < 8 and "carried out" not in output, output
         for threads in on_all(SERVERS, "cat /proc/$(cat /run/pid)/task/*/comm || :"):
             assert threads.split().count("resolver") <= len(SERVERS), threads
@@ -237,6 +265,7 @@ def faults_behind_open_connections():
         def has_status():
             results = [attempt(1, f"holdfast cluster status {flag}") for flag in ("", "--safe-to-stop")]
             return all(found == code and words in output for found, output, _ in results)
+
         wait_for(f"both checks exit with {code}: {words}", has_status)
 
     wait_for_status(0)
@@ -306,19 +335,28 @@ def webhook(connection, tls):
 def third_parties(host, starts_tls):
     """Asserts that syslog, mail and the webhook are reached at `host`, which is the switch."""
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
-    run(SWITCH, f"""cd {WORK}; openssl req -x509 {key} -subj /CN=ca -keyout ca.key -out ca.pem
+    run(
+        SWITCH,
+        f"""cd {WORK}; openssl req -x509 {key} -subj /CN=ca -keyout ca.key -out ca.pem
         openssl req -x509 {key} -subj /CN=services -CA ca.pem -CAkey ca.key -keyout services.key -out services.pem \\
             -addext subjectAltName=DNS:services.test,IP:fd09::53 -addext basicConstraints=CA:FALSE
-        umask 077; echo whsec_{base64.b64encode(os.urandom(32)).decode()} > secret""")
+        umask 077; echo whsec_{base64.b64encode(os.urandom(32)).decode()} > secret""",
+    )
     on_all(SERVERS, f"install -m 644 {WORK}/ca.pem /etc/services-ca.pem")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(WORK / "services.pem", WORK / "services.key")
     syslog = serve(514, lambda connection: connection.makefile("rb").read())
     posts = serve(443, lambda connection: webhook(connection, tls))
-    run(1, f"holdfast settings set audit.syslog 'tcp://{host}:514' audit.webhook 'https://{host}/' audit.webhook_ca_file {WORK}/ca.pem audit.webhook_secret_file {WORK}/secret")
+    run(
+        1,
+        f"holdfast settings set audit.syslog 'tcp://{host}:514' audit.webhook 'https://{host}/' audit.webhook_ca_file {WORK}/ca.pem audit.webhook_secret_file {WORK}/secret",
+    )
     port, url = (587, f"smtp://{host}?tls=required") if starts_tls else (465, f"smtps://{host}")
     mails = serve(port, lambda connection: smtp(connection, tls, starts_tls))
-    run(1, f"holdfast settings set mail.server '{url}' mail.from a@test.example mail.user a mail.password_file {WORK}/secret mail.addresses.holdfast-check '{{name}}@test.example'")
+    run(
+        1,
+        f"holdfast settings set mail.server '{url}' mail.from a@test.example mail.user a mail.password_file {WORK}/secret mail.addresses.holdfast-check '{{name}}@test.example'",
+    )
     run(1, "holdfast setup check")
     wait_for(f"{url} has a mail", lambda: any(b"recovery key" in mail for mail in mails))
     wait_for("the syslog server has records", lambda: any(syslog))
@@ -333,8 +371,14 @@ def silent_first_addresses():
     run(2, "echo 1 > /proc/sys/net/ipv6/bindv6only")
     run(3, "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6")
     install()
-    run(3, "holdfast backup freeze --config /etc/holdfast/server.toml; holdfast backup thaw --config /etc/holdfast/server.toml")
-    run(LAPTOP, "for host in fd09::1 10.9.0.1 fd09::2 10.9.0.2 10.9.0.3; do for port in 7401 7402 7404; do : < /dev/tcp/$host/$port; done; done")
+    run(
+        3,
+        "holdfast backup freeze --config /etc/holdfast/server.toml; holdfast backup thaw --config /etc/holdfast/server.toml",
+    )
+    run(
+        LAPTOP,
+        "for host in fd09::1 10.9.0.1 fd09::2 10.9.0.2 10.9.0.3; do for port in 7401 7402 7404; do : < /dev/tcp/$host/$port; done; done",
+    )
     restart(SERVERS)
     wait_until_ready()
     at_once(enrol, lambda: third_parties("services.test", starts_tls=False))
@@ -366,7 +410,11 @@ def ipv6_only():
     wait_until_ready()
     third_parties("[fd09::53]", starts_tls=True)
     status = json.loads(run(LAPTOP, laptop("cluster status -o json", "'[fd09::2]:7401'") + " 2> /dev/null || :"))
-    assert [member["peer_address"] for member in status["members"] if member["voter"]] == ["[fd09::1]:7402", "[fd09::2]:7402", "keys3.test:7402"], status
+    assert [member["peer_address"] for member in status["members"] if member["voter"]] == [
+        "[fd09::1]:7402",
+        "[fd09::2]:7402",
+        "keys3.test:7402",
+    ], status
 
 
 try:

@@ -96,9 +96,7 @@ def main():
     check_pkce(app)
     oidc_provider_mock.init_app(app, require_nonce=True, user_claims=users)
     app.debug = False
-    server = werkzeug.serving.make_server(
-        "localhost", 0, app.wsgi_app, threaded=True, ssl_context=(certificate, key)
-    )
+    server = werkzeug.serving.make_server("localhost", 0, app.wsgi_app, threaded=True, ssl_context=(certificate, key))
     print(server.server_port, flush=True)
     server.serve_forever()
 

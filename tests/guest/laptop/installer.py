@@ -19,8 +19,10 @@ HERE = Path(__file__).resolve().parent
 PRESEED = HERE.parents[2] / "deploy/unattended/preseed.cfg"
 FIRMWARE = Path("/usr/share/OVMF")
 UEFI = (
-    "-drive", f"if=pflash,format=raw,readonly=on,file={FIRMWARE}/OVMF_CODE_4M.fd",
-    "-drive", "if=pflash,file=variables",
+    "-drive",
+    f"if=pflash,format=raw,readonly=on,file={FIRMWARE}/OVMF_CODE_4M.fd",
+    "-drive",
+    "if=pflash,file=variables",
 )
 # The installer needs these answers before it can fetch a file. 10.0.2.2 is the host.
 INSTALLER_OPTIONS = (
@@ -102,7 +104,9 @@ def install(laptop, servers, image, package):
 def find_on_disk(laptop, texts):
     """Returns the texts that occur in any block that was ever written, including deleted files."""
     laptop.run("sync")
-    listing = subprocess.run(["qemu-img", "map", "-U", "--output=json", laptop.work / "vda"], capture_output=True, check=True)
+    listing = subprocess.run(
+        ["qemu-img", "map", "-U", "--output=json", laptop.work / "vda"], capture_output=True, check=True
+    )
     written = [(part["start"], part["start"] + part["length"]) for part in json.loads(listing.stdout) if part["data"]]
     reads = []
     # The volumes are read through their mappings, and the rest of the disk directly.

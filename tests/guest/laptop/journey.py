@@ -114,7 +114,9 @@ def recover(laptop, servers, keys):
     check("the reported replacements", replacements, ["after-new-passphrase"] * len(keys))
     log_in(laptop)
     secrets = [keys[0], NEW_PASSPHRASE, NEW_PASSPHRASE]
-    converse(laptop, "holdfast-agent set-passphrase", [*((SECRET_PROMPT, secret) for secret in secrets), (QUESTION, "y")])
+    converse(
+        laptop, "holdfast-agent set-passphrase", [*((SECRET_PROMPT, secret) for secret in secrets), (QUESTION, "y")]
+    )
     wait_for("the rotation", lambda: not servers.rows("disclosed-not-rotated", laptop.name))
     wait_for("the removal of the disclosed keys", lambda: not any(unlocked_by(laptop, key) for key in keys))
     log("the disclosed keys were rotated")

@@ -67,7 +67,7 @@ class SerialPort:
                 raise Failure(f"expected {pattern!r}, but the output ends: {self.unread[-2000:]}")
             # The BIOS inserts cursor movements at random places, even inside a word.
             self.unread = re.sub(ESCAPE_SEQUENCE, "", self.unread + more.decode(errors="replace"))
-        self.unread = self.unread[match.end():]
+        self.unread = self.unread[match.end() :]
         return match
 
     def send(self, text):

@@ -19,7 +19,9 @@ class Servers:
     def __init__(self, program, directory):
         self.program, self.directory = program, directory
         with open(directory.with_suffix(".log"), "w") as output:
-            self.dev = subprocess.Popen([program, "dev", "--devices=0", "--dir", directory], stdout=output, stderr=output)
+            self.dev = subprocess.Popen(
+                [program, "dev", "--devices=0", "--dir", directory], stdout=output, stderr=output
+            )
         wait_for("the servers", lambda: self.dev.poll() is not None or (directory / "dev.json").exists())
         if self.dev.poll() is not None:
             raise Failure(directory.with_suffix(".log").read_text())
@@ -120,7 +122,9 @@ class HelpDesk:
         fields = dict(re.findall(r'type="hidden" name="([^"]*)" value="([^"]*)"', form))
         fields |= {"reason": "LOST_PASSPHRASE", "user": f"alice@{host_name}", "verified": "called back"}
         self.open(self.find(r'action="([^"]*/disclose)"'), fields)
-        sections = re.findall(r'<section class="disclosed".*?<h2.*?>(.*?)</h2>.*?<ol[^>]*"groups".*?>(.*?)</ol>', self.page, re.DOTALL)
+        sections = re.findall(
+            r'<section class="disclosed".*?<h2.*?>(.*?)</h2>.*?<ol[^>]*"groups".*?>(.*?)</ol>', self.page, re.DOTALL
+        )
         return [(plain_text(heading), plain_text(key).replace(" ", "")) for heading, key in sections]
 
 

@@ -70,7 +70,18 @@ def write_keys(devices, stop):
     for device in itertools.cycle(devices):
         key, password = str(uuid.uuid4()), "-".join(f"{random.randrange(65536) * 11:06}" for _ in range(8))
         receipt = Path("receipts", key)
-        escrow = [OLD / "holdfast", "key", "escrow", *device, "--volume", key, "--protector", key, "--receipt-out", receipt]
+        escrow = [
+            OLD / "holdfast",
+            "key",
+            "escrow",
+            *device,
+            "--volume",
+            key,
+            "--protector",
+            key,
+            "--receipt-out",
+            receipt,
+        ]
         done = subprocess.run(escrow, input=password, capture_output=True, text=True, timeout=120, check=False)
         if done.returncode == 0:
             acknowledged[key] = password
@@ -118,7 +129,9 @@ def upgrade_servers(create, verify, stop, back_up, *replace):
     for name in SERVERS:
         sh(f"scp root.key {name}:/srv/")
     printed = on_servers(back_up)
-    newest = max(SERVERS, key=lambda name: [int(re.search(rf"{word} (\d+)", printed[name])[1]) for word in ("term", "index")])
+    newest = max(
+        SERVERS, key=lambda name: [int(re.search(rf"{word} (\d+)", printed[name])[1]) for word in ("term", "index")]
+    )
     sh(f"scp {newest}:{BACKUP} chosen.backup; scp chosen.backup keys1:{BACKUP}")
     for name in SERVERS:
         hosts[name].run("rm root.key")

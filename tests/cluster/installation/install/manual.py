@@ -73,7 +73,19 @@ class Host:
         return pid if Path(f"/proc/{pid}/root", "run/idle").exists() else None
 
     def enter(self):
-        return ["nsenter", f"--target={self.pid}", "--all", "--root", "--wd", "env", "-i", "--chdir=/srv", f"PATH={PATH}", "HOME=/srv", "TERM=dumb"]
+        return [
+            "nsenter",
+            f"--target={self.pid}",
+            "--all",
+            "--root",
+            "--wd",
+            "env",
+            "-i",
+            "--chdir=/srv",
+            f"PATH={PATH}",
+            "HOME=/srv",
+            "TERM=dumb",
+        ]
 
     def run(self, script):
         return rig.run(*self.enter(), "bash", "-euc", script)
@@ -95,7 +107,13 @@ class Terminal:
             command = [*enter, "bash", "-c", line]
             os.execvp(command[0], command)
         if "setup server" in line and "--join" not in line:
-            for prompt, text in ("New", "short"), ("New", CA_PASSPHRASE), ("Repeat", "mistyped"), ("New", CA_PASSPHRASE), ("Repeat", CA_PASSPHRASE):
+            for prompt, text in (
+                ("New", "short"),
+                ("New", CA_PASSPHRASE),
+                ("Repeat", "mistyped"),
+                ("New", CA_PASSPHRASE),
+                ("Repeat", CA_PASSPHRASE),
+            ):
                 self.type_secret(f"{prompt} .*: ", text)
         elif "cluster invite" in line:
             self.type_secret("Passphrase of .*: ", "mistyped")
@@ -218,7 +236,9 @@ def prepare():
     for name, script in scripts.items():
         (WORK / "bin" / name).write_text(f"#!/bin/bash\n{script}\n")
         (WORK / "bin" / name).chmod(0o755)
-    for name in [name for name in os.environ if name.startswith(("HOLDFAST_", "XDG_CONFIG_")) or name.lower().endswith("_proxy")]:
+    for name in [
+        name for name in os.environ if name.startswith(("HOLDFAST_", "XDG_CONFIG_")) or name.lower().endswith("_proxy")
+    ]:
         del os.environ[name]
     os.environ.update(PATH=f"{WORK}/bin:{PATH}", HOME=str(WORK / "home"))
     os.chdir(WORK / "home")
@@ -232,7 +252,10 @@ def administer(line, server="keys2"):
 def check_status_as_root(*names):
     """Checks that root reads the status on each server without options, and can do no more without the CAs."""
     for name in names:
-        status = rig.wait_for(f"the status on {name}", lambda name=name: hosts[name].run("if holdfast cluster status -o json >status; then cat status; fi"))
+        status = rig.wait_for(
+            f"the status on {name}",
+            lambda name=name: hosts[name].run("if holdfast cluster status -o json >status; then cat status; fi"),
+        )
         assert len(json.loads(status)["members"]) >= 3, status
         refusal = hosts[name].run("test -e /etc/holdfast/pki || ! holdfast user list 2>&1")
         assert not refusal or "holdfast setup client" in refusal, refusal
@@ -353,7 +376,9 @@ def network():
 
 @contextlib.contextmanager
 def laptop_disk():
-    sh(f"truncate -s 20M {WORK}/disk; printf %s '{PASSPHRASE}' | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {WORK}/disk -")
+    sh(
+        f"truncate -s 20M {WORK}/disk; printf %s '{PASSPHRASE}' | cryptsetup luksFormat -q --pbkdf pbkdf2 --pbkdf-force-iterations 1000 {WORK}/disk -"
+    )
     disk = sh(f"losetup --find --show {WORK}/disk").strip()
     try:
         yield disk
