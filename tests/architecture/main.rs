@@ -183,7 +183,8 @@ fn injected_bugs_are_all_used_and_only_in_the_listed_files() {
         {
             continue;
         }
-        let may = inside == "core/lib.rs" || inside == "replication/raft.rs";
+        let declarations = ["core/lib.rs", "replication/raft.rs", "replication/raft/writes.rs"];
+        let may = declarations.contains(&inside.as_str());
         let may = may || FILES_WITH_INJECTED_BUGS.iter().any(|prefix| inside.starts_with(prefix));
         assert!(may, "{inside} speaks of injected bugs");
         for bug in holdfast_core::bug_injection::InjectedBug::ALL {
