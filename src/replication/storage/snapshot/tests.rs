@@ -486,3 +486,20 @@ fn i5_exchanged_missing_or_altered_blocks_with_valid_checksums_are_rejected() {
         assert_eq!(records(&store), intact);
     }
 }
+
+#[test]
+fn failed_sync_during_a_transfer_is_reported() {
+    let fs = holdfast_core::fs::sim::SimFs::new();
+    let snapshots = Snapshots::open(fs.clone(), Path::new("/snapshots")).unwrap();
+    let (node, chunk) = (Node::new(), vec![0; write::RECEIVE_SYNC_BYTES.try_into().unwrap()]);
+    for is_last_chunk in [false, true] {
+        let mut receiver = snapshots.receiver().unwrap();
+        fs.fail_sync(1);
+        receiver.write_chunk(0, &chunk).unwrap();
+        let next = match is_last_chunk {
+            true => receiver.finish(&node.open(None, 1).unwrap()).map(drop),
+            false => receiver.write_chunk(write::RECEIVE_SYNC_BYTES, &chunk),
+        };
+        assert!(matches!(next, Err(SnapshotError::Io(_))), "{next:?}");
+    }
+}

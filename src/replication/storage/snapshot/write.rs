@@ -2,7 +2,10 @@
 //! by another node.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -22,6 +25,8 @@ const BLOCKS_PER_WRITE: usize = 8;
 /// Number of bytes written to a snapshot file between syncs. A single large sync at the end would
 /// delay the WAL's access to the disk.
 const SYNC_BYTES: u64 = 1024 * 1024;
+/// Like [`SYNC_BYTES`], for a received snapshot. Meanwhile, the WAL of its node writes only votes.
+pub(super) const RECEIVE_SYNC_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum pause after each sync of a snapshot that is being built, which leaves the disk to the
 /// WAL.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(200);
@@ -91,7 +96,9 @@ impl SnapshotWriter {
         let before = self.offset;
         self.write()?;
         let started = Instant::now();
-        sync_periodically(&self.file, before, self.offset)?;
+        if before / SYNC_BYTES != self.offset / SYNC_BYTES {
+            self.file.sync_data().map_err(SnapshotError::Io)?;
+        }
         pause(started.elapsed().min(MAX_THROTTLE_DELAY));
         Ok(())
     }
@@ -112,14 +119,6 @@ fn pause(time: Duration) {
     if !holdfast_core::runtime::simulated() {
         std::thread::sleep(time);
     }
-}
-
-/// Syncs the file each time its length crosses a multiple of [`SYNC_BYTES`].
-fn sync_periodically(file: &File, before: u64, after: u64) -> Result<(), SnapshotError> {
-    if before / SYNC_BYTES == after / SYNC_BYTES {
-        return Ok(());
-    }
-    file.sync_data().map_err(SnapshotError::Io)
 }
 
 /// Writes all records of a frozen state store to a new file and syncs it. This thread reads the
@@ -223,8 +222,10 @@ fn check_state_meta(
 pub struct SnapshotReceiver {
     snapshots: Snapshots,
     path: PathBuf,
-    file: Option<File>,
+    file: Arc<File>,
     offset: u64,
+    /// The sync of earlier chunks, which runs while the next ones arrive.
+    sync: Option<JoinHandle<io::Result<()>>>,
 }
 
 impl std::fmt::Debug for SnapshotReceiver {
@@ -239,7 +240,7 @@ impl std::fmt::Debug for SnapshotReceiver {
 impl SnapshotReceiver {
     pub(super) fn new(snapshots: Snapshots, path: PathBuf) -> Result<Self, SnapshotError> {
         let file = snapshots.fs.open(&path, OpenMode::CreateNew).map_err(SnapshotError::Io)?;
-        Ok(Self { snapshots, path, file: Some(file), offset: 0 })
+        Ok(Self { snapshots, path, file: Arc::new(file), offset: 0, sync: None })
     }
 
     /// Writes the next chunk of the incoming snapshot to the temporary file. Blocks.
@@ -250,12 +251,25 @@ impl SnapshotReceiver {
         if offset != self.offset {
             return Err(SnapshotError::OutOfOrder { expected: self.offset, got: offset });
         }
-        if let Some(file) = &self.file {
-            file.write_at(data, offset).map_err(SnapshotError::Io)?;
-            sync_periodically(file, offset, offset + data.len() as u64)?;
-        }
+        self.file.write_at(data, offset).map_err(SnapshotError::Io)?;
         self.offset += data.len() as u64;
+        // A simulation must not start threads.
+        if offset / RECEIVE_SYNC_BYTES != self.offset / RECEIVE_SYNC_BYTES
+            && !holdfast_core::runtime::simulated()
+        {
+            self.wait_for_sync()?;
+            let file = Arc::clone(&self.file);
+            let thread = std::thread::Builder::new().name("snapshot".to_owned());
+            let sync = thread.spawn(move || file.sync_data());
+            self.sync = Some(sync.map_err(|_| SnapshotError::Thread("can't be started"))?);
+        }
         Ok(())
+    }
+
+    /// Returns the result of the running sync. A later sync would not report its failure again.
+    fn wait_for_sync(&mut self) -> Result<(), SnapshotError> {
+        let Some(sync) = self.sync.take() else { return Ok(()) };
+        sync.join().map_err(|_| SnapshotError::Thread("panicked"))?.map_err(SnapshotError::Io)
     }
 
     /// Publishes how much of a snapshot of `size_bytes` has arrived, until this receiver is
@@ -271,9 +285,8 @@ impl SnapshotReceiver {
     /// # Errors
     /// Returns [`SnapshotError::Damaged`] if the file is incomplete or corrupt.
     pub fn finish(mut self, store: &StateStore) -> Result<SnapshotFile, SnapshotError> {
-        if let Some(file) = self.file.take() {
-            file.sync_all().map_err(SnapshotError::Io)?;
-        }
+        self.wait_for_sync()?;
+        self.file.sync_all().map_err(SnapshotError::Io)?;
         let file = SnapshotFile::open(&self.snapshots.fs, &self.path)?;
         let staged = self.snapshots.stage(&file, store)?;
         let file = self.snapshots.publish(&self.path, &file)?;
@@ -284,7 +297,13 @@ impl SnapshotReceiver {
 
 impl Drop for SnapshotReceiver {
     fn drop(&mut self) {
-        drop(self.file.take());
+        if let Err(error) = self.wait_for_sync() {
+            tracing::warn!(
+                ?error,
+                event = "snapshot.receive_sync_failed",
+                "an unfinished snapshot can't be synced: check the disk"
+            );
+        }
         *self.snapshots.incoming.lock() = None;
         let fs = &self.snapshots.fs;
         // After the rename there is nothing to delete. A file that cannot be deleted now is deleted
