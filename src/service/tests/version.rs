@@ -1,5 +1,7 @@
 //! Tests of how an upgrade is finished.
 
+use std::time::Duration;
+
 use holdfast_auth::Operation;
 use holdfast_core::domain::NodeId;
 use holdfast_replication::raft::{RaftError, Refusal};
@@ -36,6 +38,13 @@ async fn new_cluster_has_no_upgrade_to_finish() {
 #[tokio::test(flavor = "multi_thread")]
 async fn new_program_waits_for_the_administrator_who_can_repeat_the_command() {
     let bench = Bench::ready().await.upgraded_to(NEXT).await;
+    // A restarted node issues no permit until it has been elected and has applied its log.
+    let elected = async {
+        while bench.permit(&alice(), Operation::FinishUpgrade).is_err() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), elected).await.unwrap();
     assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT));
     assert_eq!(finish(&bench, 200).await.unwrap(), (true, NEXT), "a retry");
     assert_eq!(finish(&bench, 201).await.unwrap(), (false, NEXT));
