@@ -265,7 +265,8 @@ pub(super) fn step() -> impl Strategy<Value = Step> {
     );
     prop_oneof![
         1 => Just(Step::Blank),
-        1 => any::<u8>().prop_map(Step::Membership),
+        // Most memberships have two nodes, neither of which may be denied.
+        1 => any::<u8>().prop_map(|n| Step::Membership([0b0110, 0b1010, 0b1100, n][usize::from(n / 64)])),
         28 => command,
         5 => any::<prop::sample::Index>().prop_map(Step::Retry),
     ]

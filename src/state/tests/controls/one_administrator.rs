@@ -71,6 +71,11 @@ fn cluster(mode: Mode, is_linked: bool) -> Rig {
 }
 
 fn run(rig: &mut Rig, who: usize, body: CommandBody) -> Outcome {
+    // The leader does not propose an invalid command, such as a service account's link.
+    let entry = rig.encode(attacker()[who].clone(), body.clone());
+    if codec::check_entry(&entry, rig.machine.meta().version).is_err() {
+        return Ok(Accepted::Nothing);
+    }
     let claims = match who {
         4 => with_service_token(1),
         _ => in_groups(group_roles().filter(|_| who == 1)),
