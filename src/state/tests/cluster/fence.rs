@@ -62,6 +62,11 @@ fn only_an_administrator_orders_a_fence_and_a_restore_drops_the_order() {
         assert_eq!(former.servers[0].is_fenced, is_recorded);
     }
     assert_eq!(rig.machine.meta().audit.sequence, audited + 2);
+    for is_fenced in [false, true] {
+        let (node, order) = (NodeId::new(7), RequestId::from_bytes([7; 16]));
+        let former = step(&mut rig.fork(), FenceStep::Response { node, order, is_fenced });
+        assert_eq!(former.servers[0].is_fenced, is_fenced);
+    }
     let second = step(&mut rig, FenceStep::Supersede { servers: vec![server(8, "b:1")] });
     assert!(second.generation > first);
     assert_eq!(second.servers, [server(7, "a:1"), server(8, "b:1")]);

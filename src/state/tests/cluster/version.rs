@@ -34,6 +34,13 @@ fn one_administrator_raises_the_version_even_when_sealed_and_in_two_person_mode(
 }
 
 #[test]
+fn raising_to_the_active_version_changes_nothing() {
+    let mut rig = Rig::ready();
+    let raise = CommandBody::RaiseVersion(rig.machine.meta().version);
+    assert_eq!(rig.accept(operator(ROOT), raise), Accepted::Done { changed: false });
+}
+
+#[test]
 fn new_cluster_starts_at_the_version_given_at_bootstrap() {
     let mut rig = Rig::empty();
     rig.machine = rig.machine.with_supported_version(SECOND);

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, DAY_MS, LoginClaims, Mode, Role, Salt};
+use holdfast_core::domain::{Actor, AuditDetails, DAY_MS, Detail, LoginClaims, Mode, Role, Salt};
 use parking_lot::Mutex;
 
 use super::player::{History, Player, Step, StoredRecord};
@@ -121,8 +121,11 @@ impl Original<'_> {
     fn in_other_states(&self) -> Vec<History> {
         let two = || vec![grant(RUTH, Role::Administrator), CommandBody::SetMode(Mode::TwoPerson)];
         let mark = |transition| vec![change_state(1, transition)];
-        let restore =
-            CommandBody::Restore { details: note("backup"), state_time: at(1), devices: 1 };
+        let restore = CommandBody::Restore {
+            details: AuditDetails::of(Detail::BackupTimeMs, 2),
+            state_time: at(1),
+            devices: 1,
+        };
         let states = [
             ("retried", Vec::new()),
             ("in two-person mode", two()),

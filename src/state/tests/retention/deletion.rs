@@ -482,3 +482,13 @@ fn a_key_that_a_person_adds_restarts_retention_and_voids_a_proposed_deletion() {
         assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), CHANGED);
     }
 }
+
+#[test]
+fn an_escrow_cancels_a_deletion_and_an_import_without_keys_does_not() {
+    let mut rig = rig_with_keys();
+    schedule(&mut rig, 1);
+    rig.accept(operator(MIA), CommandBody::ImportKeys(Vec::new()));
+    assert!(is_scheduled(&rig, 1));
+    rig.escrow(escrow_of(1, 9, 99, 0, 1));
+    assert!(!is_scheduled(&rig, 1));
+}
