@@ -116,9 +116,11 @@ pub(crate) fn key_holders(
     }
     let (mut found, mut candidates) = (Dependants::default(), BTreeSet::new());
     for key in &stored {
-        let claimed = claimants(source, Claim::key(key.at.protector), MAX_EXAMINED_LINKS + 1)?;
         // All devices from one image may have its key, and must not keep each other permanently.
+        // Once an administrator has declared the image, all claims are therefore examined.
         let is_image = is_cloned(source, key.volume)?;
+        let limit = if is_image { usize::MAX } else { MAX_EXAMINED_LINKS + 1 };
+        let claimed = claimants(source, Claim::key(key.at.protector), limit)?;
         found.is_incomplete |= claimed.len() > MAX_EXAMINED_LINKS && !is_image;
         // The claims omit the keys of a drive that is disconnected.
         let limit = if is_image { MAX_RELATED_DEVICES } else { MAX_EXAMINED_LINKS };

@@ -459,7 +459,9 @@ fn more_than_1000_claims_to_a_key_prevent_a_deletion_unless_its_volume_is_cloned
     rig.batch(claim(1001));
     assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionTooManyLinks);
     rig.enact(CommandBody::EndInheritance { volume: volume(1), device: None });
-    assert_eq!(rig.accept(operator(ROOT), delete(1)), CHANGED);
+    assert_eq!(rig.fork().accept(operator(ROOT), delete(1)), CHANGED);
+    rig.batch([report_with_key(device(3), volume(3))]);
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionKeyInUse(device(3)));
 }
 
 #[test]
