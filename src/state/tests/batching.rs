@@ -105,9 +105,77 @@ fn command((number, d, v, p): (u8, u8, u8, u8)) -> (Actor, CommandBody) {
     }
 }
 
-/// Applies random sequences of the commands with these numbers. The given share are agents' calls.
-fn check(numbers: Range<u8>, contact_percent: u32) {
-    let others = (numbers, 1..4_u8, 1..5_u8, 1..9_u8).prop_map(command);
+/// Like [`command`], for restores, enrolments and the exemptions of users.
+fn restore_command((number, d, v, p): (u8, u8, u8, u8)) -> (Actor, CommandBody) {
+    let (is_odd, reason, root) = (p % 2 == 1, name("INC-3"), |body| (operator(ROOT), body));
+    let domain = ["CORP", "corp.example", "LAB", ""][usize::from(v - 1)];
+    let subject = ExemptionSubject::User(User::new(domain, "eve").unwrap());
+    let state_time = at(1_700_000_000_000);
+    match number {
+        0 => root(CommandBody::Restore { details: note("backup"), state_time, devices: 3 }),
+        1 => root(CommandBody::ConfirmRestore),
+        2 => root(rotate(2)),
+        3 | 4 => root(CommandBody::RegisterDevice(Registration {
+            device: device(d + v / 2),
+            group: is_odd.then(|| group_name("vip")),
+            certificate: (p > 4).then(|| fingerprint(d)),
+            firmware_uuid: (v > 1).then(|| firmware(v % 2)),
+        })),
+        5 => root(issue_for(v, group("vip", 9))),
+        6 => (node(1), enrol_on(firmware(p % 2), v, d + 3, p)),
+        7 => root(remove(if is_odd { "CORP\\ivan" } else { "eve" })),
+        8 => root(edit(
+            ["user.domains=corp.example=CORP,LAB", "self_service.users=recent"]
+                [usize::from(is_odd)],
+        )),
+        9 | 10 => {
+            (if is_odd { agent(d) } else { operator(HUGO) }, request_device_exemption(d, subject))
+        }
+        11 => {
+            let (device, approve, seen) = (None, is_odd, (d > 1).then_some(u64::from(p) * 5));
+            let decision = DecideExemption { subject, device, approve, days: 7, reason, seen };
+            root(CommandBody::DecideExemption(decision))
+        }
+        _ => command(([1, 4, 19, 21][usize::from(number - 12)], d, v, p)),
+    }
+}
+
+/// Returns an import, or an amendment that expects the key at its first holder.
+fn any_import() -> impl Strategy<Value = (Actor, CommandBody)> {
+    let hosts = || select(vec!["pc-1", "pc-1.corp.example", "pc-1.lab.example", "pc-2"]);
+    let source = (select(vec!["", "SN-1", "SN-2"]), prop::option::of(1..3_u8));
+    let owner = prop::option::of(select(vec!["eve", "ivan"]));
+    let created = select(vec![0, 1, DAY_MS, DAY_MS + 1, 1_700_000_000_000, 1_900_000_000_000]);
+    let kind = select(VolumeKind::ALL.to_vec());
+    (0..3_u8, 4..8_u8, hosts(), source, owner, created, kind, any::<bool>()).prop_map(
+        |(choice, p, host, (serial, source), owner, created, volume_kind, disclosed)| {
+            let first_host = if p == 7 { "pc-1" } else { "pc-1.corp.example" };
+            let host = if choice == 0 { first_host } else { host };
+            let key = ImportedKey {
+                host_name: name(host),
+                serial_number: name(serial),
+                source_volume: source.map(volume),
+                user: owner.map(user),
+                created: at(created),
+                volume_kind,
+                disclosed,
+                ..imported(DeviceId::of_name(host), p, p)
+            };
+            let keys = vec![key.amendment(key.protector, DeviceId::of_name(first_host))];
+            match choice {
+                0 => (operator(MIA), CommandBody::ImportKeys(vec![key])),
+                _ => (operator(ROOT), CommandBody::AmendImports { keys, correct: choice == 2 }),
+            }
+        },
+    )
+}
+
+fn arguments(numbers: Range<u8>) -> impl Strategy<Value = (u8, u8, u8, u8)> {
+    (numbers, 1..4_u8, 1..5_u8, 1..9_u8)
+}
+
+/// Applies random sequences of `others`, with the given share of reports and escrows among them.
+fn check(others: impl Strategy<Value = (Actor, CommandBody)>, contact_percent: u32) {
     let any = prop_oneof![contact_percent => any_contact(), 100 - contact_percent => others];
     let batch = (prop::collection::vec(any, 8), select(vec![0_u64, 0, 1, 7, 30]));
     let (batches, mut runner) = (prop::collection::vec(batch, 10), TestRunner::deterministic());
@@ -115,6 +183,7 @@ fn check(numbers: Range<u8>, contact_percent: u32) {
         let mut single = Rig::ready();
         single.enact(edit("device.retire_after_days=30 retention.retired_device_days=30"));
         single.accept(operator(ROOT), CommandBody::CreateGroup(group_name("vip")));
+        single.accept(operator(ROOT), agent_ca(1, 1));
         for d in 1..4 {
             single.escrow(escrow_of(d, d, d, 0, d));
         }
@@ -132,15 +201,25 @@ fn check(numbers: Range<u8>, contact_percent: u32) {
 
 #[test]
 fn findings_and_orders_do_not_depend_on_batching() {
-    check(0..7, 60);
+    check(arguments(0..7).prop_map(command), 60);
 }
 
 #[test]
 fn links_and_deletions_do_not_depend_on_batching() {
-    check(5..17, 15);
+    check(arguments(5..17).prop_map(command), 15);
 }
 
 #[test]
 fn users_and_erasures_do_not_depend_on_batching() {
-    check(16..26, 15);
+    check(arguments(16..26).prop_map(command), 15);
+}
+
+#[test]
+fn restores_and_registrations_do_not_depend_on_batching() {
+    check(arguments(0..16).prop_map(restore_command), 20);
+}
+
+#[test]
+fn imports_and_amendments_do_not_depend_on_batching() {
+    check(prop_oneof![3 => any_import(), 1 => arguments(5..17).prop_map(command)], 10);
 }

@@ -100,3 +100,18 @@ fn the_agent_of_a_shared_record_is_refused() {
     });
     assert_eq!(rig.refuse_escrow(escrow_of(1, 1, 2, 1, 2)), Rejection::DeviceIdShared);
 }
+
+#[test]
+fn a_request_for_approval_is_refused_while_all_stored_ones_are_open() {
+    let mut rig = rig_with_key();
+    rig.enter_two_person_mode();
+    for _ in 0..limits::MAX_REQUESTER_APPROVALS {
+        rig.accept(operator(HUGO), request_approval(1));
+    }
+    assert_eq!(rig.refuse(operator(HUGO), request_approval(1)).reason(), "TOO_MANY_APPROVALS");
+    edit(&mut rig, |_, meta| meta.approvals_kept = limits::MAX_APPROVALS - 1);
+    rig.accept(operator(ADA), request_approval(1));
+    assert_eq!(rig.refuse(operator(ADA), request_approval(1)).reason(), "TOO_MANY_APPROVALS");
+    rig.now += limits::APPROVAL_REQUEST_TTL_MS;
+    rig.accept(operator(ADA), request_approval(1));
+}

@@ -352,3 +352,13 @@ fn rollback_begins_a_term_seals_and_lets_a_node_add_one_epoch() {
         assert_eq!(run_in_term(&mut rig, 40, rotate(epoch)), Ok(Accepted::Done { changed }));
     }
 }
+
+#[test]
+fn only_the_named_backup_is_forgotten() {
+    let mut rig = Rig::ready();
+    rig.store_backup();
+    for (file, left) in [("other", 1), ("backup", 0)] {
+        rig.accept(node(1), CommandBody::ForgetFile(name(file)));
+        assert_eq!(query::backups(rig.store()).unwrap().unwrap().stored.len(), left);
+    }
+}

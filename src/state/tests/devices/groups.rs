@@ -220,3 +220,13 @@ fn applying_a_policy_does_not_parse_its_text() {
     let refused = rig.refuse(operator(ROOT), CommandBody::SetCompliancePolicy(set));
     assert_eq!(refused, Rejection::UnknownGroup(group_name("lab")));
 }
+
+#[test]
+fn deleting_a_group_again_changes_nothing() {
+    let mut rig = Rig::ready();
+    rig.accept(operator(ROOT), CommandBody::CreateGroup(group_name("lab")));
+    for changed in [true, false] {
+        let delete = CommandBody::DeleteGroup(group_name("lab"));
+        assert_eq!(rig.accept(operator(ROOT), delete), Accepted::Done { changed });
+    }
+}

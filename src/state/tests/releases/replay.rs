@@ -13,7 +13,7 @@ use crate::{Rejection, StateVersion, StoreError, Table, codec};
 /// Maximum number of differences in the message of a failure.
 const MAX_SHOWN: usize = 3;
 
-/// The commands that a recording has seen accepted, and the reasons of its rejections.
+/// The commands that a recording has accepted and varied, and the reasons of its rejections.
 #[derive(Default)]
 struct Coverage {
     entries: usize,
@@ -112,9 +112,11 @@ impl Coverage {
     fn add(&mut self, step: &Step) {
         self.entries += 1;
         match step.outcome() {
-            Some(Ok(_)) => self.commands.extend(step.command_number()),
+            Some(Ok(_)) if !step.variations.is_empty() => {
+                self.commands.extend(step.command_number())
+            }
             Some(Err(rejection)) => self.rejections.extend([rejection.reason()]),
-            None => {}
+            Some(Ok(_)) | None => {}
         }
     }
 

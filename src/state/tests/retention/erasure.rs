@@ -478,3 +478,21 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_ticket_is_erased_only_if_it_names_the_user() {
+    let mut rig = rig();
+    let tickets = ["for Eve", "CORP\\eve", "LAB\\eve", "steve", "evening", "operator/eve"];
+    for ticket in tickets {
+        let CommandBody::Disclose(disclose) = disclose_of(1, 0, Some("ivan")) else { panic!() };
+        rig.accept(
+            operator(ADA),
+            CommandBody::Disclose(Disclose { ticket: name(ticket), ..disclose }),
+        );
+    }
+    begin(&mut rig, erase("eve", &[]));
+    finish(&mut rig);
+    let log = verified_log(&rig);
+    let is_kept = tickets.map(|ticket| log.iter().any(|record| record.ticket.as_str() == ticket));
+    assert_eq!(is_kept, [false, false, true, true, true, true]);
+}
