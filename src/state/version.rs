@@ -24,6 +24,8 @@ pub(crate) enum Item<'a> {
     Number(&'a str, u64),
     /// A field that stores an enum as a name, and one of those names.
     Text(&'a str, &'a str),
+    /// An audit code.
+    Code(&'a str),
     /// A setting, or a table of settings with all its entries.
     Setting(&'a str),
     /// A rule of the compliance policy.

@@ -4,7 +4,7 @@
 //! can therefore be overlooked, however deeply it is nested, and a field that the protobuf decoder
 //! would skip is an error.
 
-use holdfast_core::domain::{CompliancePolicy, FieldError, SettingDefinition};
+use holdfast_core::domain::{CompliancePolicy, Detail, DetailKind, FieldError, SettingDefinition};
 use holdfast_proto::store::schema::{self, Field, Kind, Message};
 use holdfast_proto::store::v1 as pb;
 use prost::Message as _;
@@ -84,6 +84,8 @@ impl Content<'_> {
                 self.message(message, bytes)?;
                 if std::ptr::eq(message, &schema::SETTING) {
                     self.setting(&pb::Setting::decode(bytes).map_err(CodecError::Malformed)?)?;
+                } else if std::ptr::eq(message, &schema::AUDIT_DETAIL) {
+                    self.detail(&pb::AuditDetail::decode(bytes).map_err(CodecError::Malformed)?);
                 }
             }
             // The numbers of a repeated field are packed.
@@ -117,6 +119,13 @@ impl Content<'_> {
         self.note(Item::Setting(definition.name));
         self.note(Item::Choice(definition.name, &setting.value));
         Ok(())
+    }
+
+    /// Other kinds of details can have the text of a later code, which an older leader accepts.
+    fn detail(&mut self, detail: &pb::AuditDetail) {
+        if Detail::ALL.iter().any(|it| it.kind() == DetailKind::Code && it.name() == detail.name) {
+            self.note(Item::Code(&detail.value));
+        }
     }
 
     fn policy(&mut self, policy: &CompliancePolicy) {

@@ -92,6 +92,14 @@ fn command_has_the_version_of_its_newest_item() {
 }
 
 #[test]
+fn text_that_equals_a_later_audit_code_needs_no_later_version() {
+    let code = AuditCode::ALL[0].as_str();
+    let read = |detail| encoded(CommandBody::AuditRead { details: AuditDetails::of(detail, code) });
+    let coded = *Detail::ALL.iter().find(|detail| detail.kind() == DetailKind::Code).unwrap();
+    assert_needs(Item::Code(code), &read(coded), &read(Detail::FilterAction));
+}
+
+#[test]
 fn content_of_a_newer_program_stops_the_server_and_is_never_dropped() {
     let rig = Rig::ready();
     let values = vec![pb::Setting { key: "portal.unknown".into(), value: "a".into() }];

@@ -47,7 +47,7 @@ fn for_each_item(mut visit: impl FnMut(Item<'_>, &str)) {
         visit(Item::Text("AuditDetail.name", detail.name()), &kind);
     }
     for code in AuditCode::ALL {
-        visit(Item::Text("AuditDetail.value", code.as_str()), "");
+        visit(Item::Code(code.as_str()), "");
     }
     for reason in REASONS {
         let text = if reason.text_required { "with text" } else { "" };
