@@ -48,8 +48,12 @@ impl LeaderLink {
     ) -> Result<MutexGuard<'_, ()>, AttemptError> {
         // The proposal is retried instead of waiting, because its clock reading would become stale.
         let no_joins = self.membership_lock.try_lock().map_err(|_| AttemptError::NotProposed)?;
+        let term = || self.raft.current_metrics().current_term;
+        let asked_in = term();
         match self.member_without_support(version).await {
             Some(node) => Err(AttemptError::Final(RaftError::Refused(Refusal::OldMember(node)))),
+            // Another leader may have added a member in the meantime.
+            None if term() != asked_in => Err(AttemptError::NotProposed),
             None => Ok(no_joins),
         }
     }
