@@ -143,7 +143,7 @@ CHECKS = [
     Check(
         "controls",
         120,
-        f'CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_DEBUG=none {CHAOS} controls --out "$OUT"',
+        f'CARGO_INCREMENTAL=0 {CHAOS} controls --out "$OUT"',
         reads="chaos tests/simulation",
         evidence=r"^\d+ injected bugs, 0 failed",
         needs=(tools, harness),
