@@ -276,8 +276,12 @@ class Site:
         return self.new if program == self.old else self.old
 
     def lead(self, node):
-        self.new("cluster", "transfer", node)
-        self.wait(f"server {node} to lead", lambda: self.status()["leader_id"] == node)
+        def leads():
+            # On a busy machine, the leader refuses a transfer to a server that has answered late.
+            done = self.new.attempt("cluster", "transfer", node)
+            return done.returncode == 0 and self.status()["leader_id"] == node
+
+        self.wait(f"server {node} to lead", leads)
 
     def try_differing_settings(self):
         """Sets each setting that only one program has, or whose default differs. The cluster may
