@@ -382,7 +382,9 @@ class Site:
             receipts = [*HOME.glob("receipts/*"), *HOME.glob("*/agent/spool/receipts/*")]
             options = [f"--receipt={receipt}" for receipt in receipts]
             for node in VOTERS:
-                self.new("audit", "verify", *options, user="auditor", node=node)
+                export = f"audit-{node}.jsonl"
+                self.new("audit", "export", "--out", export, user="auditor", node=node)
+                self.old("audit", "verify", export, *options)
             self.wait("all servers to reach one log index", self.has_one_digest)
             self.note(
                 f"passed: no escrow or disclosure failed, all {len(keys)} keys were disclosed "
