@@ -65,8 +65,8 @@ const DENIED_REASONS: [&str; 7] = [
     "SECOND_FACTOR_REQUIRED",
 ];
 
-fn errors() -> Vec<ServiceError> {
-    let raft = [
+fn raft_errors() -> Vec<RaftError> {
+    vec![
         RaftError::NoLeader,
         RaftError::OutcomeUnknown,
         RaftError::Refused(Refusal::DiskLow),
@@ -82,7 +82,10 @@ fn errors() -> Vec<ServiceError> {
         RaftError::NotCaughtUp { node: NodeId::new(2), why: "is behind".into() },
         RaftError::RemovedId(NodeId::new(2)),
         RaftError::Stopped("no".into()),
-    ];
+    ]
+}
+
+fn errors() -> Vec<ServiceError> {
     let identity = [
         IdentityError::Certificate(CertificateError::Missing),
         IdentityError::Name(SpiffeError::ForeignCluster(ClusterId::from_bytes([1; 16]))),
@@ -134,7 +137,7 @@ fn errors() -> Vec<ServiceError> {
         .chain(csr.map(ServiceError::Csr))
         .chain(shares.map(ServiceError::Share))
         .chain(identity.into_iter().chain(tokens).map(ServiceError::Unauthenticated))
-        .chain(raft.map(ServiceError::Raft))
+        .chain(raft_errors().into_iter().map(ServiceError::Raft))
         .chain(rejections().into_iter().map(ServiceError::Rejected))
         .collect()
 }
