@@ -1,5 +1,7 @@
 //! Receives a snapshot from the leader in chunks, and installs it.
 
+use std::sync::Arc;
+
 use holdfast_core::causes::with_causes;
 use holdfast_core::domain::NodeId;
 use holdfast_core::runtime::blocking;
@@ -90,7 +92,8 @@ impl PeerHandle {
     ) -> Result<SnapshotFile, Status> {
         let size_bytes = chunk.header.as_ref().map_or(0, |header| header.size_bytes);
         let node = self.0.clone();
-        let begun = blocking(move || node.0.snapshots.receiver()).await;
+        let store = Arc::clone(&node.0.applied.state_store);
+        let begun = blocking(move || node.0.snapshots.receiver(size_bytes, store)).await;
         let mut receiver =
             begun.map_err(|error| unavailable(&error))?.map_err(|error| unavailable(&error))?;
         loop {
@@ -98,10 +101,8 @@ impl PeerHandle {
             let write = move || receiver.write_chunk(chunk.offset, &chunk.data).map(|()| receiver);
             let written = blocking(write).await.map_err(|error| unavailable(&error))?;
             receiver = written.map_err(|error| self.on_receive_error(&error))?;
-            receiver.publish_progress(size_bytes);
             if done {
-                let node = self.0.clone();
-                let file = blocking(move || receiver.finish(&node.0.applied.state_store)).await;
+                let file = blocking(move || receiver.finish()).await;
                 let file = file.map_err(|error| unavailable(&error))?;
                 return file.map_err(|error| self.on_receive_error(&error));
             }

@@ -14,6 +14,7 @@ mod format;
 #[cfg(any(test, feature = "testing"))]
 pub(super) mod fuzzing;
 mod reader;
+mod receive;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -29,7 +30,7 @@ use parking_lot::Mutex;
 pub(crate) use conversion::to_current_format;
 pub use file::SnapshotFile;
 pub(crate) use reader::SnapshotReader;
-pub use write::SnapshotReceiver;
+pub use receive::SnapshotReceiver;
 
 use holdfast_core::domain::{ClusterId, Timestamp};
 use holdfast_core::fs::Fs;
@@ -110,7 +111,7 @@ impl From<StoreError> for SnapshotError {
 pub enum IncomingPhase {
     /// The chunks are being written to a file.
     Receiving,
-    /// The file is being verified, and the state store is being built from it.
+    /// The whole file has arrived, and its remaining records are being verified and loaded.
     Installing,
 }
 
@@ -271,11 +272,6 @@ impl Snapshots {
         background::run(|| file.verify())
     }
 
-    /// Starts receiving a snapshot from another node, chunk by chunk.
-    pub fn receiver(&self) -> Result<SnapshotReceiver, SnapshotError> {
-        SnapshotReceiver::new(self.clone(), self.temporary_path("receive"))
-    }
-
     /// Replaces all records of `store` with those of `file`, and makes `file` the current snapshot.
     /// The file is loaded and verified, unless that was done on its receipt. Blocks. The caller must
     /// not commit anything in the meantime.
@@ -284,7 +280,7 @@ impl Snapshots {
     /// Fails if the file is damaged or the state store fails. The state store then keeps its
     /// records. A file found to be damaged is removed from the list of snapshots.
     pub fn install(&self, file: &SnapshotFile, store: &StateStore) -> Result<(), SnapshotError> {
-        let staged = self.take_staged(file).map_or_else(|| self.stage(file, store), Ok);
+        let staged = self.take_staged(file).map_or_else(|| self.stage(file.reader()?, store), Ok);
         if matches!(staged, Err(SnapshotError::Damaged { .. })) {
             self.files.lock().retain(|kept| kept.path() != file.path());
         }
@@ -300,19 +296,29 @@ impl Snapshots {
         self.staged.lock().take_if(|(of, _)| of.is_same_file(file)).map(|(_, staged)| staged)
     }
 
-    /// Verifies a file in full by staging its records in `store`.
-    fn stage(&self, file: &SnapshotFile, store: &StateStore) -> Result<StagedState, SnapshotError> {
-        let (phase, size_bytes) = (IncomingPhase::Installing, file.bytes());
-        let (total, mut timer, mut loaded) = (file.meta().records, ProgressTimer::start(), 0_u64);
+    /// Verifies a snapshot in full by staging its records in `store`.
+    fn stage(
+        &self,
+        reader: SnapshotReader<'_>,
+        store: &StateStore,
+    ) -> Result<StagedState, SnapshotError> {
+        let (phase, size_bytes) = (IncomingPhase::Installing, reader.size_bytes());
+        let (total, mut timer, mut loaded) =
+            (reader.state_meta().records, ProgressTimer::start(), 0_u64);
         tracing::info!(records = total, "loading a snapshot into the state store");
         let mut observe = |records: &[TableRecord], done_bytes| {
-            *self.incoming.lock() = Some(IncomingProgress { phase, done_bytes, size_bytes });
+            let mut incoming = self.incoming.lock();
+            // The progress of the transfer is shown until the last chunk has arrived.
+            if incoming.is_none_or(|now| now.phase == phase || now.done_bytes == now.size_bytes) {
+                *incoming = Some(IncomingProgress { phase, done_bytes, size_bytes });
+            }
+            drop(incoming);
             loaded += records.len() as u64;
             if timer.is_due() {
                 tracing::info!(loaded, total, "still loading the records of a snapshot");
             }
         };
-        let staged = file.reader().and_then(|reader| reader.stage_in(store, &mut observe));
+        let staged = reader.stage_in(store, &mut observe);
         *self.incoming.lock() = None;
         staged
     }

@@ -78,14 +78,14 @@ fn script(fs: &SimFs, other: &PeerSnapshot) -> Vec<u64> {
 }
 
 fn receive(to: &Snapshots, file: &SnapshotFile) -> Result<(), SnapshotError> {
-    let mut receiver = to.receiver()?;
+    let mut receiver = to.receiver(file.bytes(), StateStore::in_memory().into())?;
     let mut offset = 0;
     while offset < file.bytes() {
         let chunk = file.read_chunk(offset, 20_000).unwrap();
         receiver.write_chunk(offset, &chunk)?;
         offset += chunk.len() as u64;
     }
-    receiver.finish(&StateStore::in_memory()).map(drop)
+    receiver.finish().map(drop)
 }
 
 /// Checks the invariants of the disk after a power cut, given the snapshots that had been

@@ -20,14 +20,15 @@ const CHUNK_BYTES: usize = 300;
 pub(crate) fn is_accepted(bytes: &[u8]) -> bool {
     let (fs, dir) = (SimFs::new(), Path::new("/snapshots"));
     let Ok(snapshots) = Snapshots::open(fs.clone(), dir) else { return false };
-    let Ok(mut receiver) = snapshots.receiver() else { return false };
+    let store = StateStore::in_memory().into();
+    let Ok(mut receiver) = snapshots.receiver(bytes.len() as u64, store) else { return false };
     let mut offset = 0;
     for chunk in bytes.chunks(CHUNK_BYTES) {
         let written = receiver.write_chunk(offset, chunk);
         assert!(written.is_ok(), "{written:?}");
         offset = offset.saturating_add(chunk.len() as u64);
     }
-    let Ok(file) = receiver.finish(&StateStore::in_memory()) else {
+    let Ok(file) = receiver.finish() else {
         let left = fs.read_dir(dir);
         assert!(left.is_ok_and(|left| left.is_empty()), "a refused snapshot left something");
         return false;

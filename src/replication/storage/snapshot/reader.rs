@@ -50,6 +50,10 @@ impl<'a> SnapshotReader<'a> {
         &self.declared
     }
 
+    pub(super) const fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
     /// Verifies the rest of the snapshot in full (I4, I5).
     pub(super) fn verify(mut self) -> Result<(), SnapshotError> {
         let (mut sum, mut count) = (Digest::ZERO, 0);

@@ -93,15 +93,15 @@ fn i5_installed_snapshot_equals_the_state_at_its_position() {
     );
 
     let other = Node::new();
-    let target = other.open(None, 0).unwrap();
-    let mut receiver = other.snapshots.receiver().unwrap();
+    let target = Arc::new(other.open(None, 0).unwrap());
+    let mut receiver = other.snapshots.receiver(file.bytes(), target.clone()).unwrap();
     let mut offset = 0;
     while offset < file.bytes() {
         let chunk = file.read_chunk(offset, 1000).unwrap();
         receiver.write_chunk(offset, &chunk).unwrap();
         offset += chunk.len() as u64;
     }
-    let received = receiver.finish(&target).unwrap();
+    let received = receiver.finish().unwrap();
     other.snapshots.install(&received, &target).unwrap();
     assert_eq!(records(&target), node.model.records());
     target.verify().unwrap();
@@ -115,11 +115,11 @@ fn i5_received_state_is_invisible_until_it_is_installed_even_after_a_crash() {
     (0..10).for_each(|index| commit(&source, &leader.model, index));
     let bytes = std::fs::read(leader.snapshots.build(&source).unwrap().path()).unwrap();
     let node = Node::new();
-    let store = node.open(None, 0).unwrap();
+    let store = Arc::new(node.open(None, 0).unwrap());
     let receive = |bytes: &[u8]| {
-        let mut receiver = node.snapshots.receiver().unwrap();
+        let mut receiver = node.snapshots.receiver(bytes.len() as u64, store.clone()).unwrap();
         receiver.write_chunk(0, bytes).unwrap();
-        receiver.finish(&store)
+        receiver.finish()
     };
     let generations = |node: &Node| {
         let entries = std::fs::read_dir(node.store()).unwrap();
@@ -206,9 +206,10 @@ fn i5_corrupt_or_truncated_snapshot_is_rejected() {
     commit(&store, &node.model, 0);
     let intact = std::fs::read(node.snapshots.build(&store).unwrap().path()).unwrap();
     let refused = |bytes: &[u8]| {
-        let mut receiver = node.snapshots.receiver().unwrap();
+        let store = StateStore::in_memory().into();
+        let mut receiver = node.snapshots.receiver(bytes.len() as u64, store).unwrap();
         receiver.write_chunk(0, bytes).unwrap();
-        receiver.finish(&StateStore::in_memory()).is_err()
+        receiver.finish().is_err()
     };
     for round in 0..40 {
         let mut flipped = intact.clone();
@@ -491,15 +492,46 @@ fn i5_exchanged_missing_or_altered_blocks_with_valid_checksums_are_rejected() {
 fn failed_sync_during_a_transfer_is_reported() {
     let fs = holdfast_core::fs::sim::SimFs::new();
     let snapshots = Snapshots::open(fs.clone(), Path::new("/snapshots")).unwrap();
-    let (node, chunk) = (Node::new(), vec![0; write::RECEIVE_SYNC_BYTES.try_into().unwrap()]);
+    let chunk = vec![0; receive::SYNC_BYTES.try_into().unwrap()];
     for is_last_chunk in [false, true] {
-        let mut receiver = snapshots.receiver().unwrap();
+        let store = StateStore::in_memory().into();
+        let mut receiver = snapshots.receiver(2 * receive::SYNC_BYTES, store).unwrap();
         fs.fail_sync(1);
         receiver.write_chunk(0, &chunk).unwrap();
         let next = match is_last_chunk {
-            true => receiver.finish(&node.open(None, 1).unwrap()).map(drop),
-            false => receiver.write_chunk(write::RECEIVE_SYNC_BYTES, &chunk),
+            true => receiver.finish().map(drop),
+            false => receiver.write_chunk(receive::SYNC_BYTES, &chunk),
         };
         assert!(matches!(next, Err(SnapshotError::Io(_))), "{next:?}");
+    }
+}
+
+#[test]
+fn loading_starts_before_the_last_chunk_and_a_transfer_of_another_size_leaves_nothing() {
+    let (leader, source) = (Node::new(), StateStore::in_memory());
+    (0..10).for_each(|index| commit(&source, &leader.model, index));
+    let bytes = std::fs::read(leader.snapshots.build(&source).unwrap().path()).unwrap();
+    let node = Node::new();
+    let store = Arc::new(node.open(None, 0).unwrap());
+    let entries = |dir: &Path| std::fs::read_dir(dir).unwrap().count();
+    let before = entries(&node.store());
+    let (last, first) = bytes.split_last().unwrap();
+    for rest in [None, Some(vec![]), Some(vec![*last, 0])] {
+        let mut receiver = node.snapshots.receiver(bytes.len() as u64, store.clone()).unwrap();
+        receiver.write_chunk(0, first).unwrap();
+        let started = std::time::Instant::now();
+        while entries(&node.store()) == before {
+            assert!(started.elapsed().as_secs() < 60, "no second state store was created");
+            std::thread::yield_now();
+        }
+        assert_eq!(node.snapshots.incoming().unwrap().phase, IncomingPhase::Receiving);
+        if let Some(rest) = rest {
+            receiver.write_chunk(first.len() as u64, &rest).unwrap();
+            assert!(matches!(receiver.finish(), Err(SnapshotError::Damaged { .. })));
+        } else {
+            drop(receiver);
+        }
+        assert_eq!((entries(&node.store()), entries(&node.snapshots.dir)), (before, 0));
+        assert_eq!(node.snapshots.incoming(), None);
     }
 }

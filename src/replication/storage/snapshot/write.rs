@@ -1,11 +1,7 @@
-//! Writes snapshot files, from a frozen state store, from an earlier snapshot, or from chunks sent
-//! by another node.
+//! Writes snapshot files, from a frozen state store or from an earlier snapshot.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
@@ -14,19 +10,15 @@ use holdfast_core::fs::{File, Fs, OpenMode};
 use holdfast_proto::v1::SnapshotProgress;
 use holdfast_state::{Digest, StateMeta, StoreError, Table, WriteSet};
 
-use super::{
-    IncomingPhase, IncomingProgress, SnapshotError, SnapshotFile, SnapshotReader, Snapshots, format,
-};
+use super::{SnapshotError, SnapshotReader, format};
 use crate::storage::pipeline;
-use crate::storage::state_store::{FrozenState, StateStore, TableRecord};
+use crate::storage::state_store::{FrozenState, TableRecord};
 
 /// Number of blocks in one write to the snapshot file.
 const BLOCKS_PER_WRITE: usize = 8;
 /// Number of bytes written to a snapshot file between syncs. A single large sync at the end would
 /// delay the WAL's access to the disk.
 const SYNC_BYTES: u64 = 1024 * 1024;
-/// Like [`SYNC_BYTES`], for a received snapshot. Meanwhile, the WAL of its node writes only votes.
-pub(super) const RECEIVE_SYNC_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum pause after each sync of a snapshot that is being built, which leaves the disk to the
 /// WAL.
 const MAX_THROTTLE_DELAY: Duration = Duration::from_millis(200);
@@ -216,102 +208,4 @@ fn check_state_meta(
         path,
         "the records of the state store do not match its state metadata",
     ))
-}
-
-/// The receiver of a snapshot from another node. Dropping it unfinished deletes the temporary file.
-pub struct SnapshotReceiver {
-    snapshots: Snapshots,
-    path: PathBuf,
-    file: Arc<File>,
-    offset: u64,
-    /// The sync of earlier chunks, which runs while the next ones arrive.
-    sync: Option<JoinHandle<io::Result<()>>>,
-}
-
-impl std::fmt::Debug for SnapshotReceiver {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SnapshotReceiver")
-            .field("path", &self.path)
-            .field("offset", &self.offset)
-            .finish()
-    }
-}
-
-impl SnapshotReceiver {
-    pub(super) fn new(snapshots: Snapshots, path: PathBuf) -> Result<Self, SnapshotError> {
-        let file = snapshots.fs.open(&path, OpenMode::CreateNew).map_err(SnapshotError::Io)?;
-        Ok(Self { snapshots, path, file: Arc::new(file), offset: 0, sync: None })
-    }
-
-    /// Writes the next chunk of the incoming snapshot to the temporary file. Blocks.
-    ///
-    /// # Errors
-    /// Returns [`SnapshotError::OutOfOrder`] if `offset` is not the end of the previous chunk.
-    pub fn write_chunk(&mut self, offset: u64, data: &[u8]) -> Result<(), SnapshotError> {
-        if offset != self.offset {
-            return Err(SnapshotError::OutOfOrder { expected: self.offset, got: offset });
-        }
-        self.file.write_at(data, offset).map_err(SnapshotError::Io)?;
-        self.offset += data.len() as u64;
-        // A simulation must not start threads.
-        if offset / RECEIVE_SYNC_BYTES != self.offset / RECEIVE_SYNC_BYTES
-            && !holdfast_core::runtime::simulated()
-        {
-            self.wait_for_sync()?;
-            let file = Arc::clone(&self.file);
-            let thread = std::thread::Builder::new().name("snapshot".to_owned());
-            let sync = thread.spawn(move || file.sync_data());
-            self.sync = Some(sync.map_err(|_| SnapshotError::Thread("can't be started"))?);
-        }
-        Ok(())
-    }
-
-    /// Returns the result of the running sync. A later sync would not report its failure again.
-    fn wait_for_sync(&mut self) -> Result<(), SnapshotError> {
-        let Some(sync) = self.sync.take() else { return Ok(()) };
-        sync.join().map_err(|_| SnapshotError::Thread("panicked"))?.map_err(SnapshotError::Io)
-    }
-
-    /// Publishes how much of a snapshot of `size_bytes` has arrived, until this receiver is
-    /// dropped.
-    pub fn publish_progress(&self, size_bytes: u64) {
-        let (phase, done_bytes) = (IncomingPhase::Receiving, self.offset);
-        *self.snapshots.incoming.lock() = Some(IncomingProgress { phase, done_bytes, size_bytes });
-    }
-
-    /// Syncs the received snapshot file, verifies it in full by staging its records in `store`, and
-    /// publishes it. The staged state is kept for [`Snapshots::install`]. Blocks.
-    ///
-    /// # Errors
-    /// Returns [`SnapshotError::Damaged`] if the file is incomplete or corrupt.
-    pub fn finish(mut self, store: &StateStore) -> Result<SnapshotFile, SnapshotError> {
-        self.wait_for_sync()?;
-        self.file.sync_all().map_err(SnapshotError::Io)?;
-        let file = SnapshotFile::open(&self.snapshots.fs, &self.path)?;
-        let staged = self.snapshots.stage(&file, store)?;
-        let file = self.snapshots.publish(&self.path, &file)?;
-        let _deleted_after_the_lock = self.snapshots.staged.lock().replace((file.clone(), staged));
-        Ok(file)
-    }
-}
-
-impl Drop for SnapshotReceiver {
-    fn drop(&mut self) {
-        if let Err(error) = self.wait_for_sync() {
-            tracing::warn!(
-                ?error,
-                event = "snapshot.receive_sync_failed",
-                "an unfinished snapshot can't be synced: check the disk"
-            );
-        }
-        *self.snapshots.incoming.lock() = None;
-        let fs = &self.snapshots.fs;
-        // After the rename there is nothing to delete. A file that cannot be deleted now is deleted
-        // at the next open.
-        if fs.exists(&self.path).unwrap_or(false)
-            && let Err(error) = fs.remove_file(&self.path)
-        {
-            tracing::warn!(%error, event = "snapshot.receive_cleanup_failed", "an unfinished snapshot can't be removed now");
-        }
-    }
 }
