@@ -14,6 +14,8 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use crate::raft::adapter::types::Vote;
 use crate::raft::api::Member;
 use crate::raft::node::Node;
@@ -21,26 +23,66 @@ use crate::raft::node::Node;
 /// Delays between probes of the leader's port, in milliseconds. A dying process closes its files
 /// one at a time, which can be slow on a busy machine.
 const PROBE_DELAYS_MS: [u64; 8] = [10, 20, 20, 50, 100, 200, 400, 800];
-/// Timeout of one probe of the leader's port. A port that takes longer to refuse a connection is
-/// not considered closed.
+/// Timeout of one probe of the leader's port. A probe that times out is repeated.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Delay between the voters' elections, so that they do not split the vote.
+/// Delay between the voters' elections on a local network, so that they do not split the vote.
 const ELECTION_STAGGER_DELAY: Duration = Duration::from_millis(40);
-/// Maximum number of early election attempts after the leader's process has died. After that, the
-/// normal election timeouts apply.
-const MAX_ELECTION_ATTEMPTS: u32 = 8;
-/// Number of stagger delays (one second in total) that the first voter waits for an election to
-/// finish before it assumes a split vote. Each later voter waits that much longer.
-const SPLIT_VOTE_POLLS: u32 = 25;
+/// Time that the first voter waits for a running election to finish. Each later voter waits that
+/// much longer.
+const RUNNING_ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which the vote is read during a failover.
+const VOTE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Maximum delay of a dead leader's last messages. Later contact shows that the leader is alive.
+const MAX_LAST_MESSAGE_DELAY: Duration = Duration::from_secs(1);
 
-/// A leader that is suspected to have died.
-struct SuspectedLeader {
-    leader: Member,
-    vote: Vote,
+/// The times of this node's pre-votes, counted from the detection of the leader's death.
+struct ElectionSchedule {
+    own_id: u64,
     /// Number of voters that start an election before this node.
     before: u32,
-    /// Number of voters that can start an election: all except the suspected leader.
-    voters: u32,
+    /// Delay between the pre-votes of consecutive voters.
+    turn: Duration,
+    /// This node's vote at the last step.
+    vote: Vote,
+    retry_interval: Duration,
+    due: Duration,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum ElectionStep {
+    Wait,
+    PreVote,
+    Finish,
+}
+
+impl ElectionSchedule {
+    fn new(own_id: u64, vote: Vote, before: u32, voters: u32, round_trip: Duration) -> Self {
+        let turn = ELECTION_STAGGER_DELAY + 2 * round_trip;
+        Self { own_id, before, turn, vote, retry_interval: turn * voters, due: turn * before }
+    }
+
+    /// Returns the next step, given this node's current vote.
+    ///
+    /// Only following a new leader finishes the schedule. A winner can still be deposed by a late
+    /// candidate with a higher term and a shorter log, and may then be the only electable node.
+    fn step(&mut self, vote: Vote, now: Duration) -> ElectionStep {
+        // The backoff lets an election finish however slow the disks are.
+        let backoff = now / 4;
+        let is_own = vote.leader_id.voted_for == self.own_id;
+        if vote != self.vote {
+            if vote.committed && !is_own {
+                return ElectionStep::Finish;
+            }
+            self.vote = vote;
+            self.retry_interval = (RUNNING_ELECTION_TIMEOUT + self.turn) * (self.before + 1);
+            self.due = now + self.retry_interval.max(backoff);
+        }
+        if now < self.due || (vote.committed && is_own) {
+            return ElectionStep::Wait;
+        }
+        self.due = now + self.retry_interval.max(backoff);
+        ElectionStep::PreVote
+    }
 }
 
 /// A guard that lives as long as a stream from the leader, and then checks whether the leader has
@@ -90,16 +132,18 @@ fn spawn_leader_check(node: &Node) {
 }
 
 async fn check_leader(node: &Node) {
-    let Some(suspect) = suspect(node) else { return };
+    let Some((leader, schedule)) = suspect(node) else { return };
     let before = node.0.last_quorum_ack_ms.load(Ordering::Relaxed);
     let leader_seen =
         || node.is_stopping() || node.0.last_quorum_ack_ms.load(Ordering::Relaxed) > before;
-    if is_port_closed(|| node.0.link.peers.probe(&suspect.leader), leader_seen).await {
-        replace_leader(node, &suspect).await;
+    if is_port_closed(|| node.0.link.peers.probe(&leader), leader_seen).await {
+        replace_leader(node, schedule).await;
     }
 }
 
-fn suspect(node: &Node) -> Option<SuspectedLeader> {
+/// Returns the leader that this voter follows, and the schedule for replacing that leader.
+fn suspect(node: &Node) -> Option<(Member, ElectionSchedule)> {
+    let round_trip = node.0.link.peers.round_trips.longest();
     let metrics = node.0.link.raft.current_metrics();
     let leader = metrics.current_leader.filter(|leader| *leader != metrics.id)?;
     let membership = &metrics.membership_config;
@@ -107,12 +151,9 @@ fn suspect(node: &Node) -> Option<SuspectedLeader> {
     voters.sort_unstable();
     voters.dedup();
     let before = voters.iter().position(|id| *id == metrics.id)?;
-    Some(SuspectedLeader {
-        leader: membership.get_node(&leader)?.clone(),
-        vote: metrics.vote,
-        before: u32::try_from(before).ok()?,
-        voters: u32::try_from(voters.len()).ok()?,
-    })
+    let (before, voters) = (u32::try_from(before).ok()?, u32::try_from(voters.len()).ok()?);
+    let schedule = ElectionSchedule::new(metrics.id, metrics.vote, before, voters, round_trip);
+    Some((membership.get_node(&leader)?.clone(), schedule))
 }
 
 /// Returns true if connecting to the leader's port fails with ECONNREFUSED. Stops probing when a
@@ -126,9 +167,9 @@ where
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => return true,
             // The listener may be the last socket to close, and closing it resets the connections
             // in its backlog.
-            Ok(Ok(())) => {}
+            Ok(Ok(())) | Err(_) => {}
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionReset => {}
-            Ok(Err(_)) | Err(_) => return false,
+            Ok(Err(_)) => return false,
         }
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if leader_seen() {
@@ -138,47 +179,31 @@ where
     false
 }
 
-async fn replace_leader(node: &Node, suspect: &SuspectedLeader) {
-    let raft = &node.0.link.raft;
+/// Starts pre-votes until this node follows a live leader, or until a lease and an election timeout
+/// have elapsed, after which the election timer is active.
+async fn replace_leader(node: &Node, mut schedule: ElectionSchedule) {
+    let (raft, dead_vote, started) = (&node.0.link.raft, schedule.vote, Instant::now());
     tracing::info!(
-        leader = suspect.leader.id.get(),
+        leader = dead_vote.leader_id.voted_for,
         "the leader's process has ended; starting an election without waiting for its lease"
     );
-    if raft.end_lease(suspect.vote).await.is_err() {
-        return;
-    }
-    tokio::time::sleep(ELECTION_STAGGER_DELAY * suspect.before).await;
-    for _ in 0..MAX_ELECTION_ATTEMPTS {
-        // A changed vote means that an election is in progress or has finished.
-        if raft.current_metrics().vote != suspect.vote {
-            return retry_after_split_vote(node, suspect).await;
-        }
-        // A message that the leader sent before it died may have renewed the lease.
-        if node.is_stopping()
-            || raft.end_lease(suspect.vote).await.is_err()
-            || raft.start_election().await.is_err()
-        {
-            return;
-        }
-        tokio::time::sleep(ELECTION_STAGGER_DELAY * suspect.voters.max(1)).await;
-    }
-}
-
-/// Waits for the running election, and starts another if it ends without a leader.
-///
-/// On a busy machine, two voters can become candidates at once despite the stagger. With a long
-/// configured election timeout, the cluster would then stay without a leader for that long.
-async fn retry_after_split_vote(node: &Node, suspect: &SuspectedLeader) {
-    let raft = &node.0.link.raft;
-    for _ in 0..MAX_ELECTION_ATTEMPTS {
-        for _ in 0..SPLIT_VOTE_POLLS * (suspect.before + 1) {
-            if node.is_stopping() || raft.current_metrics().current_leader.is_some() {
+    let timeout = node.extend_for_distance(2 * node.0.options.times.election_max);
+    while !node.is_stopping() && started.elapsed() < timeout {
+        let vote = raft.current_metrics().vote;
+        if vote == dead_vote {
+            let is_alive =
+                started.elapsed().saturating_sub(node.freshness().age) > MAX_LAST_MESSAGE_DELAY;
+            // A message that the leader sent before it died may have renewed the lease.
+            if is_alive || raft.end_lease(dead_vote).await.is_err() {
                 return;
             }
-            tokio::time::sleep(ELECTION_STAGGER_DELAY).await;
         }
-        if raft.start_election().await.is_err() {
-            return;
+        match schedule.step(vote, started.elapsed()) {
+            ElectionStep::Wait => tokio::time::sleep(VOTE_POLL_INTERVAL).await,
+            ElectionStep::PreVote => {
+                let Ok(()) = raft.start_election().await else { return };
+            }
+            ElectionStep::Finish => return,
         }
     }
 }
@@ -188,6 +213,39 @@ mod tests {
     use futures::TryFutureExt as _;
 
     use super::*;
+    use crate::raft::adapter::types::raft_vote;
+    use crate::storage::wal;
+
+    fn vote(term: u64, node: u64, committed: bool) -> Vote {
+        raft_vote(wal::Vote { term, voted_for: Some(node), committed }).unwrap()
+    }
+
+    #[test]
+    fn winner_that_is_deposed_by_a_late_candidate_campaigns_again() {
+        let mut schedule = ElectionSchedule::new(2, vote(1, 1, true), 0, 2, Duration::ZERO);
+        for (ms, current, expected) in [
+            (0, vote(1, 1, true), ElectionStep::PreVote),
+            (100, vote(2, 2, false), ElectionStep::Wait),
+            (200, vote(2, 2, true), ElectionStep::Wait),
+            (1_900, vote(2, 2, true), ElectionStep::Wait),
+            (2_000, vote(3, 3, false), ElectionStep::Wait),
+            (3_100, vote(3, 3, false), ElectionStep::PreVote),
+            (3_200, vote(4, 3, true), ElectionStep::Finish),
+        ] {
+            assert_eq!(schedule.step(current, Duration::from_millis(ms)), expected, "at {ms} ms");
+        }
+    }
+
+    #[test]
+    fn refused_pre_votes_are_repeated_in_turns_that_outlast_two_round_trips() {
+        let dead = vote(1, 1, true);
+        let mut schedule = ElectionSchedule::new(3, dead, 1, 2, Duration::from_millis(80));
+        let times: Vec<u64> = (0..20_000)
+            .filter(|ms| schedule.step(dead, Duration::from_millis(*ms)) == ElectionStep::PreVote)
+            .collect();
+        assert_eq!(times[..3], [200, 600, 1_000]);
+        assert!(times.len() < 20 && times.iter().any(|ms| *ms > 15_000), "{times:?}");
+    }
 
     #[tokio::test]
     async fn port_counts_as_closed_only_if_connections_are_refused() {
