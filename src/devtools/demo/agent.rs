@@ -137,7 +137,7 @@ async fn protect(story: &mut Narrator, laptop: &Laptop) -> Result<Child, CliErro
     let disk = laptop.disk.display().to_string();
     let done = laptop.agent(&["protect", "--wait", &disk], PASSPHRASE).await?;
     story.note("a recovery key was generated, encrypted, and stored by a majority of the servers; only its receipt let encryption begin")?;
-    story.note(done.pointer("/volumes/0/says").and_then(Value::as_str).unwrap_or_default())?;
+    story.note(done.pointer("/volumes/0/summary").and_then(Value::as_str).unwrap_or_default())?;
     if !laptop.unlocks(PASSPHRASE).await? {
         return Err(CliError::failed("the user's passphrase does not open the disk"));
     }

@@ -475,7 +475,7 @@ impl<S: Store> Writer<'_, S> {
 /// The label of a credential that is linked to one that a change names.
 const SAME_PERSON: &str = "The same person";
 
-const SWITCH_ENDS: &str = "The switch ends all approvals, a mass recovery, the other pending changes and the scheduled deletions. After a switch to two-person mode, everybody logs in again.";
+const SWITCH_ENDS: &str = "The switch ends all approvals, a mass recovery, the other pending changes and the scheduled deletions. A switch to two-person mode also ends the sessions that did not start with a certificate.";
 const STANDARD_MODE: &str =
     "Each administrator can then change everything and obtain every key alone.";
 const KEY_HOLDERS: &str =
