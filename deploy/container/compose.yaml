@@ -4,7 +4,7 @@
 # to this file.
 name: keys
 x-server: &server
-  image: holdfast:0.2.0-dev
+  image: holdfast:0.2.0
   restart: always
   stop_grace_period: 30s
   read_only: true
