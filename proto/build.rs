@@ -13,6 +13,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files = [
         "holdfast/v1/common.proto",
         "holdfast/v1/escrow.proto",
+        "holdfast/v1/network_unlock.proto",
         "holdfast/v1/compliance.proto",
         "holdfast/v1/policy.proto",
         "holdfast/v1/recovery.proto",

@@ -22,6 +22,7 @@ mod lost;
 mod members;
 #[cfg(test)]
 mod naive;
+mod network_unlock;
 mod once;
 mod project;
 mod stats;
@@ -78,6 +79,7 @@ fn check_with(events: &[Event], problem: Option<String>) -> Verdict {
         once::check,
         audited::check,
         life_cycle::check,
+        network_unlock::check,
         chain::check,
         digest::check,
         leader::check,

@@ -7,12 +7,14 @@
 
 mod life_cycle;
 mod members;
+mod network_unlock;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use life_cycle::LifeCycleCommand;
 pub use members::{Change, ChangeEvent, Expect, Members};
+pub use network_unlock::{Revocation, UnlockOperation};
 
 /// Microseconds since the start of the run, on the harness's monotonic clock.
 pub type Micros = u64;
@@ -146,6 +148,8 @@ pub enum Call {
     AuditList,
     /// An administrator changes the state of a device or a user; audited.
     LifeCycle { command: LifeCycleCommand },
+    /// A request for network unlock, or a command that changes a binding.
+    Unlock { operation: UnlockOperation },
 }
 
 /// The completion of an operation.
@@ -223,6 +227,13 @@ pub enum Reply {
         /// Whether it was stored as a pending change instead of being applied.
         pending: bool,
     },
+    /// A command of the network-unlock workload was accepted.
+    UnlockCommand,
+    /// A request for network unlock was answered.
+    UnlockAnswer {
+        /// The canonical JWK of the point, or the body if it is not a valid JWK.
+        point: String,
+    },
     /// The device's volumes. Empty if the device is unknown.
     Device {
         /// Volume ID, key version and key ID of each volume.
@@ -278,6 +289,9 @@ pub struct Audit {
     pub protector: String,
     /// Key version; 0 if none.
     pub version: u32,
+    /// ID of a binding for network unlock; empty if none.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub binding: String,
     /// Number of identical events that the record represents.
     pub count: u64,
     /// The record's hash, in hex.

@@ -133,6 +133,7 @@ struct Identities {
     agents: Vec<Agent>,
     help_desk: Vec<Operator>,
     life_cycle_agents: [Agent; 2],
+    unlock_agents: [Agent; 3],
 }
 
 /// The user who approves the pending changes of the life-cycle workload.
@@ -157,6 +158,7 @@ impl Identities {
         };
         let agents = (0..options.devices).map(|_| agent()).collect::<anyhow::Result<_>>()?;
         let life_cycle_agents = [agent()?, agent()?];
+        let unlock_agents = [agent()?, agent()?, agent()?];
         world.credentials().issue_operator(SECOND_ADMINISTRATOR)?;
         let mut help_desk = Vec::new();
         for number in 1..=HELP_DESK_OPERATORS {
@@ -165,7 +167,7 @@ impl Identities {
             world.credentials().issue_operator(&name)?;
             help_desk.push(operator(world, &name)?);
         }
-        Ok(Self { agents, help_desk, life_cycle_agents })
+        Ok(Self { agents, help_desk, life_cycle_agents, unlock_agents })
     }
 }
 
@@ -333,6 +335,7 @@ impl Run {
             administrator: operator(&self.world, ADMINISTRATOR)?,
             second_administrator: operator(&self.world, SECOND_ADMINISTRATOR)?,
             life_cycle_agents: identities.life_cycle_agents,
+            unlock_agents: identities.unlock_agents,
             seed: self.options.seed,
             clients: self.options.clients,
             rate: self.options.rate,

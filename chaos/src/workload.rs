@@ -13,6 +13,7 @@ mod connection;
 mod final_pass;
 mod help_desk;
 mod life_cycle;
+mod network_unlock;
 mod options;
 mod portal;
 mod probe;
@@ -57,6 +58,8 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
     let mut connection =
         ClientConnection::new(options.ca.clone(), options.administrator.files.clone(), None, 0);
     let admin = connection.setup_client(&endpoints)?;
+    let machines = network_unlock::set_up(&admin, &options, &endpoints).await;
+    let machines = machines.context("setting up network unlock")?;
     grant(&admin, &options).await?;
     let files = options.second_administrator.files.clone();
     let second =
@@ -82,6 +85,7 @@ pub async fn start(options: WorkloadOptions) -> anyhow::Result<Workload> {
         tasks.spawn(client(Arc::clone(&shared), index));
     }
     tasks.spawn(life_cycle::run(Arc::clone(&shared)));
+    tasks.spawn(network_unlock::run(Arc::clone(&shared), machines));
     Ok(Workload { shared, tasks })
 }
 

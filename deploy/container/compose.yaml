@@ -1,10 +1,10 @@
 # Three servers on one machine. One may fail or be upgraded while the others stay available. Losing
 # the machine loses all three, so back up to another machine (docs/operate/backup.md).
 # docs/install/containers.md explains how to create the directories keys-1, keys-2 and keys-3 next
-# to this file.
+# to this file. It also explains how to publish port 7406 for network unlock.
 name: keys
 x-server: &server
-  image: holdfast:0.2.0
+  image: holdfast:0.3.0-dev
   restart: always
   stop_grace_period: 30s
   read_only: true

@@ -34,7 +34,7 @@ spec:
         # Copies only this server's Secret, as files that no other user can read. The server rejects
         # key files with wider permissions.
         - name: secret
-          image: &image holdfast:0.2.0
+          image: &image holdfast:0.3.0-dev
           command: [sh, -c, "umask 077 && cp -f /secrets/$HOSTNAME/* /etc/holdfast/"]
           securityContext: &confined
             allowPrivilegeEscalation: false
@@ -96,7 +96,8 @@ spec:
   selector: {app: holdfast}
   ports: [{port: 7402}]
 ---
-# Endpoint for agents, users and browsers.
+# Endpoint for agents, users and browsers. Do not add port 7406 (network unlock): this service hides
+# the addresses of callers, and skips servers that wait for a quorum.
 apiVersion: v1
 kind: Service
 metadata: {name: holdfast}

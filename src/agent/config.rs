@@ -115,6 +115,9 @@ pub struct Config {
     pub volumes: Vec<PathBuf>,
     /// True if the system's own encrypted volumes are managed without being listed.
     pub manage_system_volumes: bool,
+    /// True if this machine agrees to network unlock.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub network_unlock: bool,
     /// Settings for when compliance reports are sent.
     pub report: ReportConfig,
     /// Settings for verifying and rotating recovery keys, and for storing the agent's own keys.
@@ -219,6 +222,7 @@ impl Config {
             token_file: layer.token_file.map(|path| absolute("token_file", path)).transpose()?,
             volumes: volumes(layer.volumes.unwrap_or_default())?,
             manage_system_volumes: layer.manage_system_volumes.unwrap_or(true),
+            network_unlock: layer.network_unlock.unwrap_or(false),
             report: ReportConfig {
                 every_s: between("report.every_s", layer.report.every_s, 5400, 60..=DAY_S)?,
                 jitter_s: between("report.jitter_s", layer.report.jitter_s, 5400, 0..=DAY_S)?,

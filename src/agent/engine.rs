@@ -3,6 +3,7 @@
 //! The daemon owns an agent for as long as it runs. A command creates its own when no daemon is
 //! running. The spool's lock ensures that there are never two.
 
+mod bindings;
 mod certificate;
 mod delivery_error;
 mod local_secrets;
@@ -104,6 +105,7 @@ pub(super) struct Agent {
     managed: ManagedVolumes,
     /// The milestones in the last compliance report; `None` before the first one of this run.
     reported: Option<reporting::Milestones>,
+    bindings: bindings::BindingMemory,
     logins: Arc<LoginHistory>,
     events: EventTracker,
     /// The questions for users, as of the last round.
@@ -182,6 +184,7 @@ impl Agent {
         let agent = Self {
             managed: ManagedVolumes::open(&config.state_dir),
             reported: None,
+            bindings: Default::default(),
             prompts: Vec::new(),
             events,
             logins: Arc::new(LoginHistory::open(&config.state_dir, machine.local_id())),
@@ -269,6 +272,7 @@ impl Agent {
     }
 
     async fn run_round(&mut self, report: bool) -> Result<RoundOutcome, ReconcileError> {
+        let report = report || self.bindings.needs_report();
         let (mut certificate, mut unanswered) = self.ensure_certificate().await;
         self.publish_certificate(certificate.as_ref());
         let requested = self.link.needs_new_certificate();
@@ -285,6 +289,7 @@ impl Agent {
                 done = self.reconcile(report).await;
             }
         }
+        Box::pin(self.reconcile_bindings(done.as_ref().ok())).await;
         let unsent = self.send_unlock_changes().await.err();
         let (pause, outage) = (self.link.requested_delay(), self.link.outage());
         self.link.disconnect();
@@ -311,6 +316,7 @@ impl Agent {
             },
             encrypting: is_encrypting(&reports),
             failed: !is_saved
+                || self.bindings.has_failed()
                 || dependencies::failures().is_some()
                 || reports.iter().any(|report| {
                     use WaitReason::{Inspection, Refused, Retry};

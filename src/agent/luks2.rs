@@ -12,6 +12,7 @@
 //!   `installer` records the slots that an installer's passphrase unlocks.
 //! - `exposure` finds the unlock methods that need no secret of the user.
 //! - `boot_order` derives from crypttab and fstab which volumes the boot needs.
+//! - `binding` maintains the slots and tokens of network unlock.
 //! - `snapd` has snapd change the volumes of Ubuntu's TPM-backed encryption.
 //!
 //! Two invariants hold across any interruption: a slot that is not the agent's is removed only if
@@ -19,6 +20,7 @@
 //! `docs/develop/agent-luks2.md` covers every point at which the agent or cryptsetup can be killed.
 
 mod abandon;
+mod binding;
 mod bitlocker;
 mod boot_order;
 mod crypttab;
@@ -60,7 +62,11 @@ use self::header::{Content, Header};
 use self::metadata::{Conversion, Metadata};
 use self::own::OwnKey;
 pub(super) use self::program::{Program, ProgramError, TPM2_PCRS};
-use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};
+use holdfast_core::crypto::tang::Point;
+use holdfast_core::crypto::tang::token::TokenUrls;
+use holdfast_core::domain::{
+    BindingId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId,
+};
 
 use self::tool::Cryptsetup;
 use super::VolumeError;
@@ -143,6 +149,7 @@ pub struct Luks2 {
     options: Luks2Options,
     tool: Cryptsetup,
     examinations: exposure::ExaminationCache,
+    boot_image: binding::ImageCache,
     /// The content of the installer's file while it exists, with the results of its tests.
     installer_key: parking_lot::Mutex<Option<UnlockSecret>>,
     /// The key that snapd generated last, and snapd's id for it.
@@ -195,6 +202,7 @@ impl Luks2 {
         Self {
             tool: Cryptsetup::new(options.clone()),
             examinations: Default::default(),
+            boot_image: Default::default(),
             installer_key: Default::default(),
             options,
             snapd_pending: Default::default(),
@@ -290,6 +298,8 @@ impl Luks2 {
 }
 
 impl VolumeProvider for Luks2 {
+    const HAS_NETWORK_UNLOCK: bool = true;
+
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         let mut volumes = self.list_volumes().await?;
         self.examine_unlock_methods(&mut volumes).await;
@@ -482,6 +492,36 @@ impl VolumeProvider for Luks2 {
         pin: Option<&holdfast_core::crypto::Secret>,
     ) -> Result<(), VolumeError> {
         self.replace_stale_tpm(path, unlock, approved, pin).await
+    }
+
+    async fn hosts_server(&self) -> Result<bool, VolumeError> {
+        self.has_server_files().await
+    }
+
+    async fn check_binding_capacity(&self, path: &Path) -> Result<(), VolumeError> {
+        self.read_volume(path).await?.place_binding().map(drop)
+    }
+
+    async fn add_binding(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        key: &Point,
+        urls: &TokenUrls,
+    ) -> Result<(), VolumeError> {
+        self.bind(&self.read_volume(path).await?, unlock, key, urls).await
+    }
+
+    async fn remove_binding(&self, path: &Path, id: BindingId) -> Result<(), VolumeError> {
+        self.unbind(&self.read_volume(path).await?, id).await
+    }
+
+    async fn test_binding(&self, path: &Path, id: BindingId) -> Result<(), VolumeError> {
+        self.test_with_clevis(&self.read_volume(path).await?, id).await
+    }
+
+    async fn boot_blocker(&self, volume: &Volume) -> Result<Option<&'static str>, VolumeError> {
+        self.find_boot_blocker(volume).await
     }
 
     async fn begin_encryption(

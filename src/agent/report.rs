@@ -155,10 +155,12 @@ fn compliance_of(
 }
 
 /// Returns what the volume's unlock methods were found to be. The admin key is not among them: it
-/// unlocks nothing at boot, and has a finding if a thief can decrypt it.
+/// unlocks nothing at boot, and has a finding if a thief can decrypt it. Neither is a binding: the
+/// servers know it, and take any reported network method for one that they cannot revoke.
 fn unlock_methods(volume: &Volume) -> BTreeSet<v1::UnlockMethod> {
     let is_as_declared = |one: &&Protector| {
         one.kind != ProtectorType::AdminKey
+            && one.binding().is_none()
             && !has_lost_its_slot(one)
             && (one.own.is_some() || !volume.has_finding_for(one.slot))
     };

@@ -17,7 +17,10 @@ use std::time::Duration;
 use holdfast_client::{Client, ClientError, ErrorReason, NewEscrow, Receipt, SealedEscrow};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{ClusterId, DAY_MS, RecoveryKey, Rules, Timestamp};
+use holdfast_core::crypto::tang::Point;
+use holdfast_core::domain::{
+    BindingId, BindingStatus, ClusterId, DAY_MS, DeviceId, RecoveryKey, Rules, Timestamp, VolumeId,
+};
 use holdfast_core::net::SavedAddresses;
 use holdfast_proto::v1;
 use parking_lot::Mutex;
@@ -26,6 +29,7 @@ use zeroize::Zeroizing;
 
 use super::config::Config;
 use super::state_fs::StateFs;
+use super::volume::binding::UnlockOrders;
 use super::volume::deferrals::Deferrals;
 use super::volume::exemptions::Exemptions;
 use super::volume::other_keys::OtherKeys;
@@ -54,6 +58,8 @@ struct Inner {
     last_report: Mutex<Option<(v1::ReportComplianceRequest, u64)>>,
     /// The last verdict that the servers sent since the agent started.
     verdict: Mutex<Option<v1::DeviceVerdict>>,
+    /// The orders in the response to the last report, until they are taken.
+    unlock_orders: Mutex<Option<UnlockOrders>>,
     cache: ServerCache,
     /// The last good addresses of the servers' names, for a start without name servers.
     resolved: SavedAddresses,
@@ -105,6 +111,7 @@ impl ServerLink {
             client: Mutex::default(),
             reusable: Mutex::default(),
             verdict: Mutex::default(),
+            unlock_orders: Mutex::default(),
             last_report: Mutex::default(),
             deferral_reason: Mutex::default(),
             foreign_certificate_reason: Mutex::default(),
@@ -216,6 +223,30 @@ impl ServerLink {
         self.record_outcome(self.client()?.report_unlock_change(change).await).map(drop)
     }
 
+    /// Returns the orders for network unlock once, because the caller's own calls outdate them.
+    pub(crate) fn take_unlock_orders(&self) -> Option<UnlockOrders> {
+        self.0.unlock_orders.lock().take()
+    }
+
+    pub(crate) async fn create_binding(
+        &self,
+        device: DeviceId,
+        volume: VolumeId,
+    ) -> Result<Point, ClientError> {
+        self.record_outcome(self.client()?.create_binding(device, volume).await)
+    }
+
+    pub(crate) async fn report_binding(
+        &self,
+        device: DeviceId,
+        binding: BindingId,
+        status: BindingStatus,
+        cause: &str,
+    ) -> Result<(), ClientError> {
+        let reported = self.client()?.report_binding(device, binding, status, cause).await;
+        self.record_outcome(reported).map(drop)
+    }
+
     /// Returns the addresses that the servers sent last; empty if they have sent none.
     pub fn learned_addresses(&self) -> Vec<String> {
         let learned = self.0.cache.addresses(&self.0.config.servers);
@@ -315,6 +346,7 @@ impl ServerLink {
     /// then.
     pub fn disconnect(&self) {
         (*self.0.unreachable_reason.lock(), *self.0.pause.lock()) = (None, None);
+        *self.0.unlock_orders.lock() = None;
         if let Some(client) = self.0.client.lock().take() {
             client.disconnect();
             self.0.resolved.save();
@@ -359,6 +391,9 @@ impl Servers for ServerLink {
         request: &v1::ReportComplianceRequest,
     ) -> Result<v1::ReportComplianceResponse, ClientError> {
         let answer = self.send_report(request).await?;
+        let orders = answer.network_unlock.as_ref();
+        *self.0.unlock_orders.lock() =
+            orders.and_then(|it| UnlockOrders::of(&request.device_id, it));
         self.0.cache.save_policy(&answer.policy);
         self.0.cache.save_grace(answer.grace_remaining_ms, SystemClock.now());
         self.0.cache.save_exemptions(Exemptions::of(&answer));

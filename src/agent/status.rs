@@ -9,7 +9,9 @@ mod view;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use holdfast_core::domain::{DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKind};
+use holdfast_core::domain::{
+    BindingStatus, DeviceId, ProtectorId, Timestamp, VolumeId, VolumeKind,
+};
 use holdfast_core::named_enum;
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +90,17 @@ pub struct CertificateStatus {
     pub not_after_ms: u64,
 }
 
+/// A binding for network unlock that the servers have not revoked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BindingSummary {
+    /// Path of the bound volume.
+    pub path: PathBuf,
+    pub binding_id: String,
+    pub status: BindingStatus,
+    /// Why the test has failed or the boot cannot use the binding; empty if it is ready.
+    pub cause: String,
+}
+
 /// A summary of an encrypted key in the spool, for the agent's status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpooledKey {
@@ -120,6 +133,7 @@ named_enum! {
         DuplicateVolumes = "copies",
         Installer = "installer",
         ManagedVolumes = "managed volumes",
+        NetworkUnlock = "network unlock",
         Report = "report",
         Secrets = "secrets",
         Spool = "spool",
@@ -177,6 +191,9 @@ pub struct Status {
     pub verdict: Option<ServerVerdict>,
     /// The status of each volume.
     pub volumes: Vec<VolumeStatus>,
+    /// The bindings for network unlock, as of the last response to a report.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub network_unlock: Vec<BindingSummary>,
 }
 
 impl State for Status {

@@ -227,7 +227,7 @@ pub(crate) const fn unlock_method(kind: &ProtectorType) -> v1::UnlockMethod {
         ProtectorType::ExternalKey => v1::UnlockMethod::ExternalKey,
         ProtectorType::SmartCard => v1::UnlockMethod::SmartCard,
         ProtectorType::Fido2 => v1::UnlockMethod::Fido2,
-        ProtectorType::Network => v1::UnlockMethod::Network,
+        ProtectorType::Network | ProtectorType::Binding(_) => v1::UnlockMethod::Network,
         ProtectorType::AdminKey | ProtectorType::Other(_) => v1::UnlockMethod::Other,
     }
 }

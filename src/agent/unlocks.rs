@@ -462,7 +462,7 @@ fn next(volume: &Volume, held: &HeldInput) -> Option<RegularUnlock> {
 }
 
 fn has_other_unlock_method(volume: &Volume) -> bool {
-    volume.protectors.iter().any(|protector| protector.own.is_none())
+    volume.protectors.iter().any(|protector| protector.is_regular())
 }
 
 fn read_key(text: &[u8]) -> Result<RecoveryKey, VolumeError> {

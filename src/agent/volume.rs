@@ -4,6 +4,7 @@
 //! [`KeyVerification`], which only [`VolumeProvider::verify_key`] creates (or starting an
 //! encryption with a key, which verifies that key).
 
+pub mod binding;
 mod boot;
 pub mod deferrals;
 pub(crate) mod duplicates;
@@ -148,6 +149,8 @@ pub enum ProtectorType {
     /// A protector that unlocks the volume through a network server (Clevis or BitLocker Network
     /// Unlock).
     Network,
+    /// A binding to the Holdfast servers.
+    Binding(binding::Binding),
     /// A protector of any other type, with the type's name for display.
     Other(String),
 }
@@ -169,6 +172,7 @@ impl fmt::Display for ProtectorType {
             Self::Fido2 => "FIDO2",
             Self::SmartCard => "smart card",
             Self::Network => "network",
+            Self::Binding(_) => "network unlock",
             Self::Other(name) => name,
         })
     }
@@ -185,6 +189,21 @@ pub struct Protector {
     /// A hash that changes whenever the protector is replaced, even under the same slot number;
     /// `None` if the protector unlocks nothing.
     pub identity: Option<Fingerprint>,
+}
+
+impl Protector {
+    pub(crate) const fn binding(&self) -> Option<&binding::Binding> {
+        match &self.kind {
+            ProtectorType::Binding(binding) => Some(binding),
+            _ => None,
+        }
+    }
+
+    /// Returns true for a regular unlock method. A binding is none, because the servers can revoke
+    /// it at any time.
+    pub(crate) const fn is_regular(&self) -> bool {
+        self.own.is_none() && self.binding().is_none()
+    }
 }
 
 /// The progress of an encryption.
@@ -369,6 +388,10 @@ pub struct Volume {
 }
 
 impl Volume {
+    pub(crate) fn bindings(&self) -> Vec<&binding::Binding> {
+        self.protectors.iter().filter_map(Protector::binding).collect()
+    }
+
     /// Returns true if snapd manages the volume's key slots, which it changes without a secret.
     pub(crate) fn is_managed_by_snapd(&self) -> bool {
         self.protectors.iter().any(|one| one.kind.is_snapd_tpm())

@@ -61,6 +61,8 @@ operations! {
     ReportCompliance: OwnAgent;
     CheckIn: OwnAgent;
     ReportUnlockChange: OwnAgent;
+    CreateBinding: OwnAgent;
+    ReportBinding: OwnAgent;
     RenewCertificate: AnyAgent;
     GetRenewalKey: AnyRole;
     CreateLoginLink: AnyRole;
@@ -160,6 +162,7 @@ operations! {
     UnmergeDevice: Has(ManageDevices);
     MarkKeyReplaced: Has(ManageDevices);
     EndInheritance: Has(ManageDevices);
+    RevokeBinding: Has(ManageDevices);
 
     GetSealStatus: Has(ReadStatus);
     GiveShare: Has(SubmitShares);

@@ -1,6 +1,7 @@
 //! `holdfast device`: manages devices, their volumes and their groups, and sends reports as a
 //! device.
 
+mod binding;
 pub(crate) mod enrol;
 mod findings;
 mod group;
@@ -96,6 +97,13 @@ pub enum DeviceCommand {
     ///
     /// Example: `holdfast device dismiss-findings laptop-0042 --reason INC-7`
     DismissFindings(findings::DismissArgs),
+    /// Permanently revoke a device's bindings for network unlock
+    ///
+    /// A running agent then creates new ones. To prevent that, mark the device as lost, or remove
+    /// it from the groups in the setting `network_unlock.groups`.
+    ///
+    /// Example: `holdfast device revoke-binding build-07`
+    RevokeBinding(binding::RevokeArgs),
     /// Merge two records of the same machine
     ///
     /// Both records get the restrictions of both, and searches for NEW also cover OLD. Escrowed
@@ -153,6 +161,7 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
             context.printer.print(&DeviceAnswerView {
                 deletion: answer.deletion.map(Into::into),
                 primary_user_change: answer.primary_user_change.map(Into::into),
+                network_unlock: answer.network_unlock.map(Into::into),
                 device: device.into(),
                 links: answer.links.unwrap_or_default().into(),
                 applied_index: answer.applied_index,
@@ -186,6 +195,7 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
         }
         DeviceCommand::Register(args) => enrol::register(context, args).await,
         DeviceCommand::DismissFindings(args) => findings::dismiss(context, args).await,
+        DeviceCommand::RevokeBinding(args) => binding::revoke(context, args).await,
         DeviceCommand::Merge(args) => merge::run(context, args).await,
         DeviceCommand::Unmerge(args) => merge::unmerge(context, args).await,
         DeviceCommand::EndInheritance(args) => inheritance::end(context, args).await,

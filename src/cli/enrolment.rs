@@ -97,8 +97,11 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
                 servers: setup.servers.iter().map(ToString::to_string).collect(),
                 setup_file: args.out.is_none().then(|| text.to_string()),
                 file: args.out,
-                expires_at_ms,
+                expires_at_ms: expires_at_ms.as_ref().ok().copied(),
+                pending: expires_at_ms.is_err(),
             })?;
+            // Only this process has the token, so a pending change is reported after the output.
+            expires_at_ms?;
         }
         TokenCommand::List => {
             let now = SystemClock.now().as_millis();
@@ -125,12 +128,14 @@ struct NewTokenView {
     setup_file: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     file: Option<PathBuf>,
-    expires_at_ms: u64,
+    /// `None` while the token is pending, because its lifetime begins with the approval.
+    expires_at_ms: Option<u64>,
+    pending: bool,
 }
 
 impl Show for NewTokenView {
     fn text_output(&self) -> TextOutput {
-        let until = time(self.expires_at_ms);
+        let until = self.expires_at_ms.map_or_else(|| "(awaits approval)".to_owned(), time);
         let Some(file) = &self.file else {
             // The output is a valid set-up file, so that it can be redirected or pasted.
             let about = format!("# Token {} for {}, until {until}", self.token_id, self.binding);

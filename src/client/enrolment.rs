@@ -14,6 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::error::ClientError;
 use super::pages::{self, PAGE_SIZE};
+use super::reason::ErrorReason;
 use super::{Client, new_request_id};
 use setup_file::SetupFile;
 
@@ -41,13 +42,14 @@ pub struct NewToken {
     pub ttl: Duration,
 }
 
-/// An enrolment token that the cluster has issued.
+/// An enrolment token that the cluster has issued, or has stored as a pending change.
 #[derive(Debug)]
 pub struct IssuedToken {
     /// The set-up file that carries the token.
     pub setup: SetupFile,
-    /// Expiry time of the token, in milliseconds since the Unix epoch.
-    pub expires_at_ms: u64,
+    /// Expiry time of the token, in milliseconds since the Unix epoch. For a token that awaits its
+    /// approval, this is the error for which [`ClientError::is_pending`] is true.
+    pub expires_at_ms: Result<u64, ClientError>,
 }
 
 impl Client {
@@ -154,10 +156,18 @@ impl Client {
             ttl_ms: u64::try_from(new.ttl.as_millis()).unwrap_or(u64::MAX),
             group: Some(group),
         };
-        let answer = self.call(message).await?;
-        let setup = SetupFile::new(new.token, &self.inner.anchors, &answer)
+        let (servers, expires_at_ms) = match self.call(message).await {
+            Ok(answer) => (answer.servers, Ok(answer.expires_at_ms)),
+            Err(ClientError::Refused(refusal))
+                if refusal.has_reason(ErrorReason::ChangePending) =>
+            {
+                (refusal.servers.to_vec(), Err(ClientError::Refused(refusal)))
+            }
+            Err(error) => return Err(error),
+        };
+        let setup = SetupFile::new(new.token, &self.inner.anchors, &servers)
             .map_err(|error| ClientError::BadResponse(error.to_string()))?;
-        Ok(IssuedToken { setup, expires_at_ms: answer.expires_at_ms })
+        Ok(IssuedToken { setup, expires_at_ms })
     }
 
     /// Revokes an enrolment token. Returns false if it was already revoked.

@@ -57,6 +57,8 @@ pub struct Refusal {
     /// The current version of the volume's key on the servers, sent with a `STALE_VERSION` error;
     /// otherwise `None`.
     pub current_version: Option<KeyVersion>,
+    /// The addresses for the set-up file of a pending enrolment token; otherwise empty.
+    pub servers: Box<[String]>,
     /// The delay after which a retry may succeed; `None` if the server specified none.
     pub retry_after: Option<Duration>,
     /// Whether an earlier attempt of the call may have been executed. If so, this refusal does not
@@ -70,6 +72,7 @@ impl Refusal {
         let details = status.get_error_details();
         let info = details.error_info();
         let current = info.and_then(|info| info.metadata.get(CURRENT_VERSION)?.parse().ok());
+        let servers = info.and_then(|info| info.metadata.get("servers"));
         let fields = details.bad_request().map_or_else(Box::default, |bad| {
             let violations = bad.field_violations.iter();
             violations.map(|v| (v.field.clone(), v.description.clone())).collect()
@@ -80,6 +83,7 @@ impl Refusal {
             message: status.message().to_owned(),
             fields,
             current_version: current.map(KeyVersion::new),
+            servers: servers.iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
             retry_after: details.retry_info().and_then(|retry| retry.retry_delay),
             outcome_unknown: false,
         }

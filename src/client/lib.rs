@@ -25,6 +25,7 @@ pub mod evidence;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 mod keyring;
+mod network_unlock;
 mod options;
 mod pages;
 mod raw;

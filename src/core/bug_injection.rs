@@ -58,6 +58,8 @@ injected_bugs! {
     TimeoutDrawnOnce, "timeout-drawn-once", "the election timeout is drawn once instead of for each election";
     PurgeBeforeSnapshot, "purge-before-snapshot", "the log is purged although the snapshot may not be on disk";
     ApplyBeforeLog, "apply-before-log", "entries are applied before the log has them on disk";
+    UnlockFromLocalState, "unlock-from-local-state", "network unlock is answered without a read barrier";
+    UnlockUnaudited, "unlock-unaudited", "network unlock is answered without an audit record";
 }
 
 /// The error for an unknown bug name.

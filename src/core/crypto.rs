@@ -32,6 +32,7 @@ mod setting_secret;
 mod shares;
 mod signing;
 mod statement;
+pub mod tang;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 mod token;

@@ -22,6 +22,7 @@ mod key;
 mod letters;
 pub mod limits;
 mod login;
+mod network_unlock;
 mod oidc;
 mod people;
 mod policy;
@@ -64,6 +65,7 @@ pub use ids::{
 pub use key::{KeyStatus, ProtectorKind, Sealed, VolumeKind, sealed_digest};
 pub use letters::{is_letter_or_digit, lower_case};
 pub use login::Login;
+pub use network_unlock::{BindingId, BindingStatus, NetworkUnlockScope};
 pub use oidc::{Issuer, OidcSubject};
 pub use people::{OperatorName, Role, Text, User};
 pub use policy::{CompliancePolicy, DevicePolicy, PolicyText, Requirement, Rules, TpmRequirement};

@@ -37,6 +37,7 @@ pub use identity::Identity;
 pub use incoming::{
     AnonymousLimits, ConnectionCounters, ConnectionCounts, Incoming, IncomingOptions, incoming,
 };
+pub use unauthenticated::{EvictableSlots, Eviction, Lease};
 
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,6 @@
 //! Lists the changes that a restore undoes, from audit records that were stored outside the cluster.
 
+mod bindings;
 mod remedy;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use holdfast_core::domain::{
 use holdfast_state::{StateMeta, Store, StoreError, query};
 use serde::Serialize;
 
+use self::bindings::{AttendedBoot, LostBindings, changes_bindings};
 use self::remedy::Remedy;
 
 /// The sequence number and hash of an audit record. Several histories use the same numbers.
@@ -27,6 +29,9 @@ type RecordId = (u64, [u8; 32]);
 pub(crate) struct LostChanges {
     /// The changes to repeat, oldest first.
     to_repeat: Vec<LostChange>,
+    /// The devices that need an attended boot, unless their running agents bind again first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    attended_boots: Vec<AttendedBoot>,
     /// Number of records in the files that the backup lacks, whether or not they are changes.
     records: usize,
     /// Time of the newest record in the files. Later changes are unknown.
@@ -121,7 +126,19 @@ impl LostChanges {
         let mut groups: BTreeSet<_> =
             query::created_groups(state)?.iter().map(ToString::to_string).collect();
         let mut devices = BTreeSet::new();
+        let mut bindings = LostBindings::default();
+        let mut version = u64::from(StateMeta::load(state)?.version.get());
         while let Some(record) = changes.next() {
+            for binding in bindings.note(state, record)? {
+                let revoke = Remedy::revoke_binding(record, binding);
+                self.to_repeat.push(LostChange::new(record, revoke));
+            }
+            // Repeating a `finish-upgrade` without effect could finish a later upgrade.
+            let raised = record.details.number(Detail::StateVersion);
+            if raised.is_some_and(|to| to <= version) {
+                continue;
+            }
+            version = raised.unwrap_or(version);
             let Some(mut remedy) = Remedy::of(record) else { continue };
             if let (AuditAction::Enrol, Some(id)) = (record.action, record.device)
                 && !id.is_assigned()
@@ -161,6 +178,7 @@ impl LostChanges {
             }
             self.to_repeat.push(LostChange::new(record, remedy));
         }
+        self.attended_boots = bindings.attended_boots(state)?;
         Ok(())
     }
 
@@ -196,6 +214,14 @@ impl LostChanges {
                 "Audit files are not signed. Confirm each change that loosens a control with the person who is named.",
             );
         }
+        if !self.attended_boots.is_empty() {
+            let rows = self
+                .attended_boots
+                .iter()
+                .map(|one| [one.device_id.to_string(), dash(&one.host_name)]);
+            let what = "These devices lose a binding for network unlock. Each needs an attended boot, unless its running agent first binds again with the unsealed cluster:";
+            output = output.line(what).table(["device", "host name"], rows);
+        }
         let gaps = self.gaps_before.iter().map(|sequence| {
             format!(
                 "WARNING: the list is incomplete: records before {sequence} are missing. Give the feed files of all servers."
@@ -218,7 +244,10 @@ impl LostRecords {
         let id = (record.sequence, record.hash());
         if record.time >= since && !contains(state, id)? {
             self.links.insert(id, record.previous_hash);
-            if Remedy::of(&record).is_some() || cancels_deletion(&record) {
+            if Remedy::of(&record).is_some()
+                || cancels_deletion(&record)
+                || changes_bindings(&record)
+            {
                 self.changes.entry(id).or_insert(record);
             }
         }

@@ -298,6 +298,19 @@ pub(super) fn redirect_pending(page: &str, replaces: bool) -> Response {
     redirect(page, if replaces { "pending-replaced" } else { "pending" })
 }
 
+/// Returns a set-up file as a download. The browser stays on the form, so the file's name and first
+/// line have to show that its token is pending.
+fn setup_file(file: &SetupFile, is_pending: bool) -> Response {
+    let (name, note) = match is_pending {
+        true => (
+            "holdfast-setup-needs-approval.toml",
+            "# This file works once a second administrator has approved its token.\n",
+        ),
+        false => (SetupFile::FILE_NAME, ""),
+    };
+    download(name, "application/toml", [note, file.expose_text().as_str()].concat().into())
+}
+
 /// Shows the form of an action. The query string can fill in its values.
 pub(super) async fn form(
     State(portal): State<Arc<Portal>>,
@@ -346,9 +359,8 @@ pub(super) async fn submit(
         match result {
             Ok(Outcome::Changed(own)) => changed |= own,
             Ok(Outcome::Replaced) => return Ok(redirect(&request.back(), "replaced")),
-            Ok(Outcome::SetupFile(file)) => {
-                let text = file.expose_text().to_string();
-                return Ok(download(SetupFile::FILE_NAME, "application/toml", text.into()));
+            Ok(Outcome::SetupFile { file, is_pending }) => {
+                return Ok(setup_file(&file, is_pending));
             }
             Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
                 pending = pending.max(Some(failure.replaces_change()));

@@ -11,7 +11,8 @@ use askama::Template;
 use axum::extract::{Path, State};
 use holdfast_auth::Operation;
 use holdfast_client::views::{
-    DeletionView, DeviceState, DeviceView, KeyView, LinksView, PrimaryUserChangeView, user_text,
+    DeletionView, DeviceState, DeviceView, KeyView, LinksView, NetworkUnlockView,
+    PrimaryUserChangeView, user_text,
 };
 use holdfast_proto::v1;
 
@@ -43,6 +44,7 @@ struct DevicePage {
     /// How the device is linked to other devices.
     links: LinksView,
     deletion: Option<DeletionView>,
+    network_unlock: Option<NetworkUnlockView>,
     /// All keys that the device has ever had, by volume in boot order, newest first.
     keys: Vec<KeyView>,
     primary_user_change: Option<PrimaryUserChangeView>,
@@ -233,6 +235,7 @@ pub(super) async fn page(
         device: found.device.unwrap_or_default().into(),
         links: found.links.unwrap_or_default().into(),
         deletion: found.deletion.map(Into::into),
+        network_unlock: found.network_unlock.map(Into::into),
         keys: portal.all_keys(&person, &device_id).await?,
         primary_user_change: found.primary_user_change.map(Into::into),
         users: Vec::new(),

@@ -154,8 +154,9 @@ mod tests {
     use super::*;
 
     /// The reasons of calls that no page makes.
-    const NOT_IN_BROWSER: [&str; 12] = [
+    const NOT_IN_BROWSER: [&str; 15] = [
         "DEVICE_ID_SHARED",
+        "DEVICE_RESTRICTED",
         "EXEMPTION_LAPSED",
         "KEYRING_CHANGED",
         "LAST_AGENT_CA",
@@ -163,8 +164,10 @@ mod tests {
         "NO_DELETION",
         "SEALED_AGAIN",
         "SUITE_DOWNGRADE",
+        "TOO_MANY_BINDINGS",
         "TOO_MANY_EXEMPTION_REQUESTS",
         "TOO_MANY_SYNCS",
+        "UNKNOWN_BINDING",
         "UNKNOWN_SERVICE_TOKEN",
         "UNKNOWN_SYNC_SOURCE",
     ];

@@ -11,7 +11,7 @@ use holdfast_proto::v1;
 use super::Portal;
 use super::access::person::PortalUser;
 use super::params::Params;
-use super::response::Failure;
+use super::response::{Detail, Failure};
 
 const MINUTE_MS: u64 = 60_000;
 
@@ -31,19 +31,13 @@ pub(super) enum Outcome {
     Changed(bool),
     /// The action has also discarded a pending change.
     Replaced,
-    /// The file that the user downloads.
-    SetupFile(Box<SetupFile>),
+    /// The file that the user downloads, and whether its token awaits an approval.
+    SetupFile { file: Box<SetupFile>, is_pending: bool },
 }
 
 impl From<bool> for Outcome {
     fn from(changed: bool) -> Self {
         Self::Changed(changed)
-    }
-}
-
-impl From<SetupFile> for Outcome {
-    fn from(file: SetupFile) -> Self {
-        Self::SetupFile(Box::new(file))
     }
 }
 
@@ -283,7 +277,8 @@ impl Call<'_> {
 
     /// Issues an enrolment token, and returns its set-up file. The token has the id of the form,
     /// so the servers refuse a second submission. The secret exists only in the first response.
-    pub(super) async fn issue_token(&self) -> Result<SetupFile, Failure> {
+    /// While the token is pending, a second submission replaces it instead.
+    pub(super) async fn issue_token(&self) -> Result<Outcome, Failure> {
         let (name, count) = (self.form.text("group"), self.form.number("count")?);
         let token = EnrolmentToken::generate(&mut system_rng()).with_id(self.request_id.parse()?);
         let request = v1::IssueTokenRequest {
@@ -293,7 +288,15 @@ impl Call<'_> {
             ttl_ms: self.form.number::<u64>("days")?.saturating_mul(DAY_MS),
             group: Some(v1::TokenGroup { name, count }),
         };
-        let issued = self.portal.call(self.person, request).await?;
-        Ok(SetupFile::new(token, &self.portal.authorities.node(), &issued)?)
+        let (servers, is_pending) =
+            match self.portal.call(self.person, request).await.map_err(Failure::from) {
+                Ok(issued) => (issued.servers, false),
+                Err(failure) => match failure.detail.as_deref() {
+                    Some(Detail::PendingToken(servers)) => (servers.to_vec(), true),
+                    _ => return Err(failure),
+                },
+            };
+        let file = Box::new(SetupFile::new(token, &self.portal.authorities.node(), &servers)?);
+        Ok(Outcome::SetupFile { file, is_pending })
     }
 }

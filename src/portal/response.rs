@@ -85,6 +85,8 @@ pub(super) enum Detail {
     Forbidden { action: String, requirement: Option<String> },
     /// The change is pending, and has discarded another pending change.
     Replaced,
+    /// An enrolment token is pending, and its set-up file needs these addresses.
+    PendingToken(Box<[String]>),
 }
 
 impl Detail {
@@ -166,7 +168,7 @@ impl Failure {
     pub(super) fn invalid_field(&self) -> Option<&FieldError> {
         match self.detail.as_deref()? {
             Detail::Field(error) => Some(error),
-            Detail::Forbidden { .. } | Detail::Replaced => None,
+            Detail::Forbidden { .. } | Detail::Replaced | Detail::PendingToken(_) => None,
         }
     }
 
@@ -284,7 +286,10 @@ impl From<Status> for Failure {
             ErrorKind::Integrity | ErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         };
         let retry_after_s = refusal.retry_after.map(|after| after.as_secs().max(1));
-        let mut detail = Detail::of(&status).map(Box::new);
+        let mut detail = match refusal.servers.is_empty() {
+            true => Detail::of(&status).map(Box::new),
+            false => Some(Box::new(Detail::PendingToken(refusal.servers))),
+        };
         if let Some(Detail::Field(error)) = detail.as_deref_mut()
             && let Some(text) = super::messages::for_browser(&refusal.reason)
         {

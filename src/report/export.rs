@@ -268,7 +268,7 @@ fn volume(device: Cell, volume: &Volume) -> Vec<Cell> {
         flag(report.map(|report| report.protection_on)),
         report.map_or("", cipher).into(),
     ]);
-    let methods = report.into_iter().flat_map(|report| &report.unlocks);
+    let methods = volume.unlock_methods().into_iter();
     let methods: Vec<_> = methods.map(|method| method.phrase()).collect();
     let verified = report.and_then(|report| report.verified_key);
     let failure = report.and_then(|report| report.failure.as_ref());

@@ -212,7 +212,8 @@ fn drives(
         else {
             continue;
         };
-        let methods: Vec<_> = report.unlocks.iter().map(|method| method.phrase()).collect();
+        let methods: Vec<_> =
+            volume.unlock_methods().iter().map(|method| method.phrase()).collect();
         line(row, out, |out| {
             out.text(report.mount_point.as_str());
             out.text(kind(volume.kind));

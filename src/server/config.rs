@@ -51,6 +51,9 @@ pub use reserved::ReservedPaths;
 pub use settings::check_change;
 pub(crate) use settings::field_error;
 
+/// The default port for network unlock.
+const NETWORK_UNLOCK_PORT: u16 = 7406;
+
 /// The command-line arguments that name a server's configuration file and override its settings.
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct ConfigSources {
@@ -112,6 +115,13 @@ pub struct Config {
     /// Listen address that serves only the portal's self-service pages. `None` disables this port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub portal_self_service_listen: Option<SocketAddr>,
+    /// Listen address for network unlock; `None` for the default. The default is not validated, so
+    /// that it cannot prevent the start of a server that does not use it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network_unlock_listen: Option<SocketAddr>,
+    /// The `host:port` that is advertised for network unlock; `None` for the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network_unlock_address: Option<String>,
     /// The `host:port` that is advertised to clients.
     pub client_address: String,
     /// The addresses that set-up files give to devices. If empty, those of all members are given.
@@ -260,9 +270,23 @@ impl Config {
         self.public_addresses.iter().map(|address| holdfast_core::net::host_of(address))
     }
 
+    /// Returns the address to listen on while network unlock is on.
+    pub(crate) fn unlock_listen(&self) -> SocketAddr {
+        let mut default = self.client_listen;
+        default.set_port(NETWORK_UNLOCK_PORT);
+        self.network_unlock_listen.unwrap_or(default)
+    }
+
+    /// Returns the `host:port` to publish for network unlock, given the port that was bound.
+    pub(crate) fn unlock_address(&self, port: u16) -> String {
+        let (host, _) = self.client_address.rsplit_once(':').unwrap_or_default();
+        self.network_unlock_address.clone().unwrap_or_else(|| format!("{host}:{port}"))
+    }
+
     /// Returns the addresses to listen on whose port is below 1024.
     pub fn privileged_addresses(&self) -> Vec<SocketAddr> {
-        let optional = [self.portal_listen, self.portal_self_service_listen];
+        let optional =
+            [self.portal_listen, self.portal_self_service_listen, self.network_unlock_listen];
         let all = [self.client_listen, self.peer_listen, self.http_listen].into_iter();
         all.chain(optional.into_iter().flatten())
             .filter(|address| is_privileged(*address))

@@ -22,6 +22,7 @@ mod http;
 mod log_output;
 mod mailer;
 mod metrics;
+mod network_unlock;
 mod operator_expiry;
 mod process;
 mod readiness;

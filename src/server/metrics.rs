@@ -410,6 +410,21 @@ impl Sources {
         )
     }
 
+    fn network_unlock(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
+        let Some(endpoint) = self.running.network_unlock.lock().clone() else { return Ok(()) };
+        out.gauge(
+            "network_unlock_held",
+            "Requests for network unlock that wait for a quorum, the root key or their decision",
+            endpoint.held.get().unsigned_abs(),
+        )?;
+        endpoint.results.encode(out.0.encode_descriptor(
+            "network_unlock_requests",
+            "Requests for network unlock, by result: answered, refused, malformed, unknown, unavailable, overloaded, proxy or abandoned",
+            None,
+            MetricType::Counter,
+        )?)
+    }
+
     fn oidc(&self, out: &mut MetricWriter<'_>) -> fmt::Result {
         let Some(tokens) = self.running.tokens.borrow().clone() else { return Ok(()) };
         self.tokens.encode(&mut out.0)?;
@@ -447,6 +462,7 @@ impl Collector for Sources {
         self.sync(&mut out)?;
         self.enrolment(&mut out)?;
         self.oidc(&mut out)?;
+        self.network_unlock(&mut out)?;
         self.ports(&mut out)
     }
 }

@@ -14,6 +14,7 @@ use crate::config::backup::BackupConfig;
 use crate::faults::FaultHistory;
 use crate::forwarder::Forwarder;
 use crate::mailer::Mailer;
+use crate::network_unlock::UnlockEndpoint;
 use crate::syslog::SyslogSender;
 
 /// What the task that applies the settings shares with the API, the metrics and retention.
@@ -32,6 +33,8 @@ pub struct RunningServices {
     pub(crate) directory: watch::Sender<Option<Arc<Directory>>>,
     /// The client of the mail server.
     pub(crate) mailer: Mutex<Option<Arc<Mailer>>>,
+    /// The endpoint for network unlock, while its port is open.
+    pub(crate) network_unlock: Mutex<Option<Arc<UnlockEndpoint>>>,
     /// How long this server has seen each fault.
     pub(crate) fault_history: Mutex<FaultHistory>,
     /// The latest checks of the addresses of the servers from before a restore.

@@ -9,6 +9,7 @@ mod forwarding;
 mod groups;
 mod mail;
 mod metrics;
+mod network_unlock;
 mod oidc;
 mod permissions;
 mod portal;
@@ -103,6 +104,8 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
         client_proxies_for_users: Vec::new(),
         portal_listen: None,
         portal_self_service_listen: None,
+        network_unlock_listen: Some(here),
+        network_unlock_address: None,
         client_address: "localhost:1".into(),
         peer_address: "localhost:1".into(),
         auto_unseal_key_file: Some(bench.dir.path().join("root.key")),

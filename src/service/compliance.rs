@@ -55,6 +55,8 @@ pub struct ReportResponse {
     pub exempt_volumes: Vec<VolumeId>,
     /// The verdict on the report; `None` if this server has not applied it in time.
     pub verdict: Option<query::DeviceEvaluation>,
+    /// The orders for network unlock; `None` without a verdict, or while the cluster is sealed.
+    pub network_unlock: Option<query::UnlockOrders>,
     /// Position of the Raft log entry that stored the compliance report.
     pub position: Position,
     /// The digest for the device's next check-in; `None` if it has to send a full report.
@@ -160,7 +162,12 @@ impl Context {
         let first_seen = record.as_ref().map_or(now, |record| record.first_seen);
         let judge = |record| query::verdict(view, &record, (&policy, &groups), now);
         let lines = rules.entries().into_iter().map(|(key, value)| format!("{key} = {value}\n"));
+        // An agent must not remove a binding that it cannot replace, such as one that an
+        // unconfirmed restore lacks.
+        let is_sealed = self.consensus().current_meta().sealed;
+        let orders = || query::unlock_orders(view, device, permit.caller().certificate());
         Ok(ReportResponse {
+            network_unlock: (is_applied && !is_sealed).then(orders).transpose()?,
             verdict: record.filter(|_| is_applied).map(judge).transpose()?,
             grace_remaining_ms: rules.grace_remaining_ms(first_seen, now),
             device_exempt: exemptions.of(&ExemptionSubject::Device, now) != Exemption::None,

@@ -5,7 +5,9 @@ pub(crate) mod links;
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{CompliancePolicy, DeviceId, GroupName, SearchTerm, Timestamp, limits};
+use holdfast_core::domain::{
+    CompliancePolicy, DeviceId, GroupName, Right, SearchTerm, Timestamp, limits,
+};
 use holdfast_replication::storage::state_store::StateStore;
 use holdfast_state::query::{self, DeviceEvaluation, NamePurpose};
 use holdfast_state::{Device, DeviceState, StoreError};
@@ -36,6 +38,14 @@ impl KnownDevice {
         let judged = query::verdict(view, &device, (policy, &groups), now)?;
         Ok(Self { device, groups, judged })
     }
+}
+
+/// The state of network unlock for a device, and how much of it the caller may see.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VisibleUnlock {
+    pub overview: query::UnlockOverview,
+    /// Whether the caller may see the source addresses of the answers.
+    pub shows_addresses: bool,
 }
 
 /// The optional filters of a device listing: group, search term and state.
@@ -85,6 +95,21 @@ impl Context {
         let device = query::device(view, device)?.ok_or(ServiceError::NoSuchDevice)?;
         let (_, policy) = query::compliance_policy(view)?;
         Ok((KnownDevice::evaluate(view, &policy, (device, groups), self.cluster_time())?, read))
+    }
+
+    /// Returns the state of network unlock for a device that [`Self::device`] has returned. A source
+    /// address is part of an audit record, so it needs the same permission as the evidence.
+    pub async fn unlock_overview(
+        &self,
+        permit: &Permit,
+        device: Device,
+    ) -> Result<Option<VisibleUnlock>, ServiceError> {
+        let right = if device.lost.is_some() { Right::ReadEvidence } else { Right::ReadAudit };
+        let roles = self.roles(permit.caller())?;
+        let shows_addresses = right.roles().iter().any(|role| roles.contains(role));
+        let meta = self.consensus().current_meta();
+        let found = self.scan(move |view| query::unlock_overview(view, &meta, &device)).await?;
+        Ok(found.map(|overview| VisibleUnlock { overview, shows_addresses }))
     }
 
     /// Returns the device in the caller's scope that a name selects, if any, and the records that

@@ -34,6 +34,10 @@ pub enum ServiceError {
     /// applied. This is an error so that no client can take it for success.
     #[error("{}", pending_message(.0))]
     ChangePending(Held),
+    /// The issue of an enrolment token is a pending change. Only the caller has the secret, so it
+    /// needs the addresses for the set-up file now.
+    #[error("{}", pending_message(.held))]
+    TokenPending { held: Held, servers: Vec<String> },
     /// No domain controller answered. The text has the fault of each.
     #[error("no domain controller answers: {0}")]
     Directory(String),
@@ -95,7 +99,7 @@ pub enum ServiceError {
     NoSuchDevice,
     /// A group was not deleted, because something names it.
     #[error(
-        "the group is in use: first remove it from its devices, grants, the policy, dual control and self_service.without, revoke its tokens, and cancel the changes that name it"
+        "the group is in use: first remove it from its devices, grants, the policy, dual control, self_service.without and network_unlock.groups, revoke its tokens, and cancel the changes that name it"
     )]
     GroupInUse,
     /// A node named in a cluster initialisation or membership request is unreachable or cannot

@@ -18,6 +18,7 @@ mod enrolment;
 mod error;
 mod escrow;
 mod keyring;
+mod network_unlock;
 mod proposing;
 mod recovery;
 mod retention;
@@ -48,7 +49,7 @@ pub use controls::inbox::WaitingExemptions;
 pub use controls::{DisclosureStatus, ListedApproval};
 pub use counters::{Counters, SelfTest};
 pub use devices::links::{DeviceLinks, InheritedRestrictions, LinkedDevice};
-pub use devices::{DeviceFilter, DevicePage, KnownDevice};
+pub use devices::{DeviceFilter, DevicePage, KnownDevice, VisibleUnlock};
 pub use enrolment::{
     AgentCaView, EnrolmentService, ExpiredRenewal, IssuedCertificate, IssuedToken,
 };
@@ -67,6 +68,7 @@ pub use keyring::sealing::{
 pub use keyring::self_test::{KeyCheck, SELF_TEST_SAMPLE_SIZE};
 pub use keyring::unseal_command::{UnsealCommand, UnsealCommandError};
 pub use keyring::unsealing::KEY_SHARE_TTL;
+pub use network_unlock::NetworkUnlockService;
 pub use proposing::rate_limit::TOO_MANY_RECORDS;
 pub use proposing::{Changed, ProposalResult};
 pub use recovery::{DisclosedKey, Disclosure, KeyDisclosureService};

@@ -63,6 +63,15 @@ impl KeyDecryptor for Spy {
         self.inner.open_setting(name, sealed)
     }
 
+    fn exchange_key(
+        &self,
+        epoch: Epoch,
+        owner: (DeviceId, VolumeId),
+        nonce: &[u8; 16],
+    ) -> Result<holdfast_core::crypto::tang::ExchangeKey, CryptoError> {
+        self.inner.exchange_key(epoch, owner, nonce)
+    }
+
     fn has_epoch(&self, epoch: Epoch) -> bool {
         self.inner.has_epoch(epoch)
     }

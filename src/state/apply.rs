@@ -15,6 +15,7 @@ mod devices;
 mod enrolment;
 mod escrow;
 mod keyring;
+mod network_unlock;
 mod recovery;
 mod requests;
 mod retention;
@@ -252,6 +253,7 @@ impl<'a> Batch<'a> {
             CommandBody::ReportCompliance(report) => self.report(context, report),
             CommandBody::CheckIns(check_ins) => self.check_ins(context, check_ins),
             CommandBody::ReportUnlockChange(change) => self.report_unlock_change(context, change),
+            CommandBody::NetworkUnlock(step) => self.network_unlock(context, step),
             CommandBody::FindKeys(query) => self.find(context, query),
             CommandBody::Disclose(disclose) => self.disclose(context, disclose),
             CommandBody::DisclosureFailed(failed) => self.disclosure_failed(context, failed),

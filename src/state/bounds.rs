@@ -44,3 +44,6 @@ pub(crate) const MAX_RUNS: usize = 8;
 pub(crate) const RUN_TIMEOUT_MS: u64 = 4 * 3_600_000;
 /// Number of alternations of each of two runs that proves a conflict: A, B, A, B, A, B.
 pub(crate) const CONFLICT_ALTERNATIONS: u32 = 2;
+/// Number of a device's revoked bindings that are kept when it obtains a new one. A request for a
+/// kept binding is audited, and any other counts as unknown.
+pub(crate) const MAX_REVOKED_BINDINGS: usize = 8;

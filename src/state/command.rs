@@ -11,6 +11,7 @@ mod enrolment;
 mod erasure;
 mod import;
 mod keyring;
+mod network_unlock;
 mod retention;
 mod session;
 mod unlock_change;
@@ -46,6 +47,7 @@ use holdfast_core::domain::{
 };
 pub use import::{ImportAmendment, ImportedKey};
 pub use keyring::{Rekey, RenewSigner, Reseal, ResealedKey, Rotate, Unseal, UnsealedBy};
+pub use network_unlock::{BindingKey, NetworkUnlock};
 pub use retention::{AuditArchive, Destination, RetentionStep};
 pub use session::{CreateLoginLink, DiscloseOwn, KeepSession, LoginAttempt, UseLoginLink};
 pub use unlock_change::{KeySlot, UnlockChange};
@@ -102,6 +104,7 @@ pub enum CommandBody {
     CheckIns(Vec<CheckIn>),
     /// Audits that unlock methods of a volume were added or removed.
     ReportUnlockChange(UnlockChange),
+    NetworkUnlock(NetworkUnlock),
     /// Searches for stored key versions and writes an audit record of the search.
     FindKeys(FindQuery),
     /// Permits the disclosure of one key; audited.

@@ -42,8 +42,8 @@ pub use command::{
     StateChange, StoredFile, Transition, Unseal, UnsealedBy, UserChange, Wrapped,
 };
 pub use command::{Appointment, CreateLoginLink, NamedKey, UseLoginLink};
+pub use command::{BindingKey, KeySlot, NetworkUnlock, UnlockChange};
 pub use command::{DataSubject, EraseUser, Registration, UserRemoval};
-pub use command::{KeySlot, UnlockChange};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, DiscardedLog, RestoreStatus, StateMeta};
@@ -53,6 +53,7 @@ pub use records::{
     FindingRecord, Grant, KeyRef, Keyring, Mark, MassRecovery, PendingChange, PolicyRecord,
     PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
+pub use records::{AuditedRequest, NetworkBinding, UnlockAddress};
 pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
 pub use records::{FenceStep, FormerServer, FormerServers};
 pub use records::{KnownLogin, Person, RunKey, ServiceToken};

@@ -10,6 +10,7 @@ mod devices;
 mod enrolment;
 mod escrow;
 mod keyring;
+mod network_unlock;
 mod recovery;
 mod retention;
 
@@ -132,6 +133,15 @@ pub(super) use escrow::ownership::{
 pub(super) use keyring::keyring_from;
 pub use keyring::sealed::{is_needed, sealed_key, sealed_keys};
 pub use keyring::{keyring, seal};
+pub use network_unlock::overview::{ListedBinding, UnlockOverview, unlock_overview};
+pub use network_unlock::{
+    DeviceUnlock, UnlockDecision, UnlockOrders, bindings, device_unlock, unlock_addresses,
+    unlock_decision, unlock_orders,
+};
+pub(super) use network_unlock::{
+    bindings_from, decide_unlock, device_unlock_refusal, is_unlock_group, unlock_addresses_from,
+    unlock_scope_from,
+};
 pub(super) use recovery::boot::BootLayout;
 pub(super) use recovery::search::{MatchedDevice, matching_devices};
 pub(super) use recovery::self_service::SelfServiceUser;

@@ -1,6 +1,7 @@
 //! The values stored in the tables. The codec defines their encoding.
 
 mod backups;
+mod bindings;
 mod claims;
 mod clones;
 mod compliance;
@@ -41,6 +42,8 @@ use super::{
     StoredFile,
 };
 pub use backups::{BackupFailure, BackupRecord};
+pub use bindings::{AuditedRequest, NetworkBinding, UnlockAddress};
+pub(super) use bindings::{DeviceBindings, UnlockAddresses};
 pub(super) use claims::{Claim, DeviceClaims, LastUnlockChange};
 pub use clones::RunKey;
 pub(super) use clones::record_run_key;
@@ -174,6 +177,8 @@ pub struct Volume {
     pub volume_key_hash: u64,
     /// Whether another machine has begun to report that hash since this device's last report.
     pub is_key_contested: bool,
+    /// Whether the volume has a binding for network unlock that is not revoked.
+    pub is_bound: bool,
     /// The volume's last reported compliance state and when it was received; `None` if never
     /// reported.
     pub compliance: Option<(VolumeCompliance, Timestamp)>,
@@ -325,6 +330,7 @@ impl Volume {
             is_remembered: false,
             volume_key_hash: 0,
             is_key_contested: false,
+            is_bound: false,
             compliance: None,
             exposed: BTreeSet::new(),
             moved_to: None,

@@ -550,6 +550,33 @@ rejections! {
     /// The archive does not match the oldest audit records, or those must be kept.
     #[error("the archived audit records can't be dropped: the log, a hold or a setting has changed")]
     ArchiveNotDroppable => "ARCHIVE_NOT_DROPPABLE", Precondition("archive");
+    /// The device is in no group that has network unlock.
+    #[error("network unlock is off for the groups of this device: see the setting network_unlock.groups")]
+    NetworkUnlockOff => "NETWORK_UNLOCK_OFF", Precondition("device_id");
+    /// A disclosure for the device needs an approval, which a booting machine cannot obtain.
+    #[error("the device, or one that is linked to it, is lost, unplaced or under dual control, so it gets no network unlock: see `holdfast device show`")]
+    DeviceRestricted => "DEVICE_RESTRICTED", Precondition("device_id");
+    /// The device is retired, merged or without an agent, so it gets no network unlock.
+    #[error("the device is retired, merged or has no agent: it gets network unlock again once its agent has checked in")]
+    DeviceInactive => "DEVICE_INACTIVE", Precondition("device_id");
+    /// A request for network unlock came from outside the configured networks.
+    #[error("the request came from outside the setting network_unlock.networks")]
+    OutsideNetworks => "OUTSIDE_NETWORKS", Permission;
+    /// The volume does not meet the conditions for a binding.
+    #[error("a binding needs a built-in volume with a verified recovery key of this device, which must neither share its id nor be linked to too many devices: see `holdfast device show`")]
+    NotBindable => "NOT_BINDABLE", Precondition("volume_id");
+    /// The device has no binding with this id.
+    #[error("the device has no such binding: see `holdfast device show`")]
+    UnknownBinding => "UNKNOWN_BINDING", NotFound;
+    /// The binding is permanently revoked.
+    #[error("the binding is revoked: the machine needs an attended boot unless it has a newer binding")]
+    BindingRevoked => "BINDING_REVOKED", Precondition("binding_id");
+    /// The binding was not replaced in time after a disclosure of the recovery key.
+    #[error("the binding has expired after a disclosure of the recovery key: the machine needs an attended boot unless it has a newer binding")]
+    BindingExpired => "BINDING_EXPIRED", Precondition("binding_id");
+    /// The device has this many bindings that are not revoked, which is the maximum.
+    #[error("the device already has {0} bindings: revoke the unused ones with `holdfast device revoke-binding`")]
+    TooManyBindings(count: usize) => "TOO_MANY_BINDINGS", Limit("bindings");
 }
 
 fn fmt_denied(actor: &Actor, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -108,6 +108,8 @@ holdfast_core::listed_enum! {
         DeletedKeys = 51,
         /// The users that administrators removed from a device; key: device id (16 bytes).
         RemovedUsers = 90,
+        /// The bindings for network unlock; key: device id (16 bytes).
+        Bindings = 91,
     }
 }
 

@@ -146,7 +146,7 @@ pub fn bootstrap() -> CommandBody {
         },
         shares: None,
         disclosure_policy: DisclosurePolicy::default(),
-        version: StateVersion::FIRST,
+        version: StateVersion::NEWEST,
     })
 }
 

@@ -24,6 +24,7 @@ mod faults;
 mod hostile;
 mod keyring;
 mod model;
+mod network_unlock;
 mod property;
 mod recovery;
 mod releases;

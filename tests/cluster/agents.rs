@@ -16,5 +16,6 @@ pub(crate) mod firmware;
 pub(crate) mod five_years;
 pub(crate) mod key_status;
 pub(crate) mod mainboard;
+pub(crate) mod network_unlock;
 pub(crate) mod resend;
 pub(crate) mod two_systems;

@@ -6,3 +6,4 @@ pub(crate) mod lookups;
 pub(crate) mod memory;
 pub(crate) mod passwords;
 pub(crate) mod refusals;
+pub(crate) mod unlock_port;

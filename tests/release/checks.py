@@ -29,7 +29,7 @@ UNCOMPILED = ["*.md", ".github/**", "benches/**", "chaos/**", "docs/**", "findin
 ROOT = Path(__file__).resolve().parents[2]
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 # The commit of each release, oldest first.
-RELEASES = {"0.1.0": "eb63a8ae"}
+RELEASES = {"0.1.0": "eb63a8ae", "0.2.0": "bcf11e0d"}
 # 0.1.0 forms no cluster with a later version, so 0.2.0 is mixed with its own programs.
 MIXABLE = [commit for version, commit in RELEASES.items() if version not in ("0.1.0", VERSION)]
 PREVIOUS = MIXABLE[-1] if MIXABLE else "target/programs"
@@ -166,6 +166,14 @@ CHECKS = [
             needs=(tools, packages),
         )
         for layout in ("lvm", "btrfs")
+    ),
+    Check(
+        "guest-unlock",
+        90,
+        "tests/guest/run unlock target/programs",
+        reads="tests/guest",
+        evidence="GUEST PASSED()",
+        needs=(tools, packages),
     ),
     Check(
         "guest-server",

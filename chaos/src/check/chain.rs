@@ -21,10 +21,20 @@ pub(crate) struct AuditListing<'a> {
 pub(crate) fn page_name(records: &[Audit]) -> String {
     let mut sum = Sha256::new();
     for record in records {
-        let Audit { sequence, action, outcome, request, device, protector, version, count, hash } =
-            record;
+        let Audit {
+            sequence,
+            action,
+            outcome,
+            request,
+            device,
+            protector,
+            version,
+            binding,
+            count,
+            hash,
+        } = record;
         let fields = format!(
-            "{sequence} {action} {outcome} {request} {device} {protector} {version} {count} {hash}\n"
+            "{sequence} {action} {outcome} {request} {device} {protector} {version} {binding} {count} {hash}\n"
         );
         sum.update(fields.as_bytes());
     }

@@ -60,7 +60,7 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
 }
 
 /// The searches of a run, whose responses relate real time to the audit log.
-struct Searches {
+pub(super) struct Searches {
     /// By completion time, the highest record of the searches that had completed by then.
     completed: Vec<(Micros, u64)>,
     /// By invocation time, the lowest record of the searches that were invoked from then on.
@@ -68,7 +68,7 @@ struct Searches {
 }
 
 impl Searches {
-    fn new(history: &History<'_>) -> Self {
+    pub(super) fn new(history: &History<'_>) -> Self {
         let (mut completed, mut invoked) = (Vec::new(), Vec::new());
         for call in &history.calls {
             if let Some((end, Reply::Find { audit, .. })) = call.ok() {
@@ -90,7 +90,7 @@ impl Searches {
     }
 
     /// Returns the records between which the record of a call from `from` to `to` must lie.
-    fn around(&self, from: Micros, to: Micros) -> (u64, u64) {
+    pub(super) fn around(&self, from: Micros, to: Micros) -> (u64, u64) {
         let before = self.completed.partition_point(|(at, _)| *at < from).checked_sub(1);
         let before = before.and_then(|index| self.completed.get(index));
         let after = self.invoked.get(self.invoked.partition_point(|(at, _)| *at <= to));

@@ -131,6 +131,7 @@ impl Builder<'_, '_> {
                 | Call::AuditHead
                 | Call::AuditList
                 | Call::LifeCycle { .. }
+                | Call::Unlock { .. }
                 | Call::ReadDevice { .. }
                 | Call::Disclose { .. }
                 | Call::Find { .. },

@@ -10,8 +10,8 @@ use super::windows::{FaultWindow, windows};
 use crate::history::{Call, Micros, Outcome};
 
 /// Operation kinds, as the timeline shows them.
-pub const KINDS: [&str; 7] =
-    ["escrow", "find", "disclose", "report", "read", "audit", "life cycle"];
+pub const KINDS: [&str; 8] =
+    ["escrow", "find", "disclose", "report", "read", "audit", "life cycle", "network unlock"];
 
 /// Returns the index of a call's kind in [`KINDS`].
 pub(crate) const fn kind(call: &Call) -> usize {
@@ -23,6 +23,7 @@ pub(crate) const fn kind(call: &Call) -> usize {
         Call::ReadDevice { .. } | Call::ReadDeviceStale { .. } => 4,
         Call::AuditHead | Call::AuditList => 5,
         Call::LifeCycle { .. } => 6,
+        Call::Unlock { .. } => 7,
     }
 }
 

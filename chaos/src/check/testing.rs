@@ -90,6 +90,7 @@ pub(crate) fn record(
         device: DEVICE.to_string(),
         protector: id(0x2000 + number).to_string(),
         version,
+        binding: String::new(),
         count: 1,
         hash: format!("hash-{sequence}"),
     }

@@ -99,6 +99,8 @@ pub const CONTROLS: &[Control] = &[
     simulated(InjectedBug::TimeoutDrawnOnce, "elections", 10, &["elected"]),
     simulated(InjectedBug::PurgeBeforeSnapshot, "all", 30, &["ended"]),
     simulated(InjectedBug::ApplyBeforeLog, "slow", 20, &["durable"]),
+    real(InjectedBug::UnlockFromLocalState, &["partition-follower"], 20, &["network-unlock"]),
+    real(InjectedBug::UnlockUnaudited, &["kill-follower"], 10, &["network-unlock"]),
 ];
 
 #[cfg(test)]

@@ -132,6 +132,7 @@ impl TestPki {
             ("peer_listen", server.addresses.peer_listen.clone()),
             ("http_listen", server.addresses.http.clone()),
             ("portal_listen", server.addresses.portal_listen.clone()),
+            ("network_unlock_listen", server.addresses.unlock.clone()),
             // Advertise the proxy's addresses; otherwise the server would conclude that its address
             // has changed.
             ("client_address", server.addresses.client.clone()),

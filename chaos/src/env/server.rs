@@ -43,6 +43,8 @@ pub struct Addresses {
     pub peer_listen: String,
     /// Listen address for browsers.
     pub portal_listen: String,
+    /// Address for network unlock. It is never behind the proxy.
+    pub unlock: String,
 }
 
 /// A host with a server.

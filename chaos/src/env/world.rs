@@ -181,12 +181,20 @@ impl World {
         let dir = plan.out.join(format!("host-{host}"));
         std::fs::create_dir_all(dir.join("disk")).context("a host's directory")?;
         let network = switch.host(registry, u8::try_from(host)?)?;
-        let [client, peer, http, portal] =
-            [7401, 7402, 7403, 7404].map(|port| format!("{}:{port}", network.address));
+        let [client, peer, http, portal, unlock] =
+            [7401, 7402, 7403, 7404, 7406].map(|port| format!("{}:{port}", network.address));
         let (client_listen, peer_listen) = (client.clone(), peer.clone());
         let portal_listen = portal.clone();
-        let addresses =
-            Addresses { client, peer, portal, http, client_listen, peer_listen, portal_listen };
+        let addresses = Addresses {
+            client,
+            peer,
+            portal,
+            http,
+            client_listen,
+            peer_listen,
+            portal_listen,
+            unlock,
+        };
         let mut server = Server::new(host, addresses, dir.clone(), plan.program.clone());
         server.network = Some(network);
         let image = plan.out.join(format!("host-{host}.img"));
@@ -205,14 +213,22 @@ impl World {
         let dir = plan.out.join(format!("host-{host}"));
         std::fs::create_dir_all(dir.join("disk")).context("a host's directory")?;
         let (client_listen, peer_listen, http) = (free_port()?, free_port()?, free_port()?);
-        let portal_listen = free_port()?;
+        let (portal_listen, unlock) = (free_port()?, free_port()?);
         let over = |listen: &String, servers: bool| {
             proxy.map_or_else(|| Ok(listen.clone()), |proxy| proxy.port(host, listen, servers))
         };
         let (client, peer) = (over(&client_listen, false)?, over(&peer_listen, true)?);
         let portal = over(&portal_listen, false)?;
-        let addresses =
-            Addresses { client, peer, portal, http, client_listen, peer_listen, portal_listen };
+        let addresses = Addresses {
+            client,
+            peer,
+            portal,
+            http,
+            client_listen,
+            peer_listen,
+            portal_listen,
+            unlock,
+        };
         Ok(Server::new(host, addresses, dir, plan.program.clone()))
     }
 

@@ -8,7 +8,7 @@ use crate::history::Micros;
 
 /// A colour for each operation kind, distinguishable with colour vision deficiency.
 pub(super) const COLOURS: [&str; KINDS.len()] =
-    ["#0072b2", "#56b4e9", "#009e73", "#e69f00", "#cc79a7", "#8c8c8c", "#f0e442"];
+    ["#0072b2", "#56b4e9", "#009e73", "#e69f00", "#cc79a7", "#8c8c8c", "#f0e442", "#332288"];
 
 const WIDTH: f64 = 1000.0;
 const LEFT: f64 = 52.0;

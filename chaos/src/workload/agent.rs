@@ -271,7 +271,7 @@ fn digest(message: &v1::EscrowRecoveryKeyRequest) -> Result<[u8; 32], ClientErro
     Ok(sealed_digest(&sealed, None))
 }
 
-fn report(request: Uuid, device: Uuid, volumes: &[Uuid]) -> v1::ReportComplianceRequest {
+pub(super) fn report(request: Uuid, device: Uuid, volumes: &[Uuid]) -> v1::ReportComplianceRequest {
     let volumes = volumes.iter().map(|volume| v1::VolumeCompliance {
         volume_id: volume.to_string(),
         volume_kind: v1::VolumeKind::OperatingSystem.into(),

@@ -66,6 +66,7 @@ async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, Clien
     while let Some(page) = listing.next().await? {
         for record in page {
             verifier.verify_next(&record)?;
+            let binding = record.details.into_iter().find(|detail| detail.name == "binding");
             records.push(Audit {
                 sequence: record.sequence,
                 action: record.action,
@@ -74,6 +75,7 @@ async fn read_audit_log(caller: &Caller, client: &Client) -> Result<Reply, Clien
                 device: record.device_id,
                 protector: record.protector_id,
                 version: record.version,
+                binding: binding.map(|detail| detail.value).unwrap_or_default(),
                 count: record.count,
                 hash: hex::encode(&record.hash),
             });

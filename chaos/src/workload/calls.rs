@@ -33,10 +33,10 @@ const FINAL_REFUSALS: [&str; 15] = [
     "USER_REQUIRED",
 ];
 
-/// Refusals that depend on the state of a device, which can change back. Only the life-cycle client
-/// gets them, and it never sends a request again, so they are final unless an earlier attempt of
-/// the same call may have been executed.
-const STATE_REFUSALS: [&str; 13] = [
+/// Refusals that depend on the state of a device, which can change back. Only the clients for the
+/// life cycle and for network unlock get them, and never send a request again, so they are final
+/// unless an earlier attempt of the same call may have been executed.
+const STATE_REFUSALS: [&str; 15] = [
     "ALREADY_LOST",
     "ALREADY_MERGED",
     "ALREADY_ON_HOLD",
@@ -46,11 +46,16 @@ const STATE_REFUSALS: [&str; 13] = [
     "DELETION_MERGED",
     "DELETION_NOT_RETIRED",
     "DELETION_SCHEDULED",
+    "DEVICE_RESTRICTED",
     "NOT_LOST",
     "NOT_MERGED",
     "NOT_ON_HOLD",
     "NO_DELETION",
+    UNLOCK_REFUSED,
 ];
+
+/// The reason recorded for a refused request for network unlock, which has only an HTTP status.
+pub(super) const UNLOCK_REFUSED: &str = "UNLOCK_REFUSED";
 
 /// The reason of a refusal that must never occur, whatever fault is active.
 const BUG: &str = "BUG";
@@ -194,6 +199,7 @@ mod tests {
             message: String::new(),
             fields: Box::default(),
             current_version: None,
+            servers: Box::default(),
             retry_after: None,
             outcome_unknown: false,
         }))

@@ -15,7 +15,7 @@ const PINNED_CALL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Deadline of a call that fails over between all servers.
 pub(super) const FAILOVER_CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Deadline of a call that must succeed.
-const SETUP_CALL_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const SETUP_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Locks a mutex and ignores poisoning, because no holder leaves the value inconsistent.
 pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

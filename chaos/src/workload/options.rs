@@ -47,6 +47,8 @@ pub struct WorkloadOptions {
     pub second_administrator: Operator,
     /// The devices that the administrators retire, mark and merge. They must not be in `agents`.
     pub life_cycle_agents: [Agent; 2],
+    /// The devices that use network unlock. They must be in neither of the other lists.
+    pub unlock_agents: [Agent; 3],
     /// The seed of all random choices.
     pub seed: u64,
     /// Number of clients, of which two thirds are agents. 24 is a good value.

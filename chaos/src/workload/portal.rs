@@ -97,6 +97,7 @@ impl Portal {
                 message,
                 fields: Box::default(),
                 current_version: None,
+                servers: Box::default(),
                 retry_after: None,
                 outcome_unknown: true,
             }));

@@ -76,6 +76,7 @@ fn options(cluster: &LocalCluster, recorder: &Arc<Recorder>) -> WorkloadOptions 
         administrator: operator(cluster, "admin"),
         second_administrator: operator(cluster, "ruth"),
         life_cycle_agents: [agent(), agent()],
+        unlock_agents: [agent(), agent(), agent()],
         seed: 7,
         clients: 9,
         rate: 300,
@@ -237,6 +238,7 @@ async fn killing_and_restarting_a_server_violates_no_guarantee() {
     let checked = |name: &str| verdict.result(name).unwrap().checked;
     assert!(checked("lost") > 30 && checked("linear") > 50, "{}", describe_verdict(&verdict));
     assert!(checked("life-cycle") > 0, "{}", describe_verdict(&verdict));
+    assert!(checked("network-unlock") > 0, "{}", describe_verdict(&verdict));
     assert!(checked("live") > 0 && checked("available") > 0, "{}", describe_verdict(&verdict));
 }
 

@@ -9,7 +9,7 @@ pub(crate) type Change = fn(&mut Event) -> bool;
 
 /// Each mutation: its description, the checker that must detect it, and a function that returns
 /// whether it changed the event.
-pub(crate) const TAMPERINGS: [(&str, &str, Change); 13] = [
+pub(crate) const TAMPERINGS: [(&str, &str, Change); 14] = [
     ("a listing without a key", "lost", |event| match answer(event) {
         Some(Reply::Find { keys, .. }) if keys.len() > 1 => {
             keys.clear();
@@ -73,6 +73,13 @@ pub(crate) const TAMPERINGS: [(&str, &str, Change); 13] = [
         Some(Reply::AuditList { records, .. }) => {
             let marks = records.iter_mut().filter(|record| record.action == "device-lost");
             marks.map(|record| record.action = "audit-read".to_owned()).count() > 0
+        }
+        _ => false,
+    }),
+    ("a network unlock without a record", "network-unlock", |event| match answer(event) {
+        Some(Reply::AuditList { records, .. }) => {
+            let unlocks = records.iter_mut().filter(|record| record.action == "network-unlock");
+            unlocks.map(|record| record.binding.clear()).count() > 0
         }
         _ => false,
     }),

@@ -43,6 +43,9 @@ layer! {
         /// Whether the system's own encrypted volumes are managed without being listed.
         #[arg(long, env = "HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES", global = true, value_name = "BOOL")]
         manage_system_volumes: bool,
+        /// Whether LUKS2 volumes are bound for network unlock, if the servers permit it.
+        #[arg(long, env = "HOLDFAST_AGENT_NETWORK_UNLOCK", global = true, value_name = "BOOL")]
+        network_unlock: bool,
     }
     nested {
         report: ReportLayer,

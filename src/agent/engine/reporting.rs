@@ -87,7 +87,8 @@ impl Agent {
         reports: &[VolumeReport],
     ) -> Result<(), ReconcileError> {
         self.logins.refresh().await;
-        let mut report = compliance(&self.profile, &self.logins.logins(), found, reports);
+        let volumes = self.with_foreign_bindings(found);
+        let mut report = compliance(&self.profile, &self.logins.logins(), &volumes, reports);
         set_boot_order(&mut report, &self.finder.boot_order(found));
         self.reported = Some(milestones(reports, found));
         Ok(self.reconciler.put_report(report)?)

@@ -70,8 +70,11 @@ impl Agent {
                 self.add_managed_volume(&path, input, take_over).await?;
             }
             ControlRequest::Rotate { path } => self.request_rotation(path.as_deref()).await?,
-            ControlRequest::VerifyKeys => self.reconciler.request_verification(),
-            ControlRequest::Report => {}
+            ControlRequest::VerifyKeys => {
+                self.reconciler.request_verification();
+                self.bindings.tests_all = true;
+            }
+            ControlRequest::Report => self.bindings.end_backoff(),
             ControlRequest::RequestExemption { user, reason } => {
                 self.request_exemption(user, &reason).await?;
                 return Ok(None);
@@ -145,9 +148,15 @@ impl Agent {
         if input.tpm2 {
             self.reconciler.request_tpm_repair(volume);
         }
+        let secret = input.secret.as_ref().filter(|_| self.config.network_unlock);
+        let supplied = secret.map(|secret| (volume.path.clone(), secret.duplicate()));
         self.reconciler.unlocks().supply(volume, input).await.map_err(volume_cli_error)?;
         self.reconciler.try_again();
-        self.managed.add(&named.path, named.id).map_err(|error| CliError::failed(error.to_string()))
+        self.managed
+            .add(&named.path, named.id)
+            .map_err(|error| CliError::failed(error.to_string()))?;
+        self.bindings.supplied = supplied;
+        Ok(())
     }
 
     pub(super) async fn request_rotation(&mut self, path: Option<&Path>) -> Result<(), CliError> {

@@ -12,8 +12,8 @@
 //!
 //! `docs/operate/unlock-methods.md` lists every case.
 
-mod boot_files;
-mod initramfs;
+pub(super) mod boot_files;
+pub(super) mod initramfs;
 mod key_tests;
 mod memory;
 mod references;
@@ -121,8 +121,7 @@ impl Luks2 {
     }
 
     async fn examine_tokens(&self, volume: &mut Volume) -> Result<(), VolumeError> {
-        let has_token =
-            |one: &Protector| one.own.is_none() && one.kind != ProtectorType::Passphrase;
+        let has_token = |one: &Protector| one.is_regular() && one.kind != ProtectorType::Passphrase;
         if volume.protectors.iter().any(has_token) {
             let metadata = self.tool.metadata(&volume.path).await?;
             let sys = self.options.kernel.sys.clone();

@@ -24,8 +24,8 @@ use crate::volume::{
 
 /// The key slot and token number for the next recovery key.
 pub(super) struct KeyPlacement {
-    slot: u8,
-    token: u8,
+    pub(super) slot: u8,
+    pub(super) token: u8,
 }
 
 impl Luks2Volume {

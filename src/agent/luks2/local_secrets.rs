@@ -16,9 +16,18 @@ use super::{Luks2, Luks2Volume};
 use crate::volume::{UnlockOrigin, UnlockSecret};
 use crate::{VolumeError, dependencies};
 
-const CLEVIS: &str = "/usr/bin/clevis";
+pub(super) const CLEVIS: &str = "/usr/bin/clevis";
 /// Timeout for Clevis, whose Tang server may be out of reach.
 const CLEVIS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the passphrase that the machine's Clevis recovers for a slot.
+pub(super) async fn clevis_passphrase(path: &Path, slot: u8) -> Result<UnlockSecret, String> {
+    let slot = slot.to_string().into();
+    let args = ["luks".into(), "pass".into(), "-d".into(), path.into(), "-s".into(), slot];
+    let clevis = Program { path: Path::new(CLEVIS), deadline: CLEVIS_TIMEOUT };
+    let output = clevis.run(&args, &[]).await.map_err(|error| error.to_string())?;
+    read_key_file(output.as_slice()).map_err(|error| error.to_string())
+}
 
 impl Luks2 {
     /// Returns the first secret that unlocks the volume. A source that fails is logged and skipped.
@@ -110,13 +119,7 @@ impl Luks2 {
         let bindings = volume.metadata.tokens().values().filter(|token| token.kind == "clevis");
         let slots: Vec<u8> = bindings.flat_map(|token| token.slots()).collect();
         for slot in slots {
-            let (path, slot) = (volume.disk.path.clone().into(), slot.to_string().into());
-            let args = ["luks".into(), "pass".into(), "-d".into(), path, "-s".into(), slot];
-            let clevis = Program { path: Path::new(CLEVIS), deadline: CLEVIS_TIMEOUT };
-            let output = clevis.run(&args, &[]).await.map_err(|error| error.to_string());
-            let secret = output.and_then(|output| {
-                read_key_file(output.as_slice()).map_err(|error| error.to_string())
-            });
+            let secret = clevis_passphrase(&volume.disk.path, slot).await;
             if let Some(secret) = self.tested_service(volume, "Clevis", secret).await {
                 return Some(secret);
             }

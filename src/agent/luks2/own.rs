@@ -10,8 +10,8 @@ use serde_json::Value;
 
 use super::header::Header;
 use super::metadata::{Metadata, Token};
-use super::snapd;
 use super::token::{OwnToken, RECOVERY_TYPE, has_marker, read_label};
+use super::{binding, snapd};
 use crate::volume::{KeyName, KeyStatus, Protector, ProtectorType};
 
 /// The LUKS2 key slot, if any, that holds one of the agent's keys.
@@ -146,6 +146,13 @@ pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector>
         slot: None,
         identity: None,
     }));
+    for stored in binding::stored(metadata) {
+        let kind = ProtectorType::Binding(stored.binding);
+        match protectors.iter_mut().find(|one| one.slot.is_some() && one.slot == stored.slot) {
+            Some(protector) => protector.kind = kind,
+            None => protectors.push(Protector { kind, own: None, slot: None, identity: None }),
+        }
+    }
     protectors
 }
 

@@ -93,7 +93,7 @@ impl Luks2 {
         let has_passphrase = !removable.clone().unwrap_or_else(|| volume.typed_slots()).is_empty();
         let protectors = own::protectors(&volume.metadata, &volume.header);
         let is_under_passphrase =
-            has_passphrase || !known.is_empty() || protectors.iter().all(|it| it.own.is_some());
+            has_passphrase || !known.is_empty() || protectors.iter().all(|it| !it.is_regular());
         let has_key_file = removable.as_ref().is_some_and(|slots| *slots != volume.typed_slots());
         let removable = removable.unwrap_or_default();
         Ok(PassphraseSlots { removable, known, unexamined, is_under_passphrase, has_key_file })

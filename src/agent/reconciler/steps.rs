@@ -147,7 +147,7 @@ where
 
     /// Returns a secret that unlocks the volume now: the in-memory key if it is verified on the
     /// volume, or else a secret from the unlock provider.
-    pub(super) async fn unlock_secret(
+    pub(crate) async fn unlock_secret(
         &mut self,
         volume: &Volume,
         id: VolumeId,

@@ -65,7 +65,12 @@ impl Show for StatusView {
         });
         output = output.line("");
         output = output.table(["volume", "state", "since", "key", "verified", "opened by"], rows);
-        status.volumes.iter().fold(output.line(""), VolumeStatus::append_details)
+        output = status.volumes.iter().fold(output.line(""), VolumeStatus::append_details);
+        status.network_unlock.iter().fold(output, |output, binding| {
+            let (path, phrase) = (binding.path.display(), binding.status.phrase());
+            let separator = if binding.cause.is_empty() { "" } else { ": " };
+            output.line(format!("{path}: network unlock is {phrase}{separator}{}", binding.cause))
+        })
     }
 }
 

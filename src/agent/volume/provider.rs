@@ -4,7 +4,11 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Rules, VolumeId};
+use holdfast_core::crypto::tang::Point;
+use holdfast_core::crypto::tang::token::TokenUrls;
+use holdfast_core::domain::{
+    BindingId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, Rules, VolumeId,
+};
 
 use super::{
     Demands, EncryptionPlan, Enforcement, Fingerprint, KeyName, KeyVerification, NewKey,
@@ -23,6 +27,9 @@ pub trait VolumeProvider: Send + Sync {
     /// The reconciler then maintains the key first and calls [`Self::enforce`] afterwards, instead
     /// of running an encryption.
     const ENFORCES_POLICY: bool = false;
+
+    /// True if the provider implements the methods for bindings.
+    const HAS_NETWORK_UNLOCK: bool = false;
 
     /// Returns the paths of those of the `found` volumes that are managed because of the policy.
     fn required_volumes(&self, _found: &[Volume], _rules: &Rules) -> Vec<PathBuf> {
@@ -320,6 +327,56 @@ pub trait VolumeProvider: Send + Sync {
     ) -> impl Future<Output = Result<(), VolumeError>> + Send {
         let is = "not waiting for a new TPM enrolment";
         std::future::ready(Err(VolumeError::WrongState { path: path.to_owned(), is }))
+    }
+
+    /// Returns true if this machine is set up as a Holdfast server.
+    fn hosts_server(&self) -> impl Future<Output = Result<bool, VolumeError>> + Send {
+        async { Ok(false) }
+    }
+
+    /// Checks that a binding can be added and tested, and leaves space for the rotation of keys.
+    fn check_binding_capacity(
+        &self,
+        _path: &Path,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
+    }
+
+    /// Adds a key slot whose passphrase is encrypted to a public exchange key.
+    fn add_binding(
+        &self,
+        _path: &Path,
+        _unlock: &UnlockSecret,
+        _key: &Point,
+        _urls: &TokenUrls,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
+    }
+
+    /// Removes what the header has of a binding, unless that is the volume's last key slot.
+    fn remove_binding(
+        &self,
+        _path: &Path,
+        _id: BindingId,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
+    }
+
+    /// Tests that the machine's clevis recovers the passphrase of a binding's key slot.
+    fn test_binding(
+        &self,
+        _path: &Path,
+        _id: BindingId,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
+    }
+
+    /// Returns why the boot cannot use a binding of the volume, with the remedy; `None` if it can.
+    fn boot_blocker(
+        &self,
+        _volume: &Volume,
+    ) -> impl Future<Output = Result<Option<&'static str>, VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
     }
 
     /// Creates the header of an unencrypted volume with this key, and verifies the key. This

@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 93] = [
+const ADMINISTRATOR: [&str; 94] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "IssueServiceToken",
@@ -32,6 +32,7 @@ const ADMINISTRATOR: [&str; 93] = [
     "UnmergeDevice",
     "MarkKeyReplaced",
     "EndInheritance",
+    "RevokeBinding",
     "CreateBackup",
     "StoreBackup",
     "TestSettings",
@@ -207,6 +208,8 @@ fn an_agent_acts_for_its_own_device_only_whatever_is_granted() {
         "ReportCompliance",
         "CheckIn",
         "ReportUnlockChange",
+        "CreateBinding",
+        "ReportBinding",
         "RenewCertificate",
         "RequestExemption",
     ];

@@ -128,6 +128,9 @@ pub(crate) async fn run(context: &Context, command: StateCommand) -> CommandResu
         named::warn_of_earlier_records(context, &client, id).await;
     }
     context.printer.print(&ChangeView { device_id: id.to_string(), change })?;
+    if matches!(change, Change::Lost | Change::Found | Change::Retired) {
+        super::binding::print_notes(context, &client, id).await;
+    }
     Ok(Exit::Ok)
 }
 

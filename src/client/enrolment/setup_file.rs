@@ -6,7 +6,6 @@ use std::str::FromStr;
 use holdfast_core::crypto::{Authority, EnrolmentToken, certificate_pem};
 use holdfast_core::domain::FieldError;
 use holdfast_core::fs::text::read_private_text;
-use holdfast_proto::v1;
 use zeroize::Zeroizing;
 
 use crate::address::Address;
@@ -34,14 +33,14 @@ impl SetupFile {
     /// Maximum size of a set-up file, in bytes.
     pub const MAX_BYTES: u64 = 64 * 1024;
 
-    /// Creates the set-up file for a token that the cluster has just issued. The caller supplies
+    /// Creates the set-up file for a token that was just issued or proposed. The caller supplies
     /// the node CA that it trusts itself, so that a server cannot substitute another.
     pub fn new(
         token: EnrolmentToken,
         node_ca: &Authority,
-        issued: &v1::IssueTokenResponse,
+        servers: &[String],
     ) -> Result<Self, FieldError> {
-        let servers = addresses(issued.servers.iter().map(|server| Some(server.as_str())))?;
+        let servers = addresses(servers.iter().map(|server| Some(server.as_str())))?;
         Ok(Self { servers, node_ca: node_ca.clone(), token })
     }
 
@@ -125,10 +124,9 @@ mod tests {
     use super::*;
 
     fn example() -> SetupFile {
-        let servers = vec!["keys.example.org:443".to_owned(), "[::1]:7401".to_owned()];
-        let issued = v1::IssueTokenResponse { servers, ..Default::default() };
+        let servers = ["keys.example.org:443".to_owned(), "[::1]:7401".to_owned()];
         let token = EnrolmentToken::generate(&mut system_rng());
-        SetupFile::new(token, &TestCa::new("node").authority(), &issued).unwrap()
+        SetupFile::new(token, &TestCa::new("node").authority(), &servers).unwrap()
     }
 
     #[test]

@@ -82,7 +82,7 @@ pub enum EvidenceError {
     TruncatedLine,
     /// The audit export's hash chain is broken at the record that the error names.
     #[error(transparent)]
-    Chain(ClientError),
+    Chain(Box<ClientError>),
     /// The audit export lacks the end line that marks it as complete.
     #[error("it was cut off after record {last}: the line that ends an export is missing")]
     MissingEndLine {

@@ -332,7 +332,10 @@ impl<W: Write> ExportWriter<W> {
 
     /// Verifies the next audit record against the hash chain and writes it to the export.
     pub fn write_record(&mut self, record: &v1::AuditRecord) -> Result<(), EvidenceError> {
-        let record = self.chain.verify_message(record).map_err(EvidenceError::Chain)?;
+        let record = self
+            .chain
+            .verify_message(record)
+            .map_err(|error| EvidenceError::Chain(error.into()))?;
         self.records = self.records.saturating_add(1);
         self.line(&ExportLine::Record(Box::new(RecordLine::of(&record))))
     }

@@ -146,7 +146,9 @@ impl<R: BufRead> Scanner<R> {
                     let what = format!("record {}: {error}", line.sequence);
                     EvidenceError::Malformed { what: WHAT, fault: what }
                 })?;
-                self.chain.verify_record(&record, line.hash).map_err(EvidenceError::Chain)?;
+                self.chain
+                    .verify_record(&record, line.hash)
+                    .map_err(|error| EvidenceError::Chain(error.into()))?;
                 self.records = self.records.saturating_add(1);
                 Ok(Step::Record(self.chain.head()))
             }

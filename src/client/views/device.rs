@@ -256,6 +256,9 @@ pub struct DeviceAnswerView {
     pub deletion: Option<super::DeletionView>,
     /// The announced change of the primary user, if there is one.
     pub primary_user_change: Option<super::PrimaryUserChangeView>,
+    /// `None` if network unlock is off for the device and there is no binding.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network_unlock: Option<super::NetworkUnlockView>,
     pub applied_index: u64,
     pub age_ms: u64,
 }
@@ -325,7 +328,7 @@ impl Show for DeviceAnswerView {
             "mounted at",
             "key id",
         ];
-        TextOutput::new()
+        let output = TextOutput::new()
             .key_values([
                 ("device", device.device_id.clone()),
                 ("host", dash(&device.host_name)),
@@ -353,7 +356,11 @@ impl Show for DeviceAnswerView {
             .lines(self.links.remedy())
             .lines(self.primary_user_change.iter().map(super::PrimaryUserChangeView::warning))
             .lines(self.deletion.as_ref().map(super::DeletionView::warning))
-            .table(header, rows)
+            .table(header, rows);
+        match &self.network_unlock {
+            Some(unlock) => unlock.append_to(output),
+            None => output,
+        }
     }
 }
 

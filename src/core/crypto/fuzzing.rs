@@ -1,7 +1,8 @@
-//! Fuzz targets for encrypted keys, wrapped keys and typed input.
+//! Fuzz targets for encrypted keys, wrapped keys, typed input and requests for network unlock.
 
 use bytes::Bytes;
 
+use super::tang::{ExchangeKey, ExchangeRequest, Point};
 use super::{
     Binding, CryptoError, EnrolmentToken, IssuerKey, KEY_PLAINTEXT_BYTES, Part, PrivateKey,
     RootKey, Share, WrapPurpose, known_pkcs8, open, read_csr,
@@ -10,7 +11,7 @@ use crate::domain::{
     Actor, CertificateKey, CipherSuite, DeviceId, Epoch, KeyVersion, ProtectorId, ProtectorKind,
     RecoveryKey, Sealed, VolumeId, limits,
 };
-use crate::fuzzing::CLUSTER;
+use crate::fuzzing::{CLUSTER, parts};
 
 /// The epoch's private key: a public test value.
 const PRIVATE_KEY: [u8; 32] = [0x42; 32];
@@ -175,6 +176,24 @@ fn check_share(text: &[u8]) -> bool {
     true
 }
 
+/// Parses the input as the path and the body of a request for network unlock. A parsed request
+/// must round-trip, and its answer must be a point on the curve.
+pub(crate) fn tang_request(bytes: &[u8]) -> bool {
+    let [path, body] = *parts(bytes).as_slice() else { return false };
+    let Ok(request) = ExchangeRequest::parse(&String::from_utf8_lossy(path), body) else {
+        return false;
+    };
+    let again = ExchangeRequest::parse(&request.path(), request.point.to_jwk().as_bytes());
+    assert_eq!(again, Ok(request));
+    let Ok(epoch) = PrivateKey::from_slice(CipherSuite::X25519, &PRIVATE_KEY) else { return false };
+    let Ok(key) = ExchangeKey::derive(&epoch, (request.device, binding().volume), &[4; 16]) else {
+        return false;
+    };
+    let answer = key.exchange(&request.point);
+    assert_eq!(Point::from_jwk(answer.to_jwk().as_bytes()), Ok(answer));
+    true
+}
+
 #[cfg(test)]
 pub fn seeds() -> Vec<crate::fuzzing::Seed> {
     use super::{EscrowPublicKey, seal, testing::rng};
@@ -213,6 +232,9 @@ pub fn seeds() -> Vec<crate::fuzzing::Seed> {
         seeds.push(("recovery_key", name.to_owned(), text.as_bytes().to_vec()));
     }
     seeds.extend(credential_seeds());
+    let path = format!("/{}/rec/{}", binding().device, "A".repeat(43));
+    let request = crate::fuzzing::join([path.as_str(), super::testing::TANG_GENERATOR]);
+    seeds.push(("tang_request", "clevis".to_owned(), request));
     seeds
 }
 
@@ -264,4 +286,5 @@ crate::fuzz_targets! {
     enrolment_token => enrolment_token,
     share => share,
     recovery_key => recovery_key,
+    tang_request => tang_request,
 }

@@ -22,6 +22,7 @@ use super::root::{RootKey, WrapPurpose};
 use super::seal::{self, Binding, EscrowPublicKey, Part};
 use super::signing::Signer;
 use super::statement::escrow_key_statement;
+use super::tang::ExchangeKey;
 use super::{CryptoError, Secret};
 
 /// Plaintext that the keyring's self-test encrypts and decrypts; not secret.
@@ -258,6 +259,23 @@ impl UnlockedKeyring {
         sealed: &str,
     ) -> Result<zeroize::Zeroizing<String>, CryptoError> {
         super::setting_secret::open(|epoch| self.epochs.get(&epoch), self.cluster, name, sealed)
+    }
+
+    /// Derives the exchange key of a binding for network unlock.
+    ///
+    /// # Errors
+    /// Returns [`CryptoError::UnknownEpoch`] if `epoch` is not unlocked.
+    pub fn exchange_key(
+        &self,
+        epoch: Epoch,
+        owner: (DeviceId, VolumeId),
+        nonce: &[u8; 16],
+    ) -> Result<ExchangeKey, CryptoError> {
+        ExchangeKey::derive(
+            self.epochs.get(&epoch).ok_or(CryptoError::UnknownEpoch(epoch))?,
+            owner,
+            nonce,
+        )
     }
 
     /// Returns true if the keyring has the private key of `epoch`.

@@ -34,6 +34,13 @@ use super::{
 
 pub const CLUSTER: ClusterId = ClusterId::from_bytes([0xc1; 16]);
 pub const DEVICE: DeviceId = DeviceId::from_bytes([0xd1; 16]);
+/// The generator of P-256, as clevis would post it. The answer to it is the public exchange key.
+pub const TANG_GENERATOR: &str = concat!(
+    r#"{"alg":"ECMR","crv":"P-256","kty":"EC","#,
+    r#""x":"axfR8uEsQkf4vOblY6RA8ncDfYEt6zOg9KE5RdiYwpY","#,
+    r#""y":"T-NC4v4af5uO5-tKfA-eFivOM1drMV7Oy7ZAaDe_UfU"}"#,
+    "\n",
+);
 const DAY: u64 = 86_400_000;
 
 pub fn rng() -> StdRng {

@@ -277,3 +277,15 @@ pub const MAX_SERIAL_NUMBER_BYTES: usize = 64;
 pub const MAX_FORMER_HOST_NAMES: usize = 8;
 /// Maximum number of devices in the result of a key search.
 pub const MAX_REPLY_DEVICES: usize = 50;
+/// Maximum number of a device's bindings for network unlock that are not revoked. Each volume needs
+/// two while its binding is replaced.
+pub const MAX_DEVICE_BINDINGS: usize = 2 * MAX_DEVICE_VOLUMES;
+/// Maximum number of days for which a binding works after its volume's recovery key was disclosed.
+pub const DISCLOSED_BINDING_DAYS: u64 = 7;
+/// Time for which the answers for one binding and address share an audit record, in milliseconds.
+pub const UNLOCK_ANSWER_WINDOW_MS: u64 = 30_000;
+/// Time for which equal refusals for one binding and address share an audit record, in milliseconds.
+pub const UNLOCK_REFUSAL_WINDOW_MS: u64 = 3_600_000;
+/// Maximum number of source addresses that get an audit record for one binding and outcome within
+/// such a window. Further addresses share those records, so that no caller can fill the audit log.
+pub const MAX_AUDITED_UNLOCK_ADDRESSES: usize = 4;

@@ -19,7 +19,12 @@ pub const fn all_addresses(port: u16) -> SocketAddr {
 ///
 /// # Errors
 /// Fails if the port is in use or privileged, or if the host does not have the address.
-pub fn listen(mut address: SocketAddr) -> io::Result<TcpListener> {
+pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    listen_with_backlog(address, BACKLOG)
+}
+
+/// Listens like [`listen`], and lets up to `backlog` connections wait to be accepted.
+pub fn listen_with_backlog(mut address: SocketAddr, backlog: u32) -> io::Result<TcpListener> {
     let is_dual_stack = address == all_addresses(address.port());
     let socket = match if address.is_ipv6() { TcpSocket::new_v6() } else { TcpSocket::new_v4() } {
         Ok(socket) if is_dual_stack => {
@@ -35,7 +40,7 @@ pub fn listen(mut address: SocketAddr) -> io::Result<TcpListener> {
     // On Windows, the option would let another process take over the port.
     socket.set_reuseaddr(cfg!(unix))?;
     socket.bind(address)?;
-    socket.listen(BACKLOG)
+    socket.listen(backlog)
 }
 
 fn lacks_address_family(error: &io::Error) -> bool {

@@ -21,7 +21,7 @@ pub(super) const EVICTION_AGE: Duration = Duration::from_secs(2);
 
 /// A connection limiter whose slots can be taken away from their holders. Clones share the slots.
 #[derive(Debug, Clone)]
-pub(super) struct EvictableSlots {
+pub struct EvictableSlots {
     slots: Slots<IpAddr>,
     holders: Arc<Mutex<Holders>>,
 }
@@ -42,18 +42,18 @@ struct Holder {
 
 /// A connection's claim on an evictable slot. Dropping the lease releases the slot.
 #[derive(Debug)]
-pub(super) struct Lease {
+pub struct Lease {
     address: IpAddr,
     number: u64,
     holders: Arc<Mutex<Holders>>,
 }
 
 /// A receiver that gets a value if the connection is evicted, and closes if its lease is redeemed.
-pub(super) type Eviction = oneshot::Receiver<()>;
+pub type Eviction = oneshot::Receiver<()>;
 
 impl EvictableSlots {
     /// Creates a limiter with `total` slots, of which one address may hold at most `per_address`.
-    pub(super) fn new(total: usize, per_address: usize) -> Self {
+    pub fn new(total: usize, per_address: usize) -> Self {
         Self { slots: Slots::new(total, per_address), holders: Arc::default() }
     }
 
@@ -62,11 +62,7 @@ impl EvictableSlots {
     ///
     /// # Errors
     /// Fails if a limit is reached and no connection may be evicted.
-    pub(super) fn take(
-        &self,
-        address: IpAddr,
-        is_proxy: bool,
-    ) -> Result<(Lease, Eviction), SlotLimit> {
+    pub fn take(&self, address: IpAddr, is_proxy: bool) -> Result<(Lease, Eviction), SlotLimit> {
         let take = || match is_proxy {
             true => self.slots.take_up_to(address, usize::MAX),
             false => self.slots.take(address),

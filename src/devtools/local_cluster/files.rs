@@ -39,6 +39,9 @@ pub struct NodePorts {
     pub peer: u16,
     /// The port for metrics and health checks.
     pub http: u16,
+    /// The port for network unlock. In a cluster of version 0.2.0 it is 0, which is any free port.
+    #[serde(default)]
+    pub unlock: u16,
 }
 
 impl NodePorts {
@@ -50,6 +53,11 @@ impl NodePorts {
     /// Returns the address for other nodes.
     pub fn peer_address(&self) -> String {
         format!("127.0.0.1:{}", self.peer)
+    }
+
+    /// Returns the address for network unlock.
+    pub fn unlock_address(&self) -> String {
+        format!("127.0.0.1:{}", self.unlock)
     }
 
     /// Returns the address for metrics and health checks.

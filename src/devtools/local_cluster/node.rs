@@ -84,6 +84,7 @@ impl LocalNode {
             ("client_listen", self.ports.client_address()),
             ("peer_listen", self.ports.peer_address()),
             ("http_listen", self.ports.http_address()),
+            ("network_unlock_listen", self.ports.unlock_address()),
             ("auto_unseal_key_file", root_key.display().to_string()),
         ];
         for (name, text) in texts {

@@ -31,7 +31,7 @@ pub(crate) fn claim(port: u16) -> Option<Claim> {
 /// Reserves the ports of an earlier run's nodes where possible. A port that is in use is detected
 /// when its node starts.
 pub(super) fn claim_all(nodes: &[NodePorts]) -> Vec<Claim> {
-    let ports = nodes.iter().flat_map(|node| [node.client, node.peer, node.http]);
+    let ports = nodes.iter().flat_map(|node| [node.client, node.peer, node.http, node.unlock]);
     ports.filter_map(claim).collect()
 }
 
@@ -48,7 +48,7 @@ pub fn choose_one() -> Result<(u16, Claim), LocalError> {
     found.ok_or(LocalError::NoPorts)
 }
 
-/// Returns three free ports for each node, and their reservations.
+/// Returns four free ports for each node, and their reservations.
 pub(super) fn choose(nodes: &[u64]) -> Result<(Vec<NodePorts>, Vec<Claim>), LocalError> {
     let mut claims = Vec::new();
     let mut take = || {
@@ -58,7 +58,15 @@ pub(super) fn choose(nodes: &[u64]) -> Result<(Vec<NodePorts>, Vec<Claim>), Loca
     };
     let ports = nodes
         .iter()
-        .map(|id| Ok(NodePorts { id: *id, client: take()?, peer: take()?, http: take()? }))
+        .map(|id| {
+            Ok(NodePorts {
+                id: *id,
+                client: take()?,
+                peer: take()?,
+                http: take()?,
+                unlock: take()?,
+            })
+        })
         .collect::<Result<Vec<_>, LocalError>>()?;
     Ok((ports, claims))
 }
@@ -80,9 +88,11 @@ mod tests {
     #[test]
     fn all_ports_of_a_cluster_are_different() {
         let (ports, _claims) = choose(&[1, 2, 3]).unwrap();
-        let all: std::collections::BTreeSet<_> =
-            ports.iter().flat_map(|node| [node.client, node.peer, node.http]).collect();
-        assert_eq!(all.len(), 9);
+        let all: std::collections::BTreeSet<_> = ports
+            .iter()
+            .flat_map(|node| [node.client, node.peer, node.http, node.unlock])
+            .collect();
+        assert_eq!(all.len(), 12);
     }
 
     #[test]
@@ -91,7 +101,7 @@ mod tests {
         assert!(is_free(ports[0].peer).is_some(), "nobody listens");
         assert!(claim(ports[0].peer).is_none());
         drop(claims);
-        assert_eq!(claim_all(&ports).len(), 3);
+        assert_eq!(claim_all(&ports).len(), 4);
     }
 
     #[test]

@@ -8,6 +8,8 @@ use holdfast_core::domain::{
     Grantee, KeyVersion, SettingDefinition, SettingKind,
 };
 
+use super::bindings::DeviceBinding;
+
 /// A command line that repeats a change, or that makes up for its loss.
 pub(super) struct Remedy<'a> {
     record: &'a AuditRecord,
@@ -36,12 +38,17 @@ impl<'a> Remedy<'a> {
         }
         let (details, run) = (&record.details, |subcommand| Self::new(record, subcommand));
         Some(match record.action {
+            // Later changes may need the new state version.
+            ClusterChange if details.has(Detail::StateVersion) => run("cluster finish-upgrade"),
             // These change no control, are void after a restore, or have a record of their effect.
             LoginLink | LoginUnlock | Find | AuditRead | DeviceEvidence | Login | Logout | ClusterChange | NodeAdmit
             | Unseal | TokenRevoke | ApprovalRequest | ApprovalGrant | MassRecoveryPropose
             | ChangePropose | ChangeApprove | ChangeCancel | ChangeDue | DeletionCancel
             | OperatorRenew | GrantConfirm | UnlockChange | TpmOrder | ApprovalDeny
             | MassRecoveryConfirm | MassRecoveryStart | MassRecoveryEnd | ServiceTokenRevoke
+            | BindingTest | NetworkUnlock
+            // What these need depends on the restored state, so `LostBindings` decides it.
+            | BindingCreate | BindingRevoke
             // These precede every backup, are refusals, or are consequences of another record.
             | Bootstrap | Refuse | Report | Unreadable | Renew | RenewExpired | IdConflict
             | IdConflictEnd | InheritanceBegin | DeviceReturn | DeviceUnplaced | Erasure
@@ -167,6 +174,11 @@ impl<'a> Remedy<'a> {
             SettingChange if details.has(Detail::Settings) => return None,
             SettingChange => run("settings set").setting(record),
         })
+    }
+
+    /// Returns the command that revokes a binding which the record has revoked or made expire.
+    pub(super) fn revoke_binding(record: &'a AuditRecord, (device, id): DeviceBinding) -> Self {
+        Self::new(record, "device revoke-binding").argument(device).options("--binding", [id])
     }
 
     /// Returns the command that creates a group which the record names.

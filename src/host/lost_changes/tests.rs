@@ -18,7 +18,10 @@ fn backup() -> Rig {
 
 /// Returns the feed of a cluster that has continued after the backup.
 fn feed(change: impl FnOnce(&mut Rig)) -> Vec<String> {
-    let mut rig = backup();
+    feed_after(backup(), change)
+}
+
+fn feed_after(mut rig: Rig, change: impl FnOnce(&mut Rig)) -> Vec<String> {
     change(&mut rig);
     let cluster = rig.machine.meta().cluster.unwrap();
     let records = query::audit_records(rig.store(), 1, u64::MAX, 1000).unwrap();
@@ -332,4 +335,106 @@ fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
     let command = |number| format!("holdfast device delete {} --reason sold", device(number));
     let register = |number| format!("holdfast device register {}", device(number));
     assert_eq!(commands(&found), [register(2), command(2), register(3), command(3)]);
+}
+
+fn enable_network_unlock(rig: &mut Rig) {
+    rig.accept(operator(ROOT), CommandBody::RaiseVersion(StateVersion::SECOND));
+    let scope = [("network_unlock.groups", "vip"), ("network_unlock.networks", "192.0.2.0/24")];
+    rig.accept(operator(ROOT), edit(&scope));
+}
+
+const fn binding_id(number: u8) -> BindingId {
+    BindingId::from_bytes([number; 32])
+}
+
+/// Creates and tests a binding of the device `d`, which revokes its older ones.
+fn bind(rig: &mut Rig, d: u8, number: u8) {
+    let (device, id, status) = (device(d), binding_id(number), BindingStatus::Ready);
+    let key = BindingKey { id, volume: volume(d), epoch: Epoch::new(1), nonce: [number; 16] };
+    let report = NetworkUnlock::Report { device, binding: id, status, cause: Text::default() };
+    for step in [NetworkUnlock::Create { device, key }, report] {
+        rig.accept(agent(d), CommandBody::NetworkUnlock(step));
+    }
+}
+
+/// Returns a backup in which the devices 1 to 3 each have the binding with their number.
+fn backup_with_bindings() -> Rig {
+    let mut rig = backup();
+    enable_network_unlock(&mut rig);
+    for d in 1..=3 {
+        rig.escrow(escrow_of(d, d, d, 0, d));
+        let report = report_of(d, vec![verified(d, (d, 1), rig.now)]);
+        rig.accept(agent(d), CommandBody::ReportCompliance(report));
+        rig.accept(operator(ROOT), add_to_group(d, "vip"));
+        bind(&mut rig, d, d);
+    }
+    rig
+}
+
+fn revocation(d: u8) -> String {
+    format!("holdfast device revoke-binding {} --binding {}", device(d), binding_id(d))
+}
+
+fn attended(found: &LostChanges) -> Vec<(DeviceId, String)> {
+    found.attended_boots.iter().map(|one| (one.device_id, one.bindings.join(" "))).collect()
+}
+
+#[test]
+fn restored_bindings_are_revoked_again_and_later_ones_need_an_attended_boot() {
+    let lines = feed_after(backup_with_bindings(), |rig| {
+        let request = NetworkUnlock::Request { device: device(1), binding: binding_id(1) };
+        rig.accept(node(1), CommandBody::NetworkUnlock(request));
+        bind(rig, 1, 11);
+        bind(rig, 1, 12);
+        let revoke = NetworkUnlock::Revoke { device: device(2), binding: None };
+        rig.accept(operator(ROOT), CommandBody::NetworkUnlock(revoke));
+        rig.accept(operator(ROOT), change_state(3, Transition::MarkLost));
+        rig.accept(operator(ROOT), change_state(3, Transition::MarkFound));
+    });
+    let found = find(&backup_with_bindings(), &[&lines]);
+    assert_eq!(commands(&found)[..3], [1, 2, 3].map(revocation));
+    assert!(!commands(&found)[3..].concat().contains("binding"), "{found:?}");
+    assert_eq!(attended(&found), [(device(1), binding_id(12).to_string())]);
+    let output = found.add_to(TextOutput::new());
+    assert!(output.as_str().contains("attended boot") && output.as_str().contains("pc-1"));
+}
+
+#[test]
+fn binding_whose_expiry_is_lost_with_a_disclosure_is_revoked_once() {
+    let state = || {
+        let mut rig = backup_with_bindings();
+        rig.disclose(3, 0);
+        rig
+    };
+    let lines = feed_after(state(), |rig| {
+        (1..=3).for_each(|d| drop(rig.disclose(d, 0)));
+        bind(rig, 2, 12);
+    });
+    let found = find(&state(), &[&lines]);
+    let rotation = |d| format!("holdfast device rotate {} --volume {}", device(d), volume(d));
+    let expected = [revocation(1), rotation(1), revocation(2), rotation(2), rotation(3)];
+    assert_eq!(commands(&found), expected);
+    let expected = [(1, 1), (2, 12)].map(|(d, id)| (device(d), binding_id(id).to_string()));
+    assert_eq!(attended(&found), expected);
+}
+
+#[test]
+fn upgrade_is_finished_once_before_the_settings_that_need_it() {
+    let mut old = Rig::empty();
+    let CommandBody::Bootstrap(first) = bootstrap() else { unreachable!() };
+    let first = Bootstrap { version: StateVersion::FIRST, ..first };
+    old.accept(operator(ROOT), CommandBody::Bootstrap(first));
+    old.accept(operator(ROOT), CommandBody::CreateGroup(group_name("vip")));
+    let lines = feed_after(old.fork(), |rig| {
+        enable_network_unlock(rig);
+        enable_network_unlock(rig);
+        rig.entry(membership(b"one", &[1]));
+        let announce = NetworkUnlock::Announce(name("192.0.2.1:7406"));
+        rig.accept(node(1), CommandBody::NetworkUnlock(announce));
+    });
+    let expected = [
+        "holdfast cluster finish-upgrade",
+        "holdfast settings set network_unlock.groups vip network_unlock.networks 192.0.2.0/24",
+    ];
+    assert_eq!(commands(&find(&old, &[&lines])), expected);
 }

@@ -79,6 +79,9 @@ pub(super) fn action(name: &str) -> String {
         Ok(AuditAction::DeletionCancel) => "Cancel deletion",
         Ok(AuditAction::KeyDelete) => "Delete key",
         Ok(AuditAction::DeviceDelete) => "Delete device",
+        Ok(AuditAction::BindingCreate) => "Create binding",
+        Ok(AuditAction::BindingTest) => "Test binding",
+        Ok(AuditAction::BindingRevoke) => "Revoke binding",
         _ => return sentence(name),
     };
     title.to_owned()
@@ -216,8 +219,12 @@ fn value(details: &AuditDetails, detail: Detail, value: &str) -> String {
         Detail::ProposedAction | Detail::FilterAction => action(value),
         Detail::Blocker => refusal(value),
         Detail::Settings => setting_label(value),
-        Detail::Role | Detail::VolumeKind => value.replace('-', " "),
-        Detail::Token | Detail::OtherDevice | Detail::FilterDevice | Detail::FilterKey => {
+        Detail::Role | Detail::VolumeKind | Detail::TestResult => value.replace('-', " "),
+        Detail::Token
+        | Detail::Binding
+        | Detail::OtherDevice
+        | Detail::FilterDevice
+        | Detail::FilterKey => {
             format!("{value:.8}")
         }
         Detail::Roles => match value.split_once(':') {

@@ -38,6 +38,14 @@ layer! {
         /// Default: disabled.
         #[arg(long, env = "HOLDFAST_PORTAL_SELF_SERVICE_LISTEN")]
         portal_self_service_listen: SocketAddr,
+        /// IP address and port on which to serve network unlock. The port is open only while
+        /// network unlock is on. Default: the IP address of client_listen, with port 7406.
+        #[arg(long, env = "HOLDFAST_NETWORK_UNLOCK_LISTEN")]
+        network_unlock_listen: SocketAddr,
+        /// Address (host:port) at which booting machines reach this server for network unlock.
+        /// Default: the host of client_address, with the port of network_unlock_listen.
+        #[arg(long, env = "HOLDFAST_NETWORK_UNLOCK_ADDRESS")]
+        network_unlock_address: String,
         /// Address (host:port) at which clients reach this server. Default: client_listen. Required
         /// if that is a wildcard address.
         #[arg(long, env = "HOLDFAST_CLIENT_ADDRESS")]

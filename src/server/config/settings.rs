@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{FieldError, SettingGroup, SettingKind, Settings};
+use holdfast_core::domain::{FieldError, NetworkUnlockScope, SettingGroup, SettingKind, Settings};
 use holdfast_core::settings::ConfigError;
 use holdfast_service::SettingSecrets;
 use zeroize::Zeroizing;
@@ -37,6 +37,9 @@ pub fn check_change(
     let reader = SettingsReader { settings: new, secrets: &secrets };
     for group in groups {
         new.check_size(*group)?;
+        if *group == SettingGroup::NetworkUnlock {
+            NetworkUnlockScope::check(new)?;
+        }
         check_group(reader, *group, reserved).map_err(field_error)?;
     }
     Ok(())
@@ -58,6 +61,8 @@ fn check_group(
     match group {
         // `SettingEdit::new` has checked these values.
         SettingGroup::Device | SettingGroup::Retention | SettingGroup::User => Ok(()),
+        // The caller checks this group, because its errors are already those of a field.
+        SettingGroup::NetworkUnlock => Ok(()),
         SettingGroup::RecordsFile => RecordsFile::read(reader, reserved).map(drop),
         SettingGroup::Syslog => SyslogConfig::read(reader).map(drop),
         SettingGroup::Webhook => {

@@ -79,6 +79,23 @@ fn optional_port_needs_an_address_of_its_own() {
 }
 
 #[test]
+fn network_unlock_follows_the_client_port_and_only_its_explicit_keys_are_validated() {
+    let (dir, text) = valid();
+    let config = load(&dir, &text, &["--client-listen=[::1]:7406"]).unwrap();
+    assert_eq!(config.unlock_listen(), config.client_listen);
+    assert_eq!(config.unlock_address(9), "[::1]:9");
+    assert!(!config.to_toml().unwrap().contains("network_unlock"));
+    let config = load(&dir, &text, &["--network-unlock-address=192.0.2.1:80"]).unwrap();
+    assert_eq!(config.unlock_address(9), "192.0.2.1:80");
+    for (flag, key) in [
+        ("--network-unlock-listen=127.0.0.1:7401", "network_unlock_listen"),
+        ("--network-unlock-address=192.0.2.1", "network_unlock_address"),
+    ] {
+        assert_eq!(key_at_fault(load(&dir, &text, &[flag])), key);
+    }
+}
+
+#[test]
 fn public_addresses_need_a_port_and_proxies_are_matched_in_canonical_form() {
     let (dir, text) = valid();
     let flags = ["--public-addresses=a.example:443,[::1]:443", "--client-proxies=::ffff:10.0.0.1"];

@@ -54,6 +54,13 @@ fn advertised(
     }
 }
 
+fn unlock_address(address: Option<String>) -> Result<Option<String>, ConfigError> {
+    if address.as_deref().is_none_or(is_host_and_port) {
+        return Ok(address);
+    }
+    Err(invalid_setting("network_unlock_address", "must be host:port, such as 192.0.2.1:7406"))
+}
+
 fn public_addresses(addresses: Vec<String>) -> Result<Vec<String>, ConfigError> {
     match addresses.iter().find(|address| !is_host_and_port(address)) {
         Some(bad) => Err(invalid_setting(
@@ -109,6 +116,8 @@ impl Config {
             layer.portal_self_service_listen,
             &mut taken,
         )?;
+        let network_unlock_listen =
+            optional_listen("network_unlock_listen", layer.network_unlock_listen, &mut taken)?;
         let client_address = advertised("client_address", layer.client_address, client_listen)?;
         let [client_proxies, client_proxies_for_users] =
             proxies([layer.client_proxies, layer.client_proxies_for_users])?;
@@ -127,6 +136,8 @@ impl Config {
             http_listen,
             portal_listen,
             portal_self_service_listen: self_service_listen,
+            network_unlock_listen,
+            network_unlock_address: unlock_address(layer.network_unlock_address)?,
             client_address,
             public_addresses: public_addresses(layer.public_addresses.unwrap_or_default())?,
             client_proxies,

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use super::authorizer::RequestAuthorizer;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
-    KeyDisclosureService, ReportService, RootKeyService,
+    KeyDisclosureService, NetworkUnlockService, ReportService, RootKeyService,
 };
 
 /// The dependencies of all services on the client port. Each sibling module implements one gRPC
@@ -26,6 +26,7 @@ pub(super) struct Api {
     pub(super) renewals: watch::Receiver<Arc<Renewals>>,
     pub(super) escrow: EscrowService,
     pub(super) recovery: KeyDisclosureService,
+    pub(super) network_unlock: NetworkUnlockService,
     pub(super) audit: AuditService,
     pub(super) backup: Arc<BackupService>,
     pub(super) enrolment: EnrolmentService,

@@ -52,6 +52,7 @@ fn report_response(
     v1::ReportComplianceResponse {
         server_addresses,
         verdict: reported.verdict.as_ref().map(device_verdict),
+        network_unlock: reported.network_unlock.as_ref().map(super::network_unlock::encode_orders),
         rotation_due_volume_ids: reported.rotation_due.iter().map(ToString::to_string).collect(),
         deferred_rotations: reported.deferred.iter().map(deferred_rotation).collect(),
         position: Some(encode::position(reported.position)),

@@ -118,7 +118,12 @@ impl Api {
         permit: Permit,
         (id, issue): (RequestId, IssueToken),
     ) -> Result<v1::IssueTokenResponse, ServiceError> {
-        let issued = self.enrolment.issue_token(&permit, id, issue).await?;
+        let issued = match self.enrolment.issue_token(&permit, id, issue).await {
+            Err(ServiceError::ChangePending(held)) => {
+                return Err(ServiceError::TokenPending { held, servers: self.device_addresses() });
+            }
+            result => result?,
+        };
         Ok(v1::IssueTokenResponse {
             servers: self.device_addresses(),
             expires_at_ms: issued.expires_at.as_millis(),

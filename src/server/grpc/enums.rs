@@ -1,8 +1,8 @@
 //! Conversions between API enums and the `domain` enums with the same variants.
 
 use holdfast_core::domain::{
-    CipherStrength, CipherSuite, ComplianceStatus, EncryptionState, FieldError, MatchKind,
-    ProtectorKind, Role, UnlockMethod, VolumeKind,
+    BindingStatus, CipherStrength, CipherSuite, ComplianceStatus, EncryptionState, FieldError,
+    MatchKind, ProtectorKind, Role, UnlockMethod, VolumeKind,
 };
 use holdfast_proto::{mirror, v1};
 use holdfast_state::{DeviceState, ExemptionState};
@@ -45,4 +45,5 @@ conversions! {
     unlock_method: UnlockMethod,
     device_state: DeviceState,
     exemption_state: ExemptionState,
+    binding_status: BindingStatus,
 }

@@ -24,10 +24,11 @@ pub(crate) fn disclosure(bytes: &[u8]) -> bool {
         | super::retention::erasure::fuzz(bytes)
 }
 
-/// Fuzzes the requests of `ComplianceService`, of the compliance policy, and of reports.
+/// Fuzzes the requests of `ComplianceService`, of the compliance policy, of reports and of bindings.
 pub(crate) fn compliance(bytes: &[u8]) -> bool {
     super::compliance::fuzz(bytes)
         | super::compliance::policy::fuzz(bytes)
+        | super::network_unlock::fuzz(bytes)
         | super::compliance::report::fuzz(bytes)
 }
 

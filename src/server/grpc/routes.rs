@@ -18,7 +18,7 @@ use super::dispatch::{self, Handler};
 use crate::config::ReservedPaths;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
-    KeyDisclosureService, ReportService, RootKeyService, Sealing,
+    KeyDisclosureService, NetworkUnlockService, ReportService, RootKeyService, Sealing,
 };
 
 /// The protobuf package of the public API.
@@ -38,6 +38,7 @@ const HANDLERS: &[&[Handler<Api>]] = &[
     super::retention::erasure::HANDLERS,
     super::escrow::HANDLERS,
     super::access::login::HANDLERS,
+    super::network_unlock::HANDLERS,
     super::keyring::root_key::HANDLERS,
     super::access::people::HANDLERS,
     super::compliance::policy::HANDLERS,
@@ -98,6 +99,7 @@ pub fn routes(services: Services) -> Routes {
         reserved_paths,
         escrow: EscrowService::new(shared(), keys(), signer.clone()),
         recovery: KeyDisclosureService::new(shared(), keys()),
+        network_unlock: NetworkUnlockService::new(shared(), keys()),
         audit: AuditService::new(shared(), signer),
         backup: Arc::new(BackupService::new(shared(), keys())),
         enrolment: EnrolmentService::new(shared(), keys()),

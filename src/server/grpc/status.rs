@@ -83,7 +83,7 @@ impl StatusBuilder {
 }
 
 /// Converts an error to a gRPC status, and reports the error to the node if it is a storage fault.
-pub(super) fn report(context: &Context, error: &ServiceError) -> Status {
+pub(crate) fn report(context: &Context, error: &ServiceError) -> Status {
     if let ServiceError::Store(fault) = error {
         context.report_fault(fault);
     }
@@ -160,6 +160,7 @@ fn map_service_error(error: &ServiceError, now: Timestamp) -> StatusBuilder {
         }
         ServiceError::Rejected(rejection) => map_rejection(rejection, now),
         ServiceError::ChangePending(held) => map_pending_change(held, error),
+        ServiceError::TokenPending { held, servers } => map_pending_change(held, error).with("servers", servers.join(",")),
         ServiceError::Directory(_) => StatusBuilder::new(Code::Unavailable, "DIRECTORY_UNAVAILABLE", error).retry(SHORT_RETRY_DELAY),
         ServiceError::DeletedMeanwhile => {
             StatusBuilder::new(Code::Unavailable, "DELETED_MEANWHILE", error).retry(SHORT_RETRY_DELAY)

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use holdfast_client::evidence::Checkpoint;
 use holdfast_core::bulkhead::Bulkhead;
-use holdfast_core::domain::{SettingEdit, SettingGroup, Settings};
+use holdfast_core::domain::{NetworkUnlockScope, SettingEdit, SettingGroup, Settings};
 use holdfast_core::faults::{FaultKind, FaultReporter};
 use holdfast_core::settings::ConfigError;
 use holdfast_portal::{PasswordLogin, Provider};
@@ -33,6 +33,7 @@ use crate::config::mail::MailConfig;
 use crate::config::{LoginConfig, PortalCertificate, PortalConfig, ReservedPaths, SettingsReader};
 use crate::forwarder::{ForwardTransport, Forwarder};
 use crate::mailer::Mailer;
+use crate::network_unlock::{UnlockEndpoint, UnlockLimits, UnlockPort};
 use crate::running::RunningServices;
 use crate::syslog::{Spool, SpoolLock, SyslogClient, SyslogOrigin, SyslogSender};
 use crate::tls_reload::TlsReloader;
@@ -96,6 +97,9 @@ pub(super) struct SettingsApplier<'a> {
     spool_opening: Option<SpoolOpening>,
     spool_threads: Bulkhead,
     records_threads: Bulkhead,
+    /// The port for network unlock. It outlasts changes of the groups and the networks, so that
+    /// held requests do too.
+    unlock_port: Option<UnlockPort>,
     retry_at: Instant,
 }
 
@@ -124,6 +128,7 @@ impl<'a> SettingsApplier<'a> {
             spool_opening: None,
             spool_threads: Bulkhead::new("syslog-spool", MAX_FILE_THREADS),
             records_threads: Bulkhead::new("records-file", MAX_FILE_THREADS),
+            unlock_port: None,
             retry_at: Instant::now(),
         }
     }
@@ -156,6 +161,7 @@ impl<'a> SettingsApplier<'a> {
         self.secrets.refresh(&self.settings, &self.server.sealing);
         let is_retry = Instant::now() >= self.retry_at;
         let mut are_pages_outdated = is_first;
+        let mut is_announcing = false;
         for group in SettingGroup::ALL {
             let mut unit = self.units.remove(&group).unwrap_or_default();
             let input = (self.settings.group(group), self.secrets.of_group(&self.settings, group));
@@ -177,6 +183,13 @@ impl<'a> SettingsApplier<'a> {
                 unit.problem = self.meet(unmet, &mut unit.tasks).await.err();
                 unit.unmet = unit.unmet.filter(|_| unit.problem.is_some());
             }
+            if group == SettingGroup::NetworkUnlock
+                && (is_changed || is_retry || self.unlock_port.is_some())
+            {
+                let applied = self.apply_network_unlock().await;
+                is_announcing = applied == Ok(false);
+                unit.problem = applied.err();
+            }
             self.report(group, unit.problem.as_ref());
             self.units.insert(group, unit);
         }
@@ -192,6 +205,10 @@ impl<'a> SettingsApplier<'a> {
         if self.running.backups.lock().as_ref().is_some_and(|backups| !backups.is_tested()) {
             return;
         }
+        // An agent that binds right after `settings set` must get the addresses of all servers.
+        if is_announcing {
+            return;
+        }
         let problems: Vec<_> = self.running.problems.lock().values().cloned().collect();
         let revision = self.revision.unwrap_or_default();
         self.server.node.set_settings_status(revision, problems.join("; "));
@@ -199,6 +216,7 @@ impl<'a> SettingsApplier<'a> {
 
     /// Stops all tasks, so that none reads the state store after it is closed.
     pub(super) async fn shutdown(mut self) {
+        self.close_unlock_port().await;
         let spool = self.spool.iter_mut().map(|(_, _, tasks)| tasks);
         let all: Vec<_> = self
             .units
@@ -289,6 +307,8 @@ impl<'a> SettingsApplier<'a> {
             SettingGroup::Backup => return self.start_backups(reader, tasks).map(|()| None),
             SettingGroup::Login => return self.start_logins(reader, tasks).map(|()| None),
             SettingGroup::Portal => return self.start_portal(reader),
+            // `apply_network_unlock` applies this group without a restart.
+            SettingGroup::NetworkUnlock => return Ok(None),
         };
         if let Some(transport) = transport {
             let forwarder = Arc::new(Forwarder::new(Arc::clone(&self.server.context), transport));
@@ -373,6 +393,37 @@ impl<'a> SettingsApplier<'a> {
             return Ok(None);
         };
         Ok(Some(Prerequisite::Missing(missing)))
+    }
+
+    /// Opens, updates or closes the port for network unlock. Returns false during the first attempt
+    /// to publish its address. The error is the problem, with the name of its key.
+    async fn apply_network_unlock(&mut self) -> Result<bool, String> {
+        let scope = NetworkUnlockScope::of(&self.settings);
+        if !scope.is_enabled() {
+            self.close_unlock_port().await;
+            return Ok(true);
+        }
+        if let Some(port) = &self.unlock_port {
+            *port.endpoint.scope.lock() = scope;
+            return Ok(port.announcement().transpose()?.is_some());
+        }
+        let Server { context, sealing, config, .. } = self.server;
+        let (proxies, limits) = (config.client_proxies.clone(), UnlockLimits::default());
+        let endpoint =
+            UnlockEndpoint::new(context.clone(), sealing.clone(), scope, proxies, limits);
+        let port = UnlockPort::open(config, endpoint).await.map_err(|error| {
+            format!("network_unlock_listen: cannot listen on {}: {error}", config.unlock_listen())
+        })?;
+        *self.running.network_unlock.lock() = Some(Arc::clone(&port.endpoint));
+        self.unlock_port = Some(port);
+        Ok(false)
+    }
+
+    async fn close_unlock_port(&mut self) {
+        let Some(port) = &self.unlock_port else { return };
+        port.close().await;
+        self.unlock_port = None;
+        *self.running.network_unlock.lock() = None;
     }
 
     /// Checks or provides a prerequisite. The error is the problem, with the name of its setting.

@@ -69,6 +69,8 @@ async fn proxy_for_devices_carries_only_the_calls_of_devices_and_enrolment() {
         "ReportUnlockChange",
         "EscrowRecoveryKey",
         "GetEscrowKey",
+        "CreateBinding",
+        "ReportBinding",
         "RequestExemption",
     ];
     assert_eq!(via(agent(), None).await, of_devices);

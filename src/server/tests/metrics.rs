@@ -34,6 +34,7 @@ async fn all_metrics() -> String {
     );
     configure(&bench, &oidc::settings(&provider)).await;
     configure(&bench, &more).await;
+    network_unlock::enable(&bench).await;
     oidc::grant_groups(&bench).await;
     bench.node.take_snapshot().await.unwrap();
     let running = TestServer::start_with(bench, config).await;

@@ -122,6 +122,9 @@ EscrowService/EscrowRecoveryKey       . . . . X M . a .
 EscrowService/GetEscrowKey            . . . . X M . a o
 EscrowService/ImportKeys              . . . . X M . . .
 EscrowService/ListMissingImports      . . . . X M . . .
+NetworkUnlockService/CreateBinding    . . . . . . . a .
+NetworkUnlockService/ReportBinding    . . . . . . . a .
+NetworkUnlockService/RevokeBinding    . . . . X . . . .
 PolicyService/DecideExemption         . . . . X . . . .
 PolicyService/DismissFindings         . . . . X . . . .
 PolicyService/ListCompliancePolicies  H A R U X . . . .

@@ -15,6 +15,7 @@ mod login_link;
 mod login_test;
 mod lost;
 mod modes;
+mod network_unlock;
 mod people;
 mod policy;
 mod ports;

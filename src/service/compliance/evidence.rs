@@ -10,8 +10,8 @@ use holdfast_core::domain::{
     AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId, ReasonCodes, RequestId,
     Timestamp, limits,
 };
-use holdfast_state::query::{self, DeviceEvidence, SimilarRecord};
-use holdfast_state::{CommandBody, KeyRef, Mark, Volume};
+use holdfast_state::query::{self, DeviceEvidence, ListedBinding, SimilarRecord, UnlockOverview};
+use holdfast_state::{AuditedRequest, CommandBody, KeyRef, Mark, Volume};
 use sha2::{Digest as _, Sha256};
 
 use crate::audit::{AuditService, signing_time};
@@ -123,6 +123,7 @@ fn text_of(
     if device.volumes.is_empty() {
         lines.push("  No volume was ever reported. The encryption state is unknown.".to_owned());
     }
+    lines.extend(facts.network_unlock.iter().flat_map(unlock_lines));
     lines.push("\nDISCLOSURES OF RECOVERY KEYS".to_owned());
     lines.extend(disclosure_lines(facts));
     lines.push("\nThe next line is the signature of the text above.".to_owned());
@@ -159,7 +160,11 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         vec![format!("  Volume {} ({})", volume.id, holdfast_report::kind(volume.kind))];
     let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
     if let Some((reported, at)) = &volume.compliance {
-        let methods: Vec<_> = reported.unlocks.iter().map(|method| method.phrase()).collect();
+        let mut methods: Vec<_> = reported.unlocks.iter().map(|method| method.phrase()).collect();
+        // The agent does not report Holdfast's own bindings as a method.
+        if facts.network_unlock.as_ref().is_some_and(|unlock| unlock.is_bound(volume.id)) {
+            methods.push("network unlock (see below)");
+        }
         let absent = if volume.gone { " (missing from the device's last report)" } else { "" };
         add("Reported", format!("{}{absent}", date(*at)));
         add("Mounted at", reported.mount_point.to_string());
@@ -209,6 +214,45 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
         add("Also unlocks it", stored.unwrap_or_else(|| format!("{id} (NOT escrowed)")));
     }
     lines
+}
+
+fn unlock_lines(unlock: &UnlockOverview) -> Vec<String> {
+    let window_s = limits::UNLOCK_ANSWER_WINDOW_MS / 1000;
+    let mut lines = vec![
+        "\nNETWORK UNLOCK".to_owned(),
+        "  An answer unlocks a volume without a secret of the user or a recovery key.".to_owned(),
+        "  It need not come from a boot, because the agent also tests its bindings.".to_owned(),
+        format!("  Further answers within {window_s} seconds may share its audit record."),
+    ];
+    lines.extend(unlock.notes().iter().map(|note| format!("  {note}")));
+    let answers = unlock.linked.iter().filter_map(|(id, one)| Some((id, one.last_answer()?)));
+    if let Some((id, last)) = answers.max_by_key(|(_, answer)| answer.audit_sequence) {
+        lines.push(format!("  Their last answer was for device {id}: {}", answer_text(last)));
+    }
+    lines.extend(unlock.bindings.iter().filter(|one| !one.is_superseded).flat_map(binding_lines));
+    lines
+}
+
+fn binding_lines(listed: &ListedBinding) -> Vec<String> {
+    let binding = &listed.binding;
+    let fields = [
+        ("Volume", Some(binding.key.volume.to_string())),
+        ("Created", Some(date(binding.created_at))),
+        ("Last reported", Some(binding.status.phrase().to_owned())),
+        ("Agent's finding", Some(binding.cause.to_string()).filter(|cause| !cause.is_empty())),
+        ("Refused because", listed.refusal_text().map(str::to_owned)),
+        ("Expiry", binding.expires_at.map(date)),
+        ("Revoked", Some(binding.revoked_at.map_or_else(|| "no".to_owned(), date))),
+        ("Last answer", Some(binding.last_answer().map_or_else(|| "none".to_owned(), answer_text))),
+    ];
+    let fields = fields.into_iter().filter_map(|(label, value)| Some(field(label, value?)));
+    let heading = format!("Binding {}", binding.key.id);
+    std::iter::once(heading).chain(fields).map(|line| format!("  {line}")).collect()
+}
+
+fn answer_text(answer: &AuditedRequest) -> String {
+    let to = answer.address.map(|address| format!(" to {address}")).unwrap_or_default();
+    format!("{}{to}, audit record {}", date(answer.at), answer.audit_sequence)
 }
 
 fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {

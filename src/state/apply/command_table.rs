@@ -3,10 +3,11 @@
 use holdfast_core::crypto::service_token;
 use holdfast_core::domain::{
     AuditAction as Action, AuditCode as Code, AuditDetails, DenialSubject, Detail, DeviceId,
-    Fingerprint, KeyVersion, Role, SettingEdits,
+    Fingerprint, GroupName, KeyVersion, Role, SettingEdits,
 };
 
 use super::audit::fields::{self as of, AuditFields};
+use crate::records::moves_imports;
 use crate::{CommandBody, ImportAmendment, Transition};
 
 /// What a command needs besides the caller's permission. `apply_or_hold` enforces it.
@@ -18,6 +19,12 @@ pub(super) enum Class<'a> {
     Two,
     /// The class is `Two` if one of these devices or of their keys is restricted, and else `Alone`.
     TwoIfRestricted(Vec<DeviceId>),
+    /// The command puts a device, or the devices of a token, into a group. The class is `Two` if
+    /// the group has network unlock, and else that of `TwoIfRestricted`.
+    JoinsGroup(Option<DeviceId>, &'a GroupName),
+    /// The command gives the second device the groups of the first. The class is `Two` if one of
+    /// them has network unlock, and else that of `TwoIfRestricted`.
+    PassesGroups(DeviceId, DeviceId),
     /// The class is `Two`, unless lifting this denial ends the caller's invitation of a server.
     TwoUnlessInvited(&'a DenialSubject),
     /// The command needs what `Two` needs, and then waits in both modes.
@@ -76,6 +83,7 @@ table! {
     Disclose(disclose) => Alone, Action::Disclose, of::disclosure(disclose);
     DiscloseOwn(own) => Alone, Action::Disclose, of::self_service(own);
     DisclosureFailed(failed) => Alone, Action::Disclose, of::failure(failed);
+    NetworkUnlock(step) => Alone, step.audit_action(), step.audit_fields();
     RequestApproval(request) => Alone, Action::ApprovalRequest, of::approval_request(request);
     DecideApproval(decide) => Alone,
         if decide.approve { Action::ApprovalGrant } else { Action::ApprovalDeny },
@@ -162,7 +170,8 @@ table! {
     CreateAgentCa(new) => Alone, Action::AgentCa,
         AuditDetails::of(Detail::AgentCa, new.ca.number)
             .with(Detail::Certificate, Fingerprint::of(&new.ca.certificate));
-    IssueToken(issue) => Alone, Action::TokenIssue, of::token(issue);
+    IssueToken(issue) => JoinsGroup(None, &issue.binding.group), Action::TokenIssue,
+        of::token(issue);
     RevokeToken(token) => Alone, Action::TokenRevoke, AuditDetails::of(Detail::Token, token);
     Enrol(enrol) => Alone, Action::Enrol,
         (enrol.device, AuditDetails::of(Detail::Token, enrol.token));
@@ -173,12 +182,13 @@ table! {
     RemoveUser(change) => Alone, Action::UserRemove, of::user_removal(change);
     // A repeated enrolment chooses the group of keys whose restrictions a restore has lost.
     RegisterDevice(new) =>
-        match new.certificate.is_some() && new.group.is_some() {
-            true => Two,
-            false => TwoIfRestricted(vec![new.device]),
+        match &new.group {
+            Some(_) if new.certificate.is_some() => Two,
+            Some(group) => JoinsGroup(Some(new.device), group),
+            None => TwoIfRestricted(vec![new.device]),
         },
         Action::DeviceRegister, of::registration(new);
-    AddToGroup { device, group } => TwoIfRestricted(vec![*device]), Action::GroupAdd,
+    AddToGroup { device, group } => JoinsGroup(Some(*device), group), Action::GroupAdd,
         (*device, AuditDetails::of(Detail::Group, group));
     RemoveFromGroup { device, group } => TwoIfRestricted(vec![*device]), Action::GroupRemove,
         (*device, AuditDetails::of(Detail::Group, group));
@@ -200,7 +210,11 @@ table! {
     DeleteDevice { device, reason } => Destructive, Action::DeletionSchedule,
         (*device, AuditDetails::default().with_reason(reason));
     CancelDeletion(device) => Alone, Action::DeletionCancel, *device;
-    MergeDevice { old, new, automatic } => TwoIfRestricted(vec![*old, *new]),
+    MergeDevice { old, new, automatic } =>
+        match moves_imports(*old, *new) && !automatic {
+            true => PassesGroups(*old, *new),
+            false => TwoIfRestricted(vec![*old, *new]),
+        },
         Action::DeviceMerge,
         (*new, AuditDetails::of(Detail::OtherDevice, old).with_flag(Detail::NameMatch, *automatic));
     UnmergeDevice { old } => Two, Action::DeviceUnmerge, *old;

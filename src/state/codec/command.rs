@@ -146,6 +146,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ReportCompliance(report) = ReportCompliance,
     CheckIns(check_ins) = CheckIns,
     ReportUnlockChange(change) = ReportUnlockChange,
+    NetworkUnlock(step) = NetworkUnlock,
     FindKeys(query) = FindKeys,
     Disclose(disclose) = Disclose,
     DisclosureFailed(failed) = DisclosureFailed,

@@ -132,7 +132,7 @@ message! {
     DiscardedLog = DiscardedLog { after, before_term };
     FindingRecord = FindingRecord { code, id, since, is_dismissed };
     Volume = Volume {
-        findings, is_remembered, volume_key_hash, is_key_contested,
+        findings, is_remembered, volume_key_hash, is_key_contested, is_bound,
         run_keys, has_clones, tpm_ordered,
         kind, key, rotation_due, rotation_deferrable, gone, key_imported, key_missing;
         rotation_deferred_at: rotation_deferred_at_ms,

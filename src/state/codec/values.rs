@@ -5,14 +5,14 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, CallerKind, CipherStrength,
-    CipherSuite, ClusterId, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy,
-    EncryptionState, Epoch, ExemptionSubject, FieldError, Finding, Fingerprint, FirmwareUuid,
-    Grantee, GroupName, Issuer, KemPublicKey, KeyStatus, KeyVersion, Login, LoginClaims, MatchKind,
-    NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText, ProtectorId, ProtectorKind,
-    ProviderGroup, QuotaScope, Reason, RequestId, Role, Sealed, SearchTerm, ShareSet, ShareSetId,
-    Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey, VolumeCompliance, VolumeFailure,
-    VolumeId, VolumeKind, address_bytes, limits,
+    Actor, ApprovalId, AuditAction, AuditDetails, AuditOutcome, BindingId, BindingStatus,
+    CallerKind, CipherStrength, CipherSuite, ClusterId, DenialSubject, DeviceId, DeviceScope,
+    DisclosurePolicy, EncryptionState, Epoch, ExemptionSubject, FieldError, Finding, Fingerprint,
+    FirmwareUuid, Grantee, GroupName, Issuer, KemPublicKey, KeyStatus, KeyVersion, Login,
+    LoginClaims, MatchKind, NodeId, OidcSubject, OperatorName, PolicyParts, PolicyText,
+    ProtectorId, ProtectorKind, ProviderGroup, QuotaScope, Reason, RequestId, Role, Sealed,
+    SearchTerm, ShareSet, ShareSetId, Text, Timestamp, TokenId, UnlockMethod, User, VerifiedKey,
+    VolumeCompliance, VolumeFailure, VolumeId, VolumeKind, address_bytes, limits,
 };
 use holdfast_proto::mirror;
 use holdfast_proto::store::v1 as pb;
@@ -38,7 +38,7 @@ macro_rules! enums {
 
 enums! {
     AuditAction, CallerKind, CipherStrength, CipherSuite, EncryptionState, ErasureStage, MatchKind,
-    ProtectorKind, Role, SyncOutcome, UnlockMethod, VolumeKind,
+    ProtectorKind, Role, SyncOutcome, UnlockMethod, VolumeKind, BindingStatus,
 }
 
 /// Generates conversions for enums that store.proto stores as plain numbers.
@@ -98,6 +98,7 @@ macro_rules! names {
 }
 
 bytes!(
+    BindingId,
     FirmwareUuid,
     ClusterId,
     DeviceId,

@@ -20,6 +20,7 @@ pub(crate) const BACKUPS: &[u8] = b"backups";
 pub(crate) const ARCHIVE_FILE_PREFIX: &[u8] = b"archive-file";
 pub(crate) const FORMER_SERVERS: &[u8] = b"former-servers";
 pub(crate) const SYNCS: &[u8] = b"syncs";
+pub(crate) const UNLOCK_ADDRESSES: &[u8] = b"unlock-addresses";
 pub(crate) const FORWARDED: &[u8] = b"forwarded";
 pub(crate) const SETTING_HISTORY: &[u8] = b"setting-history";
 pub(crate) const ERASURE_PREFIX: &[u8] = b"erasure";

@@ -31,6 +31,7 @@ fn commands() -> Vec<Command> {
         CommandBody::ReportCompliance(report),
         super::compliance::check_in::check_ins(&[(1, 5), (2, 7)], certificate(7)),
         CommandBody::ReportUnlockChange(super::compliance::unlock_change::change()),
+        super::network_unlock::create(1, 1),
         CommandBody::FindKeys(FindQuery::Prefix(protector(1).prefix())),
         CommandBody::FindKeys(FindQuery::Volume(device(1), volume(1))),
         disclose_of(1, 0, Some("eve")),
@@ -161,6 +162,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
             operator(HUGO)
         }
         CommandBody::Renew(_) | CommandBody::ReportUnlockChange(_) => agent(1),
+        CommandBody::NetworkUnlock(_) => agent(1),
         CommandBody::Refusals(_)
         | CommandBody::CheckIns(_)
         | CommandBody::Enrol(_)

@@ -230,6 +230,7 @@ impl Model {
                 }
                 CommandBody::NoteForwarded(_) => unreachable!("see tests/audit/forwarded"),
                 CommandBody::CheckIns(_) => unreachable!("see tests/compliance/check_in"),
+                CommandBody::NetworkUnlock(_) => unreachable!("see tests/network_unlock"),
                 CommandBody::ReportUnlockChange(_) => {
                     unreachable!("see tests/compliance/unlock_change")
                 }

@@ -8,11 +8,13 @@ use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_client::{Client, ClientOptions};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{DeviceId, Timestamp};
-use holdfast_devtools::local_cluster::wait_for;
+use holdfast_devtools::local_cluster::{SECOND_ADMINISTRATOR, wait_for};
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key};
+use crate::support::harness::{
+    CommandOutput, Harness, WAIT_TIMEOUT, new_escrow, new_key, operator,
+};
 
 /// A cluster with helpers that enrol devices.
 pub(crate) struct Fleet {
@@ -263,4 +265,31 @@ async fn certificate_is_renewed_only_in_the_last_third_of_its_lifetime() {
     std::fs::remove_file(paths(&next, old).certificate).unwrap();
     let again = fleet.harness.run(&issued, &renew).await.assert_code(0).json();
     assert_eq!(again["fingerprint"], renewed["fingerprint"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pending_token_for_network_unlock_enrols_only_after_its_approval() {
+    let fleet = Fleet::start().await;
+    let harness = &fleet.harness;
+    fleet.admin(&["cert", "agent-ca", "create"]).await.assert_code(0);
+    fleet.token("earlier", &["--group", "lab", "--count", "3"]).await;
+    harness.enter_two_person_mode().await;
+    let enable = "settings set network_unlock.groups lab network_unlock.networks 127.0.0.0/8";
+    let enable: Vec<_> = enable.split(' ').collect();
+    fleet.admin(&enable).await.assert_code(8);
+    let changes = harness.client(&harness.administrator).pending_changes().await.unwrap();
+    assert!(format!("{changes:?}").contains("can enrol 3 more devices into lab"), "{changes:?}");
+    harness.agree(&enable).await;
+
+    let file = fleet.dir("pending");
+    let out = file.to_str().unwrap();
+    let create = ["token", "create", "--group", "lab", "--count", "2", "--out", out];
+    assert!(fleet.admin(&create).await.assert_code(8).stdout().contains("awaits approval"));
+    assert_eq!(SetupFile::read_private(&file).unwrap().servers.len(), 3);
+    assert_ne!(fleet.enrol(&file, "early", &[]).await.code(), 0);
+    let second =
+        harness.client(&harness.cluster.operator(&operator(SECOND_ADMINISTRATOR)).unwrap());
+    let change = second.pending_changes().await.unwrap().pop().unwrap();
+    second.approve_change(change.change_id).await.unwrap();
+    fleet.enrolled(&file, "server").await;
 }

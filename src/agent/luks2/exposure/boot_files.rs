@@ -114,7 +114,7 @@ impl BootFile {
 
 /// Returns a text that changes whenever a file is written or replaced. It omits the inode number,
 /// which FAT does not keep across mounts.
-pub(super) fn version(path: &Path, about: &Metadata) -> String {
+pub(in crate::luks2) fn version(path: &Path, about: &Metadata) -> String {
     let times = [about.mtime(), about.mtime_nsec(), about.ctime(), about.ctime_nsec()];
     format!("{} {} {times:?}", path.display(), about.len())
 }
@@ -165,12 +165,12 @@ impl BootFileCache {
 }
 
 /// Returns the place of an absolute path in a system whose files are below `root`.
-pub(super) fn below(root: &Path, path: &Path) -> PathBuf {
+pub(in crate::luks2) fn below(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
 /// Returns the regular files in a directory tree, which need not exist. Follows no link within it.
-pub(super) fn list(root: &Path, top: &Path) -> io::Result<Vec<PathBuf>> {
+pub(in crate::luks2) fn list(root: &Path, top: &Path) -> io::Result<Vec<PathBuf>> {
     let (mut files, mut pending, mut count) = (Vec::new(), vec![top.to_owned()], 0);
     while let Some(directory) = pending.pop() {
         let entries = match below(root, &directory).read_dir() {
@@ -300,7 +300,7 @@ fn text(content: &[u8]) -> Zeroizing<String> {
 }
 
 /// Returns the name, offset and size in bytes of each section of a PE file; none for another file.
-fn pe_sections(file: &File) -> io::Result<Vec<([u8; 8], u64, u64)>> {
+pub(in crate::luks2) fn pe_sections(file: &File) -> io::Result<Vec<([u8; 8], u64, u64)>> {
     let number = |at: u64| {
         let mut bytes = [0; 4];
         file.read_exact_at(&mut bytes, at).map(|()| u64::from(u32::from_le_bytes(bytes)))

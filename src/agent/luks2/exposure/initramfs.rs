@@ -31,7 +31,7 @@ const MAX_NAME_BYTES: u64 = 4096;
 const MAX_ARCHIVE_BYTES: u64 = 4 << 30;
 
 /// A receiver for the regular files of an initramfs.
-pub(super) trait Visitor {
+pub(in crate::luks2) trait Visitor {
     /// Returns true if the file with this absolute path and size in bytes is to be read.
     fn selects(&self, name: &str, bytes: u64) -> bool;
 
@@ -57,7 +57,10 @@ pub(super) fn malformed(why: &str) -> io::Error {
 ///
 /// # Errors
 /// Fails unless every byte after the first archive was understood.
-pub(super) fn read(image: impl Read + Send, visitor: &mut impl Visitor) -> io::Result<bool> {
+pub(in crate::luks2) fn read(
+    image: impl Read + Send,
+    visitor: &mut impl Visitor,
+) -> io::Result<bool> {
     let mut image = BufReader::new(image);
     let (has_plain, start) = read_archives(&mut image, visitor)?;
     let (has_compressed, rest) = match decompressor(&start) {

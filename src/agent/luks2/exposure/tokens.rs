@@ -54,6 +54,9 @@ pub(super) fn examine(volume: &mut Volume, metadata: &Metadata, has_secure_boot:
     let opening = metadata.opening_slots();
     for token in metadata.tokens().values() {
         let is_of_token = |one: &Protector| token.slots().any(|slot| one.slot == Some(slot));
+        if volume.protectors.iter().any(|one| is_of_token(one) && one.binding().is_some()) {
+            continue;
+        }
         // An enrolment that no longer unlocks may have been made while Secure Boot was on. Only the
         // volume's history shows that.
         let relies_on_secure_boot =

@@ -66,6 +66,7 @@ fn refusal(kind: ErrorKind, reason: &str, current: Option<u32>) -> ClientError {
         message: String::new(),
         fields: Box::default(),
         current_version: current.map(KeyVersion::new),
+        servers: Box::default(),
         retry_after: Some(Duration::from_secs(7)),
         outcome_unknown: false,
     })

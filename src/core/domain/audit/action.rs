@@ -186,6 +186,14 @@ crate::named_enum! {
         DeviceDelete = "device-delete",
         /// The oldest audit records were archived and dropped.
         AuditArchive = "audit-archive",
+        /// A device obtained a binding for network unlock.
+        BindingCreate = "binding-create",
+        /// A device reported the result of testing a binding.
+        BindingTest = "binding-test",
+        /// A binding was permanently revoked.
+        BindingRevoke = "binding-revoke",
+        /// A request for network unlock was answered or refused. It need not come from a boot.
+        NetworkUnlock = "network-unlock",
         /// A command could not be decoded by this version.
         Unreadable = "unreadable",
     }

@@ -159,6 +159,10 @@ details! {
     Installation = "installation", Name, "installation {}";
     /// The id of the second device of a merge, an inheritance or a shared id.
     OtherDevice = "other_device", Name, "other device {}";
+    /// The id of a binding for network unlock.
+    Binding = "binding", Name, "binding {}";
+    /// The reported status of the binding: `untested`, `not-at-boot` or `ready`.
+    TestResult = "test_result", Name, ": {}";
     /// The unlock methods that were added to a volume, such as `password` or `tpm-pin`.
     AddedMethods = "added_methods", Name list, "added {}";
     /// The LUKS2 key slots of the added unlock methods.
@@ -383,5 +387,9 @@ crate::named_enum! {
         MergedDevicesActive = "merged-devices-active"
             => "the device is merged into the other device, and both check in",
         TooManyHolders = "too-many-holders" => "more devices have had the volume than are tracked",
+        UnlockAddress = "unlock-address" => "the server offers network unlock",
+        BindingRemoved = "binding-removed" => "the binding is not on the volume",
+        BindingReplaced = "binding-replaced" => "a newer binding has passed its test",
+        DeviceLost = "device-lost" => "the machine was marked as lost",
     }
 }

@@ -23,6 +23,7 @@ crate::named_enum! {
         Backup = "backup",
         Login = "login",
         Portal = "portal",
+        NetworkUnlock = "network-unlock",
     }
 }
 
@@ -77,7 +78,7 @@ pub enum SettingClass {
     /// One administrator changes the setting in both modes. Every secret has this class, because
     /// its account and its host are settings of their own.
     Alone,
-    /// Every change needs two administrators in two-person mode.
+    /// A change needs two administrators in two-person mode, unless it only narrows network unlock.
     Two,
     /// The setting is a retention period. A shorter one needs two administrators in two-person
     /// mode, and waits in both modes. One administrator extends it.
@@ -256,6 +257,14 @@ catalogue! {
         "portal.color": Text = "", Alone,
             "Colour of links and buttons, as #rrggbb, under white text";
         "portal.logo": File = "", Alone, "Logo: an SVG or PNG file of at most 32 KiB";
+    }
+    NetworkUnlock {
+        "network_unlock.groups": List = "", Two,
+            "Device groups whose Linux machines may boot unattended; one administrator can \
+             remove a group";
+        "network_unlock.networks": List = "", Two,
+            "Networks from which they may do so, such as 192.0.2.0/24; required, and one \
+             administrator can narrow them";
     }
 }
 

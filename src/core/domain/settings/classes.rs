@@ -6,7 +6,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::secrets::recipients_of;
 use super::{SettingClass, SettingDefinition, SettingEdit, SettingGroup, SettingKind, Settings};
-use crate::domain::{AuditDetails, Detail, User};
+use crate::domain::{AuditDetails, Detail, NetworkUnlockScope, User};
 
 const SECOND_FACTOR: [&str; 2] = ["oidc.second_factor_acr", "oidc.second_factor_amr"];
 const EXCLUDED_GROUPS: &str = "self_service.without";
@@ -74,6 +74,11 @@ impl Settings {
     /// the retention of backups has nothing to destroy.
     pub fn class_of_change(&self, new: &Self, has_backups: bool) -> SettingClass {
         let class = |row: &SettingDefinition| match row.class {
+            _ if row.group == SettingGroup::NetworkUnlock
+                && NetworkUnlockScope::of(self).includes(&NetworkUnlockScope::of(new)) =>
+            {
+                SettingClass::Alone
+            }
             SettingClass::Destructive if new.period(row) >= self.period(row) => SettingClass::Alone,
             SettingClass::Destructive if row.group == SettingGroup::Backup && !has_backups => {
                 SettingClass::Two

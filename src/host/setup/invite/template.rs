@@ -152,6 +152,7 @@ mod tests {
     fn new_servers_copy_the_shared_keys_and_the_portals_files() {
         let config = "node_id = 1\npublic_addresses = ['a.example:443']\n\
                       auto_unseal_command = ['x']\nportal_listen = '0.0.0.0:443'\n\
+                      network_unlock_listen = '10.0.0.1:1'\nnetwork_unlock_address = 'a:1'\n\
                       audit.checkpoint_file = '/var/log/holdfast/c'\n\
                       portal = { cert = '/x/portal.pem', key = '/x/portal.key' }";
         let files = [("server.toml", config), ("portal.pem", "chain"), ("portal.key", "key")];

@@ -110,6 +110,12 @@ pub(super) const SUBJECTS: &[Subject] = &[
         intro: "These values apply to the pages of all servers.",
         sections: &[ADDRESS, CERTIFICATE, APPEARANCE],
     },
+    Subject {
+        name: "network-unlock",
+        title: "Network unlock",
+        intro: "Linux machines boot unattended in your networks, until they are marked as lost.",
+        sections: &[NETWORK_UNLOCK],
+    },
 ];
 
 const BACKUPS: Section = Section {
@@ -418,4 +424,23 @@ const APPEARANCE: Section = Section {
             &[("shown", "Shown until it is complete"), ("hidden", "Dismissed")],
         ),
     ],
+};
+
+const NETWORK_UNLOCK: Section = Section {
+    title: "Unattended boot",
+    switch: Some(Switch {
+        key: "network_unlock.groups",
+        off: "Turn network unlock off",
+        test: None,
+        faults: &[],
+    }),
+    common: &[
+        Field::new(Control::Groups, "network_unlock.groups", "Device groups")
+            .hint("The agent's configuration on each machine must enable network unlock too."),
+        Field::text("network_unlock.networks", "Networks").hint(
+            "With commas between them, such as 192.0.2.0/24. An attacker in these networks who \
+             has a machine's disk can unlock it until the machine is marked as lost.",
+        ),
+    ],
+    rare: &[],
 };

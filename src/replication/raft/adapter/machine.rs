@@ -153,6 +153,7 @@ fn is_routine(entry: &holdfast_state::Entry) -> bool {
                 | CommandBody::ReportCompliance(_)
                 | CommandBody::CheckIns(_)
                 | CommandBody::Disclose(_)
+                | CommandBody::NetworkUnlock(holdfast_state::NetworkUnlock::Request { .. })
         )
     })
 }

@@ -345,6 +345,17 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
             "Key versions that one escrow may skip after a restore",
             MAX_SKIPPED_KEY_VERSIONS.to_string(),
         ),
+        ("Bindings of a device that are not revoked", MAX_DEVICE_BINDINGS.to_string()),
+        ("Validity of a binding after a disclosure", format!("{DISCLOSED_BINDING_DAYS} days")),
+        (
+            "Time in which answers for a binding share an audit record",
+            format!("{} seconds", UNLOCK_ANSWER_WINDOW_MS / 1000),
+        ),
+        ("Time in which equal refusals of a binding share one", time(UNLOCK_REFUSAL_WINDOW_MS)),
+        (
+            "Addresses that get their own record in those times",
+            MAX_AUDITED_UNLOCK_ADDRESSES.to_string(),
+        ),
     ]
 }
 

@@ -200,6 +200,7 @@ fn retryable_errors_carry_a_retry_delay() {
             Code::ResourceExhausted => {
                 let permanent = [
                     "TOO_MANY_VOLUMES",
+                    "TOO_MANY_BINDINGS",
                     "TOO_MANY_DENIALS",
                     "TOO_MANY_TOKENS",
                     "TOO_MANY_AGENT_CAS",

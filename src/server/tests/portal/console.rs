@@ -234,3 +234,20 @@ async fn help_desk_pages_are_in_the_language_of_the_browser() {
             .shows(button);
     }
 }
+
+#[tokio::test]
+async fn pending_token_for_network_unlock_is_downloaded_and_described() {
+    let portal = Portal::start().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    root.act("group-create", &[("group", "lab")]).await;
+    let scope = "[network_unlock]\ngroups = ['lab']\nnetworks = ['192.0.2.0/24']";
+    crate::tests::settings::configure(&portal.running.bench, scope).await;
+    portal.enter_two_person_mode().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let file = root.act("token", &[("group", "lab"), ("count", "5"), ("days", "2")]).await;
+    assert!(file.headers["content-disposition"].to_str().unwrap().contains("needs-approval"));
+    let id = file.body.parse::<SetupFile>().unwrap().token.id().to_string();
+    root.get("/inbox").await.shows("enrols 5 devices into the group lab");
+    portal.approve("2").await;
+    root.get("/enrolment").await.shows("0 of 5").shows(&id);
+}

@@ -7,8 +7,16 @@ use super::browser::Page;
 use super::*;
 
 const ADMINISTRATOR: &[&str] = &["administrator"];
-const SUBJECTS: [&str; 7] =
-    ["backups", "mail", "login", "audit-feeds", "self-service", "retention", "portal"];
+const SUBJECTS: [&str; 8] = [
+    "backups",
+    "mail",
+    "login",
+    "audit-feeds",
+    "self-service",
+    "retention",
+    "portal",
+    "network-unlock",
+];
 
 impl Browser {
     /// Opens the form of a subject, and submits it with these values.

@@ -1,9 +1,10 @@
 //! The trait for decrypting stored keys.
 
+use holdfast_core::crypto::tang::ExchangeKey;
 use holdfast_core::crypto::{
     AgentCaSigner, Binding, CryptoError, EscrowPublicKey, Part, Secret, UnlockedKeyring, system_rng,
 };
-use holdfast_core::domain::{Epoch, Sealed};
+use holdfast_core::domain::{DeviceId, Epoch, Sealed, VolumeId};
 use zeroize::Zeroizing;
 
 /// Decrypts data that was encrypted to the cluster's escrow key.
@@ -19,6 +20,17 @@ pub trait KeyDecryptor: Send + Sync + 'static {
     /// # Errors
     /// Fails if it was encrypted for another setting or to another key, or was modified.
     fn open_setting(&self, name: &str, sealed: &str) -> Result<Zeroizing<String>, CryptoError>;
+
+    /// Derives the exchange key of a binding for network unlock.
+    ///
+    /// # Errors
+    /// Returns [`CryptoError::UnknownEpoch`] if `epoch` is not unlocked.
+    fn exchange_key(
+        &self,
+        epoch: Epoch,
+        owner: (DeviceId, VolumeId),
+        nonce: &[u8; 16],
+    ) -> Result<ExchangeKey, CryptoError>;
 
     /// Returns true if the private escrow key of `epoch` is unlocked.
     fn has_epoch(&self, epoch: Epoch) -> bool;
@@ -51,6 +63,15 @@ impl KeyDecryptor for UnlockedKeyring {
 
     fn open_setting(&self, name: &str, sealed: &str) -> Result<Zeroizing<String>, CryptoError> {
         Self::open_setting(self, name, sealed)
+    }
+
+    fn exchange_key(
+        &self,
+        epoch: Epoch,
+        owner: (DeviceId, VolumeId),
+        nonce: &[u8; 16],
+    ) -> Result<ExchangeKey, CryptoError> {
+        Self::exchange_key(self, epoch, owner, nonce)
     }
 
     fn has_epoch(&self, epoch: Epoch) -> bool {

@@ -109,6 +109,10 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.apply_restore_safeguards(context, state_time, devices)?;
+        // A server of the restored cluster may have the node id of a server on another host.
+        if self.txn.get(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?.is_some() {
+            self.txn.remove(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?;
+        }
         Ok(accepted)
     }
 

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Mode,
-    Right, Role, SettingClass, SettingGroup,
+    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, DeviceScope,
+    Grantee, Mode, Right, Role, SettingClass, SettingGroup,
 };
 
 use crate::apply::command_table::Class;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{
-    backups_from, credentials_from, grants_from, has_two_administrators_from,
-    is_still_administrator, restriction_kinds, settings_from,
+    backups_from, credentials_from, grants_from, groups_from, has_two_administrators_from,
+    is_still_administrator, is_unlock_group, restriction_kinds, settings_from,
 };
 use crate::{Accepted, Appointment, CommandBody, Rejection, StoreError};
 
@@ -65,13 +65,16 @@ impl Batch<'_> {
                 true => Class::Alone,
                 false => Class::Two,
             },
-            Class::TwoIfRestricted(devices) => {
-                for device in devices {
-                    if !restriction_kinds(&self.txn, device)?.is_empty() {
+            Class::TwoIfRestricted(devices) => self.class_for_devices(&devices)?,
+            Class::JoinsGroup(_, group) if is_unlock_group(&self.txn, group)? => Class::Two,
+            Class::JoinsGroup(device, _) => self.class_for_devices(device.as_slice())?,
+            Class::PassesGroups(from, to) => {
+                for group in groups_from(&self.txn, from)? {
+                    if is_unlock_group(&self.txn, &group)? {
                         return Ok(Class::Two);
                     }
                 }
-                Class::Alone
+                self.class_for_devices(&[from, to])?
             }
             Class::OfSettings(edits) => {
                 let old = settings_from(&self.txn, &SettingGroup::ALL)?;
@@ -84,6 +87,16 @@ impl Batch<'_> {
                 }
             }
         })
+    }
+
+    /// Returns `Two` if one of the devices is restricted, and else `Alone`.
+    fn class_for_devices(&self, devices: &[DeviceId]) -> Result<Class<'static>, StoreError> {
+        for device in devices {
+            if !restriction_kinds(&self.txn, *device)?.is_empty() {
+                return Ok(Class::Two);
+            }
+        }
+        Ok(Class::Alone)
     }
 
     /// Switches the mode, and ends everything that was begun under the rules of the other mode.

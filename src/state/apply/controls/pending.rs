@@ -329,6 +329,8 @@ fn replaces(new: &CommandBody, old: &CommandBody) -> bool {
         }
         (DeleteDevice { device: new, .. }, DeleteDevice { device: old, .. })
         | (MergeDevice { old: new, .. }, MergeDevice { old, .. }) => new == old,
+        // A portal form that is sent twice proposes two secrets for one token id.
+        (IssueToken(new), IssueToken(old)) => new.id == old.id,
         (EraseUser(new), EraseUser(old)) => new.person == old.person,
         (SetDisclosurePolicy(_), SetDisclosurePolicy(_))
         | (StartMassRecovery(_), StartMassRecovery(_)) => true,

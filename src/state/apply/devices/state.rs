@@ -40,6 +40,10 @@ impl Batch<'_> {
         self.put_device(device);
         // The next steps read the marks from the transaction.
         self.flush_devices()?;
+        // A record may have been merged with the device while it was lost.
+        if matches!(change.transition, Transition::MarkLost | Transition::MarkFound) {
+            self.revoke_lost_bindings(context, change.device)?;
+        }
         match change.transition {
             Transition::MarkLost => self.deny_lost_device(context, change)?,
             Transition::MarkFound => self.readmit_found_device(context, change.device)?,

@@ -125,6 +125,11 @@ impl Batch<'_> {
             let volume = key.is_newest(&device).then_some(key.volume);
             (device, volume)
         };
+        // The previous key still unlocks the volume while a rotation is incomplete.
+        let is_current = key.status(&device, device.volume(key.volume)).is_current();
+        if let Some(volume) = volume.or(is_current.then_some(key.volume)) {
+            self.expire_bindings(&device, volume)?;
+        }
         if let Some(volume) = volume {
             // Any other key is encrypted for the volume that its record names.
             if key.sealed_for.is_some() {

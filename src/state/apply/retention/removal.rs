@@ -155,6 +155,7 @@ impl Batch<'_> {
         update_search_index(&mut self.txn, id, None)?;
         self.devices.remove(&id);
         [
+            Table::Bindings,
             Table::Enrolments,
             Table::DeviceGroups,
             Table::DeviceClaims,

@@ -10,8 +10,9 @@ use holdfast_core::domain::{
 use crate::query::devices::names::{SimilarRecord, similar_records};
 use crate::query::escrow::ownership::formerly_claimed_keys;
 use crate::query::{
-    DeviceEvaluation, SCAN_RECORDS, audit_records, audit_span, device_from, device_restrictions,
-    foreign_copies, key_history, key_record, merge_family, referenced_key, summary_of,
+    DeviceEvaluation, SCAN_RECORDS, UnlockOverview, audit_records, audit_span, device_from,
+    device_restrictions, foreign_copies, key_history, key_record, merge_family, referenced_key,
+    summary_of, unlock_overview,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark};
 use crate::{KeySummary, StateMeta, Store, StoreError};
@@ -41,6 +42,8 @@ pub struct DeviceEvidence {
     pub newest_keys: BTreeMap<VolumeId, KeySummary>,
     /// The stored keys that the device lists, by id: its own foreign copy, or else any version.
     pub listed_keys: BTreeMap<ProtectorId, KeyRef>,
+    /// The state of network unlock; `None` if no record of the machine has a binding.
+    pub network_unlock: Option<UnlockOverview>,
     /// The audit records of the disclosures, including retries, by sequence number.
     pub disclosures: BTreeMap<u64, AuditRecord>,
     /// The keys that were disclosed without a record in the stored audit log: before their import,
@@ -84,7 +87,8 @@ pub fn device_evidence(
     id: DeviceId,
 ) -> Result<Option<DeviceEvidence>, StoreError> {
     // The head is read first, so that the keys show every disclosure up to the head.
-    let head = StateMeta::load(store)?.audit;
+    let meta = StateMeta::load(store)?;
+    let head = meta.audit;
     let Some(device) = device_from(store, id)? else { return Ok(None) };
     let mut merged = merge_family(store, id)?;
     let (mut disclosures, mut disclosed_without_record) = (BTreeMap::new(), BTreeSet::new());
@@ -119,6 +123,8 @@ pub fn device_evidence(
     let has_more_similar = truncated || similar.len() > limits::MAX_REPLY_DEVICES;
     similar.truncate(limits::MAX_REPLY_DEVICES);
     Ok(Some(DeviceEvidence {
+        network_unlock: unlock_overview(store, &meta, &device)?
+            .filter(UnlockOverview::has_bindings),
         device,
         last_verdict,
         accepted,

@@ -81,6 +81,7 @@ pub fn exported(
             | Table::Imports
             | Table::Logins
             | Table::DeviceClaims
+            | Table::Bindings
             | Table::RemovedUsers
             | Table::VolumeHolders
             | Table::Inheritances

@@ -52,7 +52,8 @@ pub fn reported_drives(store: &impl Store, device: &Device) -> Result<ReportedDr
             }
         };
         let (posture, index) = (VolumePosture::new(report, key), found.drives.len());
-        let (unlocks, notes) = volume.assess_findings(posture.unlocks);
+        let (unlocks, notes) =
+            volume.assess_findings(volume.unlock_methods().into_iter().collect());
         found.drives.push(VolumePosture { unlocks, ..posture });
         found.notes.extend(notes.into_iter().map(|note| (index, note)));
     }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
 use holdfast_core::domain::{
     Actor, DAY_MS, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, Grantee, GroupName,
-    KeyVersion, Mode, Right, Role, SettingEdit,
+    KeyVersion, Mode, Right, Role, SettingEdit, SettingGroup,
 };
 
 use super::mode::{RestrictionKind, restriction_kinds};
@@ -18,8 +18,8 @@ use crate::query::access::people::{credentials_from, is_linked_from, known_login
 use crate::query::devices::links::malformed_key;
 use crate::query::{
     ImportField, SCAN_RECORDS, decode_records, device_from, differences_from, groups_from,
-    key_record, key_scope, key_successor, service_tokens, users_and_removals, volume_holders,
-    with_merged,
+    is_unlock_group, key_record, key_scope, key_successor, service_tokens, tokens_from,
+    users_and_removals, volume_holders, with_merged,
 };
 use crate::records::{DeviceClaims, KeyRecord, PendingChange, moves_imports};
 use crate::{
@@ -72,11 +72,7 @@ impl<S: Store> Writer<'_, S> {
             CommandBody::IssueServiceToken { account, ttl_ms, .. } => {
                 let account = Actor::Service(account.clone());
                 self.note_roles("The proposer has the token, and with it", [&account])?;
-                let (days, minutes) = (ttl_ms / DAY_MS, ttl_ms / 60_000);
-                self.notes.push(match days {
-                    0 | 1 => format!("The token is valid for {minutes} minutes."),
-                    _ => format!("The token is valid for {days} days."),
-                });
+                self.note_token_lifetime(*ttl_ms);
                 format!("Create a token for {}", self.credential(&account)?)
             }
             CommandBody::LinkCredentials { credentials } => {
@@ -155,6 +151,9 @@ impl<S: Store> Writer<'_, S> {
             }
             CommandBody::EditSettings(edits) => {
                 let groups = SettingEdit::groups(edits);
+                if groups.contains(&SettingGroup::NetworkUnlock) {
+                    self.note_unlock_tokens()?;
+                }
                 let names: Vec<_> =
                     groups.iter().map(|one| one.as_str().replace('-', " ")).collect();
                 format!("Change the {} settings", names.join(" and "))
@@ -194,6 +193,12 @@ impl<S: Store> Writer<'_, S> {
                 self.note_new_group(group)?;
                 format!("Add {} to the group {group}", self.device(*device)?)
             }
+            CommandBody::IssueToken(issue) => {
+                let (count, group) = (issue.binding.count, &issue.binding.group);
+                self.note_new_group(group)?;
+                self.note_token_lifetime(issue.ttl_ms);
+                format!("Create a token that enrols {count} devices into the group {group}")
+            }
             CommandBody::RemoveFromGroup { device, group } => {
                 self.notes
                     .push(format!("The restrictions of {group} no longer apply to the keys."));
@@ -202,6 +207,9 @@ impl<S: Store> Writer<'_, S> {
             CommandBody::MergeDevice { old, new, automatic } => {
                 self.notes.push("Each device gets the restrictions of the other.".to_owned());
                 if moves_imports(*old, *new) && !automatic {
+                    for group in groups_from(self.store, *old)? {
+                        self.note_network_unlock(&group)?;
+                    }
                     self.note_key_readers(
                         &(&groups_from(self.store, *old)? ^ &groups_from(self.store, *new)?),
                     )?;
@@ -319,6 +327,7 @@ impl<S: Store> Writer<'_, S> {
             }
             self.notes.extend(one.is_denied.then(|| format!("Denied: {name}")));
         }
+        self.note_unlock_tokens()?;
         self.note_assigned_users()
     }
 
@@ -373,7 +382,44 @@ impl<S: Store> Writer<'_, S> {
         Ok(())
     }
 
+    fn note_token_lifetime(&mut self, ttl_ms: u64) {
+        let (days, minutes) = (ttl_ms / DAY_MS, ttl_ms / 60_000);
+        self.notes.push(match days {
+            0 | 1 => format!("The token is valid for {minutes} minutes."),
+            _ => format!("The token is valid for {days} days."),
+        });
+    }
+
+    fn note_network_unlock(&mut self, group: &GroupName) -> Result<(), StoreError> {
+        if is_unlock_group(self.store, group)? {
+            self.notes.push(format!("Machines of {group} can boot unattended by network unlock."));
+        }
+        Ok(())
+    }
+
+    /// Notes the usable tokens of groups with network unlock, because their holders add devices
+    /// without a further approval.
+    fn note_unlock_tokens(&mut self) -> Result<(), StoreError> {
+        let (now, mut unused) = (StateMeta::load(self.store)?.time, BTreeMap::<_, u64>::new());
+        for token in tokens_from(self.store, None, usize::MAX)? {
+            if token.admits(now).is_ok() {
+                let count = u64::from(token.binding.count - token.used);
+                *unused.entry(token.binding.group).or_default() += count;
+            }
+        }
+        for (group, count) in unused {
+            if is_unlock_group(self.store, &group)? {
+                self.notes.push(format!(
+                    "Existing tokens can enrol {count} more devices into {group}, which then get \
+                     network unlock without an approval."
+                ));
+            }
+        }
+        Ok(())
+    }
+
     fn note_new_group(&mut self, group: &GroupName) -> Result<(), StoreError> {
+        self.note_network_unlock(group)?;
         if !policy_from(self.store)?.is_some_and(|one| one.policy.requires_dual_control(group)) {
             self.notes.push(format!("The group {group} is not under dual control."));
         }

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{CompliancePolicy, GroupName, PolicyText, SettingGroup, Settings};
+use holdfast_core::domain::{
+    CompliancePolicy, GroupName, NetworkUnlockScope, PolicyText, SettingGroup, Settings,
+};
 
 use crate::query::{
     Source, grants_from, pending_changes_from, policy_from, policy_version_from, settings_from,
@@ -44,14 +46,15 @@ pub(crate) fn groups_without_self_service(
 
 /// Returns the groups in the settings, whose syntax the proposing node has checked.
 fn of_settings(settings: &Settings) -> BTreeSet<GroupName> {
-    settings.list("self_service.without").into_iter().flat_map(str::parse).collect()
+    let excluded = settings.list("self_service.without").into_iter().flat_map(str::parse);
+    excluded.chain(NetworkUnlockScope::of(settings).groups).collect()
 }
 
 /// Returns the groups that a usable token, a grant, the policy, dual control, a setting or a
 /// proposed change names.
 pub fn groups_of_rules(store: &impl Store) -> Result<BTreeSet<GroupName>, StoreError> {
     let meta = StateMeta::load(store)?;
-    let mut used = of_settings(&settings_from(store, &[SettingGroup::Login])?);
+    let mut used = of_settings(&settings_from(store, &SettingGroup::ALL)?);
     let policy = policy_version_from(store, meta.compliance_policy)?;
     used.extend(policy.iter().flat_map(|policy| of_policy(&policy.text)));
     used.extend(policy_from(store)?.iter().flat_map(|one| one.policy.parts().dual_control));

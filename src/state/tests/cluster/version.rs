@@ -6,7 +6,7 @@ use crate::testing::*;
 use crate::*;
 
 /// A hypothetical next version.
-const SECOND: StateVersion = StateVersion::FIRST.next();
+const NEXT: StateVersion = StateVersion::NEWEST.next();
 
 /// Returns a cluster whose servers support versions up to `version`.
 fn rig_supporting(version: StateVersion) -> Rig {
@@ -18,13 +18,13 @@ fn rig_supporting(version: StateVersion) -> Rig {
 
 #[test]
 fn one_administrator_raises_the_version_even_when_sealed_and_in_two_person_mode() {
-    let mut rig = rig_supporting(SECOND);
+    let mut rig = rig_supporting(NEXT);
     rig.enter_two_person_mode();
     rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
     rig.accept(operator(ROOT), seal("maintenance"));
-    for (to, changed) in [(SECOND, true), (StateVersion::FIRST, false), (SECOND, false)] {
+    for (to, changed) in [(NEXT, true), (StateVersion::NEWEST, false), (NEXT, false)] {
         let accepted = rig.accept(operator(ROOT), CommandBody::RaiseVersion(to));
-        assert_eq!((accepted, rig.machine.meta().version), (Accepted::Done { changed }, SECOND));
+        assert_eq!((accepted, rig.machine.meta().version), (Accepted::Done { changed }, NEXT));
         let last = rig.last_audit();
         assert_eq!(last.action, AuditAction::ClusterChange);
         assert!(last.details.to_string().ends_with(&format!("state version {to}")), "{last:?}");
@@ -43,25 +43,25 @@ fn raising_to_the_active_version_changes_nothing() {
 #[test]
 fn new_cluster_starts_at_the_version_given_at_bootstrap() {
     let mut rig = Rig::empty();
-    rig.machine = rig.machine.with_supported_version(SECOND);
+    rig.machine = rig.machine.with_supported_version(NEXT);
     let CommandBody::Bootstrap(first) = bootstrap() else { unreachable!() };
-    rig.accept(operator(ROOT), CommandBody::Bootstrap(Bootstrap { version: SECOND, ..first }));
-    assert_eq!(rig.machine.meta().version, SECOND);
+    rig.accept(operator(ROOT), CommandBody::Bootstrap(Bootstrap { version: NEXT, ..first }));
+    assert_eq!(rig.machine.meta().version, NEXT);
 }
 
 #[test]
 fn only_administrators_raise_the_version() {
-    let mut rig = rig_supporting(SECOND);
+    let mut rig = rig_supporting(NEXT);
     for actor in [node(1), operator(HUGO)] {
-        let refused = rig.run(actor, CommandBody::RaiseVersion(SECOND)).outcome;
+        let refused = rig.run(actor, CommandBody::RaiseVersion(NEXT)).outcome;
         assert!(matches!(refused, Err(Rejection::NotGranted { .. })), "{refused:?}");
     }
-    assert_eq!(rig.machine.meta().version, StateVersion::FIRST);
+    assert_eq!(rig.machine.meta().version, StateVersion::NEWEST);
 }
 
 #[test]
 fn server_stops_at_an_unsupported_version_and_names_it() {
-    let mut rig = rig_supporting(StateVersion::FIRST);
+    let mut rig = rig_supporting(StateVersion::NEWEST);
     let command = Command {
         salt: Default::default(),
         address: None,
@@ -70,12 +70,12 @@ fn server_stops_at_an_unsupported_version_and_names_it() {
         claims: Default::default(),
         request_id: request(u64::MAX),
         time: at(rig.now),
-        body: CommandBody::RaiseVersion(SECOND),
+        body: CommandBody::RaiseVersion(NEXT),
     };
     let next = rig.machine.meta().position.unwrap().index + 1;
     let entry = Entry::Command(codec::encode_command(&command));
     let stopped = rig.machine.apply([(Position { term: 1, index: next }, entry)]).unwrap_err();
-    assert!(stopped.to_string().contains("has version 2"), "{stopped}");
+    assert!(stopped.to_string().contains(&format!("has version {NEXT}")), "{stopped}");
     let reopened = Machine::open(rig.machine.store().clone()).unwrap();
-    assert_eq!(reopened.meta().version, StateVersion::FIRST, "nothing of it was applied");
+    assert_eq!(reopened.meta().version, StateVersion::NEWEST, "nothing of it was applied");
 }

@@ -19,6 +19,7 @@ fn refusal(reason: &str, current_version: Option<KeyVersion>) -> ClientError {
         message: String::new(),
         fields: Box::default(),
         current_version,
+        servers: Box::default(),
         retry_after: None,
         outcome_unknown: false,
     })

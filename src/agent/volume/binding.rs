@@ -1,0 +1,169 @@
+//! Bindings for network unlock, and the planner that selects the next step for those of a volume.
+//!
+//! All state is in the volume's header and on the servers, so any step may be the last before a
+//! crash.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use holdfast_core::crypto::tang::token::TokenUrls;
+use holdfast_core::domain::{BindingId, BindingStatus, DeviceId, VolumeId};
+use holdfast_proto::v1;
+
+/// Maximum number of URLs in a token. A default header has no space to replace a larger token, and
+/// every quorum of up to five servers includes one of any three.
+pub(crate) const MAX_URLS: usize = 3;
+
+/// A binding that an agent has written to a header.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Binding {
+    pub id: BindingId,
+    /// The URLs of the token; `None` if the binding is only partly added or removed.
+    pub urls: Option<TokenUrls>,
+}
+
+/// A binding that the servers have not revoked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ListedBinding {
+    pub(crate) id: BindingId,
+    pub(crate) volume: VolumeId,
+    pub(crate) status: BindingStatus,
+    pub(crate) cause: String,
+    pub(crate) replace: bool,
+}
+
+/// The servers' response to a report, with the effects of the agent's later calls.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct UnlockOrders {
+    pub(crate) device: DeviceId,
+    pub(crate) allowed: bool,
+    pub(crate) addresses: Vec<String>,
+    /// The device's bindings, oldest first.
+    pub(crate) bindings: Vec<ListedBinding>,
+}
+
+impl UnlockOrders {
+    /// Reads the orders for a device. Returns `None` if any id is malformed, because a binding that
+    /// is missing from the list would be removed.
+    pub(crate) fn of(device: &str, orders: &v1::NetworkUnlockOrders) -> Option<Self> {
+        let read = |order: &v1::BindingOrder| {
+            Some(ListedBinding {
+                id: order.binding_id.parse().ok()?,
+                volume: order.volume_id.parse().ok()?,
+                status: match order.status() {
+                    v1::BindingStatus::Ready => BindingStatus::Ready,
+                    v1::BindingStatus::NotAtBoot => BindingStatus::NotAtBoot,
+                    _ => BindingStatus::Untested,
+                },
+                cause: order.cause.clone(),
+                replace: order.replace,
+            })
+        };
+        Some(Self {
+            device: device.parse().ok()?,
+            allowed: orders.allowed,
+            addresses: orders.server_addresses.iter().take(MAX_URLS).cloned().collect(),
+            bindings: orders.bindings.iter().map(read).collect::<Option<_>>()?,
+        })
+    }
+
+    pub(crate) fn of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &ListedBinding> {
+        self.bindings.iter().filter(move |one| one.volume == volume)
+    }
+
+    pub(crate) fn record_creation(&mut self, volume: VolumeId, id: BindingId) {
+        let (status, cause) = (BindingStatus::Untested, String::new());
+        self.bindings.push(ListedBinding { id, volume, status, cause, replace: false });
+    }
+
+    /// Records a status that the servers have accepted, and the revocations that it has caused: a
+    /// removal revokes the binding itself, and a passed test the volume's older bindings.
+    pub(crate) fn record_status(&mut self, id: BindingId, status: BindingStatus, cause: &str) {
+        let mut tested = None;
+        for one in self.bindings.iter_mut().rev() {
+            if one.id == id {
+                (one.status, one.cause) = (status, cause.to_owned());
+                tested = status.is_tested().then_some(one.volume);
+            } else if tested == Some(one.volume) {
+                one.status = BindingStatus::Removed;
+            }
+        }
+        self.bindings.retain(|one| one.status != BindingStatus::Removed);
+    }
+}
+
+/// The state that the bindings of a volume should reach.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum BindingGoal<'a> {
+    Unbound,
+    /// One tested binding. Contains the addresses of each server, which are empty if its lookup has
+    /// failed. Without any server, an existing binding is kept and none is created.
+    Bound(&'a [Vec<SocketAddr>]),
+}
+
+/// The next change to the bindings of a volume.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum BindingStep {
+    /// Reports the binding as removed, which revokes it.
+    Revoke(BindingId),
+    /// Removes the binding's slot and token.
+    Remove(BindingId),
+    /// Creates a binding for these servers, and adds it to the header.
+    Create(BTreeSet<SocketAddr>),
+    /// Tests the binding if that is due, and reports a changed status.
+    Assess(ListedBinding),
+}
+
+/// Returns the next step for a volume whose header has the bindings `present`.
+pub(crate) fn next_step(
+    volume: VolumeId,
+    present: &[&Binding],
+    orders: &UnlockOrders,
+    goal: BindingGoal<'_>,
+) -> Option<BindingStep> {
+    let mut live = Vec::new();
+    for listed in orders.of_volume(volume) {
+        let urls = present.iter().find(|one| one.id == listed.id).and_then(|one| one.urls.as_ref());
+        match (urls, goal) {
+            (Some(urls), BindingGoal::Bound(_)) if urls.device == orders.device => {
+                live.push((listed, &urls.servers));
+            }
+            _ => return Some(BindingStep::Revoke(listed.id)),
+        }
+    }
+    if let Some(unlisted) = present.iter().find(|one| live.iter().all(|it| it.0.id != one.id)) {
+        return Some(BindingStep::Remove(unlisted.id));
+    }
+    let BindingGoal::Bound(servers) = goal else { return None };
+    let Some(&(newest, current)) = live.last() else {
+        let wanted = choose_addresses(servers, &BTreeSet::new());
+        return (!wanted.is_empty()).then_some(BindingStep::Create(wanted));
+    };
+    let wanted = choose_addresses(servers, current);
+    Some(if wanted.is_empty() || (!newest.replace && wanted == *current) {
+        BindingStep::Assess(newest.clone())
+    } else if live.len() > 1 {
+        // A header has space for two tokens, and the newest has never passed a test.
+        BindingStep::Revoke(newest.id)
+    } else {
+        BindingStep::Create(wanted)
+    })
+}
+
+/// Returns one address per server: the one in the `current` token, or else preferably an IPv4
+/// address, because an initramfs configures only IPv4 by default. If a lookup has failed, the
+/// token's addresses stay until another server moves, because any of them may belong to that server.
+fn choose_addresses(
+    servers: &[Vec<SocketAddr>],
+    current: &BTreeSet<SocketAddr>,
+) -> BTreeSet<SocketAddr> {
+    let has_moved = |all: &Vec<_>| !all.is_empty() && all.iter().all(|it| !current.contains(it));
+    if servers.iter().any(Vec::is_empty) && !servers.iter().any(has_moved) {
+        return current.clone();
+    }
+    let rank = |address: &SocketAddr| (!current.contains(address), *address);
+    servers.iter().filter_map(|all| all.iter().copied().min_by_key(rank)).collect()
+}

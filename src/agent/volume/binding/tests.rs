@@ -1,0 +1,90 @@
+//! Tests of the planner for bindings.
+
+use super::BindingStep::{Assess, Create, Remove, Revoke};
+use super::*;
+use crate::testing::{DEVICE, volume};
+
+fn id(number: u8) -> BindingId {
+    BindingId::from_bytes([number; 32])
+}
+
+fn hosts<T: FromIterator<SocketAddr>>(hosts: &[u8]) -> T {
+    hosts.iter().map(|host| SocketAddr::from(([192, 0, 2, *host], 7406))).collect()
+}
+
+fn binding(number: u8, servers: &[u8]) -> Binding {
+    Binding { id: id(number), urls: Some(TokenUrls { device: DEVICE, servers: hosts(servers) }) }
+}
+
+fn listing(numbers: &[u8]) -> UnlockOrders {
+    let mut orders =
+        UnlockOrders { device: DEVICE, allowed: true, addresses: Vec::new(), bindings: Vec::new() };
+    numbers.iter().for_each(|number| orders.record_creation(volume(1), id(*number)));
+    orders
+}
+
+fn step(present: &[&Binding], orders: &UnlockOrders, servers: &[&[u8]]) -> Option<BindingStep> {
+    let servers: Vec<Vec<SocketAddr>> = servers.iter().map(|all| hosts(all)).collect();
+    next_step(volume(1), present, orders, BindingGoal::Bound(&servers))
+}
+
+#[test]
+fn old_binding_is_removed_only_after_a_passed_test_is_accepted() {
+    let (old, new, mut orders) = (binding(1, &[1]), binding(2, &[1]), listing(&[1]));
+    orders.bindings[0].replace = true;
+    orders.record_creation(volume(2), id(9));
+    assert_eq!(step(&[&old], &orders, &[&[1]]), Some(Create(hosts(&[1]))));
+    orders.record_creation(volume(1), id(2));
+    orders.record_status(id(2), BindingStatus::Untested, "no route");
+    assert_eq!(step(&[&old, &new], &orders, &[&[1]]), Some(Assess(orders.bindings[2].clone())));
+    orders.record_status(id(2), BindingStatus::NotAtBoot, "no clevis");
+    assert_eq!(step(&[&old, &new], &orders, &[&[1]]), Some(Remove(id(1))));
+    assert_eq!(orders.of_volume(volume(2)).count(), 1);
+}
+
+#[test]
+fn header_never_gets_a_third_token() {
+    let (old, new) = (binding(1, &[1]), binding(2, &[2]));
+    assert_eq!(step(&[&old, &new], &listing(&[1, 2]), &[&[3]]), Some(Revoke(id(2))));
+    assert_eq!(step(&[&old, &new], &listing(&[1]), &[&[3]]), Some(Remove(id(2))));
+}
+
+#[test]
+fn interrupted_creation_is_rolled_back() {
+    let partial = Binding { id: id(1), urls: None };
+    assert_eq!(step(&[], &listing(&[1]), &[&[1]]), Some(Revoke(id(1))));
+    assert_eq!(step(&[&partial], &listing(&[1]), &[&[1]]), Some(Revoke(id(1))));
+    assert_eq!(step(&[&partial], &listing(&[]), &[&[1]]), Some(Remove(id(1))));
+    assert_eq!(step(&[], &listing(&[]), &[&[1]]), Some(Create(hosts(&[1]))));
+}
+
+#[test]
+fn unwanted_binding_is_revoked_and_then_removed() {
+    let (one, goal) = (binding(1, &[1]), BindingGoal::Unbound);
+    assert_eq!(next_step(volume(1), &[&one], &listing(&[1]), goal), Some(Revoke(id(1))));
+    assert_eq!(next_step(volume(1), &[&one], &listing(&[]), goal), Some(Remove(id(1))));
+    assert_eq!(next_step(volume(1), &[], &listing(&[]), goal), None);
+}
+
+#[test]
+fn only_a_certain_change_of_addresses_causes_rebinding() {
+    let (one, mut orders) = (binding(1, &[5, 6]), listing(&[1]));
+    let kept = Some(Assess(orders.bindings[0].clone()));
+    assert_eq!(step(&[&one], &orders, &[&[6], &[1, 5]]), kept);
+    assert_eq!(step(&[&one], &orders, &[&[5], &[]]), kept);
+    assert_eq!(step(&[&one], &orders, &[&[7], &[]]), Some(Create(hosts(&[7]))));
+    assert_eq!(step(&[&one], &orders, &[]), kept);
+    assert_eq!(step(&[], &listing(&[]), &[]), None);
+    assert_eq!(step(&[&one], &orders, &[&[1, 5], &[7]]), Some(Create(hosts(&[5, 7]))));
+    orders.bindings[0].replace = true;
+    assert_eq!(step(&[&one], &orders, &[&[5], &[]]), Some(Create(hosts(&[5, 6]))));
+}
+
+#[test]
+fn addresses_are_limited_and_malformed_orders_are_ignored() {
+    let server_addresses = vec!["keys:7406".to_owned(); MAX_URLS + 1];
+    let mut sent = v1::NetworkUnlockOrders { server_addresses, ..Default::default() };
+    assert_eq!(UnlockOrders::of(&DEVICE.to_string(), &sent).unwrap().addresses.len(), MAX_URLS);
+    sent.bindings.push(v1::BindingOrder::default());
+    assert_eq!(UnlockOrders::of(&DEVICE.to_string(), &sent), None);
+}

@@ -1,0 +1,74 @@
+//! `holdfast device revoke-binding`, and the effect of a device's state on its bindings.
+
+use holdfast_client::Client;
+use holdfast_client::console::{CommandResult, Exit, Show, TextOutput};
+use holdfast_core::domain::{BindingId, DeviceId};
+use serde::Serialize;
+
+use crate::Context;
+use crate::devices::named::{self, NamedDevice};
+
+/// Arguments of `holdfast device revoke-binding`.
+#[derive(Debug, clap::Args)]
+pub struct RevokeArgs {
+    /// Device id or host name
+    #[arg(value_parser = named::device)]
+    device: NamedDevice,
+    /// Revoke only this binding; `holdfast device show` lists the ids
+    #[arg(long, value_name = "ID")]
+    binding: Option<BindingId>,
+}
+
+/// Output of `holdfast device revoke-binding`.
+#[derive(Debug, Serialize)]
+struct RevocationView {
+    device_id: String,
+    /// `None` for all bindings of the device.
+    binding_id: Option<String>,
+    /// False if there was nothing to revoke.
+    changed: bool,
+}
+
+impl Show for RevocationView {
+    fn text_output(&self) -> TextOutput {
+        let (device, output) = (&self.device_id, TextOutput::new());
+        if !self.changed {
+            return output.line(format!("there was nothing to revoke for device {device}"));
+        }
+        let what = self.binding_id.as_ref().map(|id| format!("binding {id}"));
+        output
+            .line(format!(
+                "revoked {} of device {device}",
+                what.as_deref().unwrap_or("all bindings")
+            ))
+            .line("A running agent creates a new binding while the device may use network unlock.")
+    }
+}
+
+pub(super) async fn revoke(context: &Context, args: RevokeArgs) -> CommandResult {
+    let client = context.connection.client()?;
+    let device = args.device.id(&client).await?;
+    let changed = client.revoke_binding(device, args.binding).await?;
+    let binding_id = args.binding.map(|id| id.to_string());
+    context.printer.print(&RevocationView {
+        device_id: device.to_string(),
+        binding_id,
+        changed,
+    })?;
+    Ok(Exit::Ok)
+}
+
+/// Prints what a change of the device's state means for its bindings, if it has any.
+pub(super) async fn print_notes(context: &Context, client: &Client, device: DeviceId) {
+    match client.device(device, false).await {
+        Ok(found) => {
+            let unlock = found.network_unlock.filter(|unlock| !unlock.bindings.is_empty());
+            if let Some(unlock) = unlock.filter(|unlock| !unlock.notes.is_empty()) {
+                context.printer.progress(format!("Network unlock: {}", unlock.notes.join("\n")));
+            }
+        }
+        Err(error) => context
+            .printer
+            .progress(format!("the change was applied, but the device could not be read: {error}")),
+    }
+}

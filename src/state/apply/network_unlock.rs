@@ -1,0 +1,329 @@
+//! Network unlock: creating, testing and revoking bindings, and auditing the requests for them.
+//!
+//! No binding and no setting of network unlock exists before state version 2, so the calls from
+//! older rules change nothing until then.
+
+use std::sync::Arc;
+
+use holdfast_core::domain::{
+    AuditAction, AuditCode, AuditDetails, AuditOutcome, BindingId, BindingStatus, DAY_MS, Detail,
+    DeviceId, KeyStatus, Right, Text, Timestamp, VolumeId, VolumeKind, limits,
+};
+
+use super::audit::fields::{AuditFields, cause, event};
+use super::{Batch, Context, RuleResult, require_node, require_own_device};
+use crate::bounds::MAX_REVOKED_BINDINGS;
+use crate::query::{
+    bindings_from, decide_unlock, device_restrictions, device_unlock_refusal, merge_family,
+    unlock_addresses_from, unlock_scope_from,
+};
+use crate::records::{DeviceBindings, RememberedResponse, UnlockAddresses, keys};
+use crate::{
+    Accepted, AuditedRequest, BindingKey, Device, NetworkBinding, NetworkUnlock, Rejection,
+    StoreError, Table, UnlockAddress, codec,
+};
+
+impl NetworkUnlock {
+    pub(super) const fn audit_action(&self) -> AuditAction {
+        match self {
+            Self::Create { .. } => AuditAction::BindingCreate,
+            Self::Report { .. } => AuditAction::BindingTest,
+            Self::Revoke { .. } => AuditAction::BindingRevoke,
+            Self::Request { .. } => AuditAction::NetworkUnlock,
+            Self::Announce(_) => AuditAction::ClusterChange,
+        }
+    }
+
+    pub(super) fn audit_fields(&self) -> AuditFields {
+        let named =
+            |binding: Option<BindingId>| AuditDetails::default().with_all(Detail::Binding, binding);
+        match self {
+            Self::Create { device, key } => binding_fields(*device, key, AuditDetails::default()),
+            Self::Report { device, binding, .. } | Self::Request { device, binding } => {
+                (*device, named(Some(*binding))).into()
+            }
+            Self::Revoke { device, binding } => (*device, named(*binding)).into(),
+            Self::Announce(address) => {
+                event(AuditCode::UnlockAddress).with(Detail::Host, address).into()
+            }
+        }
+    }
+}
+
+fn binding_fields(device: DeviceId, key: &BindingKey, details: AuditDetails) -> AuditFields {
+    let details = details.with(Detail::Binding, key.id);
+    AuditFields { volume: Some(key.volume), ..(device, details).into() }
+}
+
+impl Batch<'_> {
+    pub(super) fn network_unlock(
+        &mut self,
+        context: &Context<'_>,
+        step: &NetworkUnlock,
+    ) -> RuleResult<Accepted> {
+        match step {
+            NetworkUnlock::Create { device, key } => self.create_binding(context, *device, *key),
+            NetworkUnlock::Report { device, binding, status, cause } => {
+                self.report_binding(context, (*device, *binding), *status, cause)
+            }
+            NetworkUnlock::Revoke { device, binding } => {
+                self.revoke_on_request(context, *device, *binding)
+            }
+            NetworkUnlock::Request { device, binding } => {
+                self.audit_unlock_request(context, *device, *binding)
+            }
+            NetworkUnlock::Announce(address) => self.announce_address(context, address),
+        }
+    }
+
+    /// Adds a binding to a volume whose recovery key the device has escrowed and verified. The
+    /// volume's other bindings stay valid until the new one is tested.
+    fn create_binding(
+        &mut self,
+        context: &Context<'_>,
+        id: DeviceId,
+        key: BindingKey,
+    ) -> RuleResult<Accepted> {
+        require_own_device(context, id)?;
+        if let Some(request) = self.earlier_request(context)? {
+            return Ok(request.repeated_change_response());
+        }
+        device_unlock_refusal(&self.txn, &unlock_scope_from(&self.txn)?, id)?
+            .map_or(Ok(()), Err)?;
+        if self.meta.sealed {
+            return Err(Rejection::Sealed.into());
+        }
+        let device = self.sole_machine(context, id)?;
+        // A removable volume can have restrictions that its device lacks.
+        let is_bindable = device.volume(key.volume).is_some_and(|volume| {
+            volume.has_own_key()
+                && matches!(volume.key_status(), Some(KeyStatus::Verified(_)))
+                && !volume.gone
+                && volume.kind != VolumeKind::RemovableData
+        });
+        // With too many links, the loss of any device in the cluster would stop this machine's boot.
+        if !is_bindable || device_restrictions(&self.txn, id)?.truncated {
+            return Err(Rejection::NotBindable.into());
+        }
+        let mut all = bindings_from(&self.txn, id)?;
+        let revoked = all.bindings.iter().filter(|one| one.revoked_at.is_some()).count();
+        if all.bindings.len() - revoked >= limits::MAX_DEVICE_BINDINGS {
+            return Err(Rejection::TooManyBindings(all.bindings.len() - revoked).into());
+        }
+        // A device must not be able to remove its last answer from its evidence.
+        let answer = |one: &NetworkBinding| one.last_answer().map(|answer| answer.audit_sequence);
+        let last = all.bindings.iter().filter_map(answer).max().unwrap_or_default();
+        let oldest = all
+            .bindings
+            .extract_if(.., |one| one.revoked_at.is_some() && answer(one) != Some(last));
+        oldest.take(revoked.saturating_sub(MAX_REVOKED_BINDINGS)).for_each(drop);
+        all.bindings.push(NetworkBinding {
+            key,
+            created_at: self.meta.time,
+            certificate: context.command.certificate,
+            status: BindingStatus::Untested,
+            cause: Text::default(),
+            expires_at: None,
+            revoked_at: None,
+            requests: Vec::new(),
+        });
+        self.put_bindings(id, &all)?;
+        self.finish_change(context, true)
+    }
+
+    /// Stores the agent's report. A passed test revokes the volume's older bindings, and a removal
+    /// revokes the binding itself. Neither is ever undone, so a delayed report does no harm.
+    fn report_binding(
+        &mut self,
+        context: &Context<'_>,
+        (device, id): (DeviceId, BindingId),
+        status: BindingStatus,
+        cause: &Text,
+    ) -> RuleResult<Accepted> {
+        require_own_device(context, device)?;
+        self.sole_machine(context, device)?;
+        let mut all = bindings_from(&self.txn, device)?;
+        let ids = all.bindings.iter().map(|one| one.key.id);
+        let older: Vec<_> = ids.take_while(|one| *one != id).collect();
+        let binding = all.get_mut(id).ok_or(Rejection::UnknownBinding)?;
+        // The agent removes the previous key slot once a passed test is accepted.
+        if binding.revoked_at.is_some() && status != BindingStatus::Removed {
+            return Err(Rejection::BindingRevoked.into());
+        }
+        if binding.status == status && binding.cause == *cause {
+            return Ok(Accepted::Done { changed: false });
+        }
+        (binding.status, binding.cause) = (status, cause.clone());
+        let key = binding.key;
+        self.put_bindings(device, &all)?;
+        if status == BindingStatus::Removed {
+            self.revoke_bindings(context, device, Some(AuditCode::BindingRemoved), |one| {
+                one.id == id
+            })?;
+        } else {
+            let fields = binding_fields(device, &key, AuditDetails::of(Detail::TestResult, status));
+            self.record(context, AuditAction::BindingTest, AuditOutcome::Ok, fields);
+            self.revoke_bindings(context, device, Some(AuditCode::BindingReplaced), |one| {
+                status.is_tested() && one.volume == key.volume && older.contains(&one.id)
+            })?;
+        }
+        Ok(Accepted::Done { changed: true })
+    }
+
+    fn revoke_on_request(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        binding: Option<BindingId>,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        self.device(device)?.ok_or(Rejection::UnknownDevice)?;
+        if let Some(id) = binding {
+            bindings_from(&self.txn, device)?.get_mut(id).ok_or(Rejection::UnknownBinding)?;
+        }
+        let is_named = |one: &BindingKey| binding.is_none_or(|id| id == one.id);
+        let changed = self.revoke_bindings(context, device, None, is_named)?;
+        self.remember(context, RememberedResponse::GrantedChanged(changed))?;
+        Ok(Accepted::Done { changed })
+    }
+
+    /// Writes the audit record of a request, unless a recent record covers it. A refusal is not
+    /// returned as a rejection, which would always get a record of its own.
+    fn audit_unlock_request(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        id: BindingId,
+    ) -> RuleResult<Accepted> {
+        require_node(context)?;
+        let (mut all, address) = (bindings_from(&self.txn, device)?, context.command.address);
+        let Some(binding) = all.get_mut(id) else { return Ok(Accepted::Nothing) };
+        let decision = decide_unlock(&self.txn, &self.meta, device, binding, address)?;
+        if decision.is_audited {
+            return Ok(Accepted::Nothing);
+        }
+        let fields = binding_fields(device, &binding.key, AuditDetails::default());
+        self.record(context, AuditAction::NetworkUnlock, decision.outcome(), fields);
+        binding.requests.push(AuditedRequest {
+            at: self.meta.time,
+            verified_ms: self.meta.verified_ms(),
+            address,
+            outcome: decision.outcome(),
+            audit_sequence: self.meta.audit.sequence,
+        });
+        let last = binding.last_answer().map(|answer| answer.audit_sequence);
+        binding.requests.retain(|it| it.is_recent(&self.meta) || Some(it.audit_sequence) == last);
+        self.put_bindings(device, &all)?;
+        Ok(Accepted::Recorded)
+    }
+
+    fn announce_address(&mut self, context: &Context<'_>, address: &Text) -> RuleResult<Accepted> {
+        let own = UnlockAddress { node: require_node(context)?, address: address.clone() };
+        let mut servers = unlock_addresses_from(&self.txn, &self.meta)?;
+        if servers.contains(&own) || !self.meta.members.contains(&own.node) {
+            return Ok(Accepted::Done { changed: false });
+        }
+        servers.retain(|server| server.node != own.node);
+        servers.push(own);
+        servers.sort_by_key(|server| server.node);
+        let value = codec::encode(&UnlockAddresses { servers });
+        self.txn.put(Table::Controls, &keys::UNLOCK_ADDRESSES.into(), value)?;
+        let body = &context.command.body;
+        self.record(context, body.audit_action(), AuditOutcome::Ok, body.audit_fields());
+        Ok(Accepted::Done { changed: true })
+    }
+
+    /// Revokes the bindings of a lost machine's merged records, and of a record that has claimed one
+    /// of its disks. A claim restricts only the claimant, so earlier holders are left alone.
+    pub(super) fn revoke_lost_bindings(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+    ) -> Result<(), StoreError> {
+        let why = Some(AuditCode::DeviceLost);
+        for record in merge_family(&self.txn, device)? {
+            self.revoke_bindings(context, record.id, why, |_| true)?;
+            for volume in &record.volumes {
+                if let Some(other) = volume.moved_to
+                    && device_restrictions(&self.txn, other)?.lost.is_some()
+                {
+                    self.revoke_bindings(context, other, why, |one| one.volume == volume.id)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Limits the life of a volume's bindings, because its recovery key was disclosed. A further
+    /// disclosure does not extend it.
+    pub(super) fn expire_bindings(
+        &mut self,
+        device: &Device,
+        volume: VolumeId,
+    ) -> Result<(), StoreError> {
+        let period_ms = limits::DISCLOSED_BINDING_DAYS * DAY_MS;
+        let end = self.meta.accepted_time().as_millis().saturating_add(period_ms);
+        let claimant = device.volume(volume).and_then(|volume| volume.moved_to);
+        for holder in claimant.into_iter().chain([device.id]) {
+            let mut all = bindings_from(&self.txn, holder)?;
+            for binding in &mut all.bindings {
+                if binding.key.volume == volume && binding.revoked_at.is_none() {
+                    binding.expires_at.get_or_insert(Timestamp::from_millis(end));
+                }
+            }
+            self.put_bindings(holder, &all)?;
+        }
+        Ok(())
+    }
+
+    /// Rejects a change of bindings while several machines may act as the device, because they would
+    /// revoke each other's bindings. Returns the device's record.
+    fn sole_machine(&mut self, context: &Context<'_>, id: DeviceId) -> RuleResult<Arc<Device>> {
+        let device = self.device(id)?.ok_or(Rejection::UnknownDevice)?;
+        if device.has_clones() || self.may_be_other_machine(context, &device)? {
+            return Err(Rejection::NotBindable.into());
+        }
+        Ok(device)
+    }
+
+    /// Revokes the selected bindings with an audit record each, and returns whether there were any.
+    fn revoke_bindings(
+        &mut self,
+        context: &Context<'_>,
+        device: DeviceId,
+        why: Option<AuditCode>,
+        is_selected: impl Fn(&BindingKey) -> bool,
+    ) -> Result<bool, StoreError> {
+        let (mut all, mut changed) = (bindings_from(&self.txn, device)?, false);
+        for binding in &mut all.bindings {
+            if binding.revoked_at.is_none() && is_selected(&binding.key) {
+                (binding.revoked_at, changed) = (Some(self.meta.time), true);
+                let fields =
+                    binding_fields(device, &binding.key, why.map(cause).unwrap_or_default());
+                self.record(context, AuditAction::BindingRevoke, AuditOutcome::Ok, fields);
+            }
+        }
+        self.put_bindings(device, &all)?;
+        Ok(changed)
+    }
+
+    /// Stores a device's bindings, and marks their volumes, because a verdict reads only the device.
+    fn put_bindings(&mut self, device: DeviceId, all: &DeviceBindings) -> Result<(), StoreError> {
+        if all.bindings.is_empty() {
+            return Ok(());
+        }
+        let is_bound =
+            |id| all.bindings.iter().any(|it| it.key.volume == id && it.revoked_at.is_none());
+        if let Some(known) = self.device(device)?
+            && known.volumes.iter().any(|volume| volume.is_bound != is_bound(volume.id))
+        {
+            let mut changed = self.take_device(known);
+            changed.volumes.iter_mut().for_each(|volume| volume.is_bound = is_bound(volume.id));
+            self.put_device(changed);
+            self.flush_devices()?;
+        }
+        self.txn.put(Table::Bindings, &keys::device(device), codec::encode(all))
+    }
+}

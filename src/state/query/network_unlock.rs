@@ -1,0 +1,227 @@
+//! The decision whether a request for network unlock is answered. The state machine audits by this
+//! decision, the servers answer by it, and the device's page shows it.
+
+pub(super) mod overview;
+
+use std::net::IpAddr;
+
+use holdfast_core::domain::{
+    Actor, AuditOutcome, BindingId, DeviceId, Fingerprint, GroupName, NetworkUnlockScope,
+    PresentedCertificate, SettingGroup, Settings, limits,
+};
+
+use super::{
+    Source, denied_by, device_restrictions, enrolment_from, groups_from, keyring_from, keys,
+    needs_approval, pending_changes_from, read_record, settings_from,
+};
+use crate::records::{DeviceBindings, UnlockAddresses};
+use crate::{
+    BindingKey, CommandBody, DeviceState, NetworkBinding, Rejection, StateMeta, Store, StoreError,
+    Table, UnlockAddress,
+};
+
+/// The decision about a request for a known binding.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnlockDecision {
+    /// The key with which to answer, or the reason for the refusal.
+    pub result: Result<BindingKey, Rejection>,
+    /// Whether the audit log already has a record that covers this request and this result.
+    pub is_audited: bool,
+}
+
+/// Decides a request from `address` at the time of `meta`. Returns `None` for an unknown binding.
+pub fn unlock_decision(
+    store: &impl Store,
+    meta: &StateMeta,
+    (device, binding): (DeviceId, BindingId),
+    address: IpAddr,
+) -> Result<Option<UnlockDecision>, StoreError> {
+    let mut all = bindings_from(store, device)?;
+    let decide = |binding: &mut _| decide_unlock(store, meta, device, binding, Some(address));
+    all.get_mut(binding).map(decide).transpose()
+}
+
+pub(crate) fn decide_unlock(
+    source: &impl Source,
+    meta: &StateMeta,
+    device: DeviceId,
+    binding: &NetworkBinding,
+    address: Option<IpAddr>,
+) -> Result<UnlockDecision, StoreError> {
+    let scope = unlock_scope_from(source)?;
+    let is_inside = address.is_some_and(|address| scope.admits(address));
+    // The seal comes last, because the servers hold a request that only the seal prevents. A
+    // restore seals the cluster until it is confirmed.
+    let refusal = binding_refusal(source, meta, &scope, device, binding)?
+        .or((!is_inside).then_some(Rejection::OutsideNetworks))
+        .or(meta.sealed.then_some(Rejection::Sealed));
+    let mut decision =
+        UnlockDecision { result: refusal.map_or(Ok(binding.key), Err), is_audited: false };
+    let outcome = decision.outcome();
+    let similar = binding.requests.iter().filter(|it| it.outcome == outcome && it.is_recent(meta));
+    decision.is_audited = similar.clone().any(|request| request.address == address)
+        || similar.count() >= limits::MAX_AUDITED_UNLOCK_ADDRESSES;
+    Ok(decision)
+}
+
+impl UnlockDecision {
+    pub(crate) fn outcome(&self) -> AuditOutcome {
+        match &self.result {
+            Ok(_) => AuditOutcome::Ok,
+            Err(refusal) => AuditOutcome::Refused(refusal.reason().into()),
+        }
+    }
+}
+
+/// Returns why a device may not use network unlock, or `None` if it may.
+pub(crate) fn device_unlock_refusal(
+    source: &impl Source,
+    scope: &NetworkUnlockScope,
+    device: DeviceId,
+) -> Result<Option<Rejection>, StoreError> {
+    Ok(if !scope.is_enabled() || scope.groups.is_disjoint(&groups_from(source, device)?) {
+        Some(Rejection::NetworkUnlockOff)
+    } else if needs_approval(source, &device_restrictions(source, device)?)? {
+        Some(Rejection::DeviceRestricted)
+    } else if source.device(device)?.is_none_or(|record| record.state() != DeviceState::Active) {
+        Some(Rejection::DeviceInactive)
+    } else {
+        None
+    })
+}
+
+/// Returns why a binding gets no answer from any address, even while the cluster is unsealed.
+fn binding_refusal(
+    source: &impl Source,
+    meta: &StateMeta,
+    scope: &NetworkUnlockScope,
+    device: DeviceId,
+    binding: &NetworkBinding,
+) -> Result<Option<Rejection>, StoreError> {
+    if binding.revoked_at.is_some() {
+        return Ok(Some(Rejection::BindingRevoked));
+    }
+    if binding.expires_at.is_some_and(|end| end <= meta.time) {
+        return Ok(Some(Rejection::BindingExpired));
+    }
+    // The newest certificate counts, so that withdrawing a replaced CA stops no boot.
+    let (agent, newest) = (Actor::Agent(device), issued_certificate(source, device)?);
+    if denied_by(source, &agent, newest.or(binding.certificate))?.is_some() {
+        return Ok(Some(Rejection::CertificateDenied(agent)));
+    }
+    device_unlock_refusal(source, scope, device)
+}
+
+/// Returns the newest certificate that the cluster has issued to a device, if there is one.
+fn issued_certificate(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<Option<PresentedCertificate>, StoreError> {
+    Ok(enrolment_from(source, device)?.map(|enrolment| PresentedCertificate {
+        fingerprint: Fingerprint::of(&enrolment.certificate.der),
+        agent_ca: Some(enrolment.certificate.agent_ca),
+    }))
+}
+
+/// The state of network unlock for one device, without regard to the seal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeviceUnlock {
+    /// Why the device may not use network unlock; `None` if it may.
+    pub refusal: Option<Rejection>,
+    /// The bindings, oldest first, each with the reason for which it gets no answer, if any.
+    pub bindings: Vec<(NetworkBinding, Option<Rejection>)>,
+}
+
+/// Returns the state of network unlock for a device at the time of `meta`; `None` if it is off for
+/// the device and there is no binding, so that there is nothing to show.
+pub fn device_unlock(
+    store: &impl Store,
+    meta: &StateMeta,
+    device: DeviceId,
+) -> Result<Option<DeviceUnlock>, StoreError> {
+    let (scope, mut bindings) = (unlock_scope_from(store)?, Vec::new());
+    for binding in bindings_from(store, device)?.bindings {
+        let refusal = binding_refusal(store, meta, &scope, device, &binding)?;
+        bindings.push((binding, refusal));
+    }
+    let refusal = device_unlock_refusal(store, &scope, device)?;
+    let is_off = bindings.is_empty() && refusal == Some(Rejection::NetworkUnlockOff);
+    Ok((!is_off).then_some(DeviceUnlock { refusal, bindings }))
+}
+
+/// What an agent needs in order to maintain its bindings.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UnlockOrders {
+    /// Whether the device may use network unlock.
+    pub is_allowed: bool,
+    /// The servers' addresses; empty unless the device may use network unlock.
+    pub servers: Vec<UnlockAddress>,
+    /// The bindings that are not revoked, oldest first, each with whether it must be replaced.
+    pub bindings: Vec<(NetworkBinding, bool)>,
+}
+
+/// Returns the orders for the agent of `device`, which has presented `certificate`.
+pub fn unlock_orders(
+    store: &impl Store,
+    device: DeviceId,
+    certificate: Option<PresentedCertificate>,
+) -> Result<UnlockOrders, StoreError> {
+    let is_allowed = device_unlock_refusal(store, &unlock_scope_from(store)?, device)?.is_none();
+    let servers = if is_allowed { unlock_addresses(store)? } else { Vec::new() };
+    let mut bindings = Vec::new();
+    for binding in bindings_from(store, device)?.bindings {
+        if binding.revoked_at.is_some() {
+            continue;
+        }
+        let newest = keyring_from(store)?.and_then(|mut keyring| keyring.epochs.pop());
+        // The deny-list check knows a certificate of the configured CA only from the binding.
+        let is_outdated = binding.expires_at.is_some()
+            || newest.is_some_and(|newest| binding.key.epoch < newest.epoch)
+            || binding.certificate != certificate && enrolment_from(store, device)?.is_none();
+        bindings.push((binding, is_outdated));
+    }
+    Ok(UnlockOrders { is_allowed, servers, bindings })
+}
+
+/// Returns the addresses that the current members have published, ordered by node id.
+pub fn unlock_addresses(store: &impl Store) -> Result<Vec<UnlockAddress>, StoreError> {
+    unlock_addresses_from(store, &StateMeta::load(store)?)
+}
+
+pub(crate) fn unlock_addresses_from(
+    source: &impl Source,
+    meta: &StateMeta,
+) -> Result<Vec<UnlockAddress>, StoreError> {
+    let UnlockAddresses { mut servers } =
+        read_record(source, Table::Controls, keys::UNLOCK_ADDRESSES)?.unwrap_or_default();
+    servers.retain(|server| meta.members.contains(&server.node));
+    Ok(servers)
+}
+
+pub(crate) fn unlock_scope_from(source: &impl Source) -> Result<NetworkUnlockScope, StoreError> {
+    Ok(NetworkUnlockScope::of(&settings_from(source, &[SettingGroup::NetworkUnlock])?))
+}
+
+/// Returns the bindings of a device, oldest first, including the most recent revoked ones.
+pub fn bindings(store: &impl Store, device: DeviceId) -> Result<Vec<NetworkBinding>, StoreError> {
+    Ok(bindings_from(store, device)?.bindings)
+}
+
+pub(crate) fn bindings_from(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<DeviceBindings, StoreError> {
+    read_record(source, Table::Bindings, &keys::device(device)).map(Option::unwrap_or_default)
+}
+
+/// Returns true if a group has network unlock, or a pending change would give it that. The
+/// approver of such a change has judged the group by its present devices.
+pub(crate) fn is_unlock_group(source: &impl Source, group: &GroupName) -> Result<bool, StoreError> {
+    let mut groups = unlock_scope_from(source)?.groups;
+    for change in pending_changes_from(source, 0, usize::MAX)? {
+        if let CommandBody::EditSettings(edits) = &change.command.body {
+            groups.extend(NetworkUnlockScope::of(&Settings::default().with(edits)).groups);
+        }
+    }
+    Ok(groups.contains(group))
+}

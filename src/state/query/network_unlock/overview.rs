@@ -1,0 +1,388 @@
+//! What a device's page and its evidence state about network unlock, including whether a lost
+//! machine has stopped unlocking. Applying the log depends on nothing in this file.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{
+    BindingStatus, DeviceId, EncryptionState, Text, UnlockMethod, VolumeCompliance, VolumeId,
+    VolumeKind, limits,
+};
+
+use super::{bindings, device_unlock};
+use crate::query::{device_from, device_restrictions, merge_family, volume_from, volume_holders};
+use crate::{Device, NetworkBinding, Rejection, StateMeta, Store, StoreError};
+
+/// The state of network unlock for a machine, as seen from one of its records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnlockOverview {
+    /// Why the device may not use network unlock; `None` if it may.
+    pub refusal: Option<Rejection>,
+    /// The device's own bindings, oldest first.
+    pub bindings: Vec<ListedBinding>,
+    /// The bindings of merged records, and those that earlier records have for the same volumes.
+    /// These records may be outside a caller's scope.
+    pub linked: Vec<(DeviceId, NetworkBinding)>,
+    /// Why the machine may still unlock; `None` unless it is lost and has had a binding.
+    risks: Option<BTreeSet<UnlockRisk>>,
+}
+
+/// A binding with the values that are derived for a reader.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedBinding {
+    pub binding: NetworkBinding,
+    /// The volume's last reported mount point; may be empty.
+    pub mount_point: Text,
+    /// Why the binding gets no answer from any address.
+    pub refusal: Option<Rejection>,
+    /// Whether output for people omits the binding, because another has taken its place.
+    pub is_superseded: bool,
+}
+
+/// A reason not to state that a lost machine has stopped unlocking.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum UnlockRisk {
+    NotRevoked,
+    NoReport,
+    OtherMachine,
+    NotEncrypted,
+    Suspended,
+    Method(UnlockMethod),
+}
+
+impl UnlockRisk {
+    fn sentence(self) -> String {
+        let method = |name| format!("Its last report has another unlock method: {name}.");
+        match self {
+            Self::NotRevoked => "One of its bindings is not revoked.".into(),
+            Self::NoReport => "There is no current report of its system volume.".into(),
+            Self::OtherMachine => "Another device has used its id or one of its volumes.".into(),
+            Self::NotEncrypted => "A volume was not reported as fully encrypted.".into(),
+            Self::Suspended => "The protection of a volume was suspended.".into(),
+            // The agent does not report Holdfast's own bindings as a method.
+            Self::Method(UnlockMethod::Network) => method("a network server other than Holdfast"),
+            Self::Method(UnlockMethod::StaleTpm) => method("TPM, in an earlier boot state"),
+            Self::Method(other) => method(other.phrase()),
+        }
+    }
+}
+
+impl ListedBinding {
+    /// Returns the reason for the refusal in words.
+    pub fn refusal_text(&self) -> Option<&'static str> {
+        self.refusal.as_ref().map(refusal_phrase)
+    }
+}
+
+/// The rejection's own message is meant for the caller of an RPC, and names commands.
+#[expect(clippy::wildcard_enum_match_arm, reason = "few rejections concern a binding")]
+fn refusal_phrase(refusal: &Rejection) -> &'static str {
+    match refusal {
+        Rejection::BindingRevoked => "the binding is revoked",
+        Rejection::BindingExpired => "the binding has expired after a disclosure",
+        Rejection::CertificateDenied(_) => "the device or its certificate is on the deny-list",
+        Rejection::NetworkUnlockOff => "network unlock is off for the device's groups",
+        Rejection::DeviceRestricted => {
+            "the device or a linked one is lost, unplaced or under dual control"
+        }
+        Rejection::DeviceInactive => "the device is retired, merged or without an agent",
+        other => other.reason(),
+    }
+}
+
+impl UnlockOverview {
+    /// Returns true if the machine is lost, all its bindings are revoked, and its last report had
+    /// no other unattended unlock method.
+    pub fn has_stopped_unlocking(&self) -> bool {
+        self.risks.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+
+    /// Returns true if any record of the machine has a binding, even a revoked one.
+    pub fn has_bindings(&self) -> bool {
+        self.all().next().is_some()
+    }
+
+    /// Returns true if the volume's header may contain a binding, even a revoked one.
+    pub fn is_bound(&self, volume: VolumeId) -> bool {
+        self.all().any(|one| one.key.volume == volume && one.status != BindingStatus::Removed)
+    }
+
+    fn all(&self) -> impl Iterator<Item = &NetworkBinding> {
+        let own = self.bindings.iter().map(|listed| &listed.binding);
+        own.chain(self.linked.iter().map(|(_, binding)| binding))
+    }
+
+    /// Returns the sentences that precede the bindings. They contain no text of the device.
+    pub fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if let Some(risks) = &self.risks {
+            notes.push(String::from(match risks.is_empty() {
+                true => {
+                    "This machine has stopped unlocking unattended: all its bindings are revoked, \
+                     and its last report had no other unattended method."
+                }
+                false => "This machine may still unlock unattended.",
+            }));
+            notes.extend(risks.iter().map(|risk| risk.sentence()));
+            notes.push(String::from(
+                "A revocation does not lock a running machine, or undo an earlier answer. If a \
+                 request was answered after the loss, assume that the volume was unlocked.",
+            ));
+        } else if let Some(refusal) = &self.refusal {
+            notes.push(format!("Requests are refused, because {}.", refusal_phrase(refusal)));
+        } else if self.bindings.iter().all(|listed| listed.binding.revoked_at.is_some()) {
+            notes.push(String::from(match self.bindings.is_empty() {
+                true => "This device may use network unlock, but has no binding.",
+                false => "All bindings are revoked. Attend each boot until there is a new one.",
+            }));
+            notes.push(String::from(
+                "A Linux agent creates a binding if its agent.toml has network_unlock = true. On \
+                 the machine, holdfast-agent status shows what prevents that.",
+            ));
+        }
+        if !self.linked.is_empty() {
+            notes.push("Other records of this machine have bindings of their own.".to_owned());
+        }
+        notes
+    }
+}
+
+/// Returns the overview at the time of `meta`; `None` if network unlock is off for the device and
+/// the machine has no binding.
+pub fn unlock_overview(
+    store: &impl Store,
+    meta: &StateMeta,
+    device: &Device,
+) -> Result<Option<UnlockOverview>, StoreError> {
+    let family = merge_family(store, device.id)?;
+    let linked = linked_bindings(store, device.id, &family)?;
+    let (refusal, own) = match device_unlock(store, meta, device.id)? {
+        Some(found) => (found.refusal, found.bindings),
+        None if linked.is_empty() => return Ok(None),
+        None => (Some(Rejection::NetworkUnlockOff), Vec::new()),
+    };
+    let listed = own.iter().map(|(binding, refusal)| {
+        let report = device.volume(binding.key.volume).and_then(|one| one.compliance.as_ref());
+        ListedBinding {
+            binding: binding.clone(),
+            mount_point: report.map(|(report, _)| report.mount_point.clone()).unwrap_or_default(),
+            refusal: refusal.clone(),
+            is_superseded: is_superseded(binding, own.iter().map(|(other, _)| other)),
+        }
+    });
+    let mut overview = UnlockOverview { refusal, bindings: listed.collect(), linked, risks: None };
+    if overview.has_bindings() && device_restrictions(store, device.id)?.lost.is_some() {
+        overview.risks = Some(machine_risks(device.id, &family, overview.all()));
+    }
+    Ok(Some(overview))
+}
+
+/// Returns [`UnlockOverview::linked`]: the other bindings that may be on the disks.
+fn linked_bindings(
+    store: &impl Store,
+    device: DeviceId,
+    family: &[Device],
+) -> Result<Vec<(DeviceId, NetworkBinding)>, StoreError> {
+    let mut found = Vec::new();
+    for record in family.iter().filter(|record| record.id != device) {
+        found.extend(bindings(store, record.id)?.into_iter().map(|one| (record.id, one)));
+    }
+    let volumes = family.iter().flat_map(|record| &record.volumes);
+    for volume in volumes.filter(|one| one.moved_to.is_none()) {
+        for (_, id) in volume_holders(store, volume.id.as_bytes(), limits::MAX_RELATED_DEVICES)? {
+            let mut of_volume = bindings(store, id)?;
+            of_volume.retain(|one| one.key.volume == volume.id);
+            if !of_volume.is_empty()
+                && family.iter().all(|record| record.id != id)
+                && let Some(holder) = device_from(store, id)?
+                && volume_from(store, &holder, volume.id)?.is_some_and(|it| it.moved_to.is_some())
+            {
+                found.extend(of_volume.into_iter().map(|one| (id, one)));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns true if another binding of the volume was valid for longer, unless this one has the
+/// volume's last answer.
+fn is_superseded<'a>(
+    binding: &NetworkBinding,
+    all: impl Iterator<Item = &'a NetworkBinding> + Clone,
+) -> bool {
+    let Some(revoked_at) = binding.revoked_at else { return false };
+    let answer = |one: &NetworkBinding| one.last_answer().map(|answer| answer.audit_sequence);
+    let mut of_volume = all.filter(|one| one.key.volume == binding.key.volume);
+    let last = of_volume.clone().filter_map(answer).max();
+    (last.is_none() || answer(binding) != last)
+        && of_volume.any(|other| other.revoked_at.is_none_or(|at| at > revoked_at))
+}
+
+/// Returns why the machine with these merged records and bindings may still unlock unattended.
+fn machine_risks<'a>(
+    device: DeviceId,
+    family: &[Device],
+    mut all: impl Iterator<Item = &'a NetworkBinding>,
+) -> BTreeSet<UnlockRisk> {
+    let mut risks = BTreeSet::new();
+    risks.extend(all.any(|one| one.revoked_at.is_none()).then_some(UnlockRisk::NotRevoked));
+    for record in family.iter().filter(|one| one.id == device || !one.is_replaced_by_merge()) {
+        let built_in = || record.reported().filter(|one| one.kind != VolumeKind::RemovableData);
+        let reports = || built_in().filter_map(|one| Some(&one.compliance.as_ref()?.0));
+        let has_system = reports().any(|report| report.kind == VolumeKind::OperatingSystem);
+        risks.extend((!has_system).then_some(UnlockRisk::NoReport));
+        // The last report may then be another machine's, or another record may have a later one.
+        let mut claimants = built_in().filter_map(|one| one.moved_to);
+        let is_claimed = claimants.any(|id| family.iter().all(|one| one.id != id));
+        if is_claimed || record.is_shared || record.has_clones() {
+            risks.insert(UnlockRisk::OtherMachine);
+        }
+        risks.extend(reports().flat_map(volume_risks));
+    }
+    risks
+}
+
+/// Neither the policy nor a dismissal counts here, because neither changes what unlocks a volume.
+#[expect(clippy::wildcard_enum_match_arm, reason = "any other value is a risk")]
+fn volume_risks(report: &VolumeCompliance) -> Vec<UnlockRisk> {
+    use UnlockMethod as Method;
+    let is_system = report.kind == VolumeKind::OperatingSystem;
+    let of_state = match report.encryption {
+        // There is nothing to unlock, and a key on such a volume is reported as exposed.
+        EncryptionState::NotEncrypted if !is_system => None,
+        EncryptionState::Encrypted => (!report.protection_on).then_some(UnlockRisk::Suspended),
+        _ => Some(UnlockRisk::NotEncrypted),
+    };
+    let is_unattended = |method: &Method| match method {
+        Method::RecoveryKey
+        | Method::Password
+        | Method::TpmPin
+        | Method::TpmPinStartupKey
+        | Method::SmartCard
+        | Method::Fido2 => false,
+        // The key of a data volume is on another encrypted volume, which is assessed too.
+        Method::ExternalKey => is_system,
+        Method::Tpm
+        | Method::TpmStartupKey
+        | Method::StaleTpm
+        | Method::Network
+        | Method::ExposedKey
+        | Method::KnownPassword
+        | Method::Other => true,
+    };
+    // What an unexamined method declares itself to be is not verified.
+    let found = report.findings.iter().map(|finding| match finding.method {
+        method @ (Method::ExposedKey | Method::KnownPassword) => method,
+        _ => Method::Other,
+    });
+    let methods = report.unlocks.iter().copied().filter(is_unattended).chain(found);
+    methods.map(UnlockRisk::Method).chain(of_state).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_core::domain::{AuditOutcome, BindingId, Epoch, Finding};
+
+    use super::UnlockRisk::{Method, NoReport, NotEncrypted, NotRevoked, OtherMachine, Suspended};
+    use super::*;
+    use crate::testing::{at, compliance, device, volume};
+    use crate::{AuditedRequest, BindingKey, Volume};
+
+    fn data(method: UnlockMethod) -> VolumeCompliance {
+        VolumeCompliance { unlocks: [method].into(), ..compliance(2, EncryptionState::Encrypted) }
+    }
+
+    fn system(method: UnlockMethod) -> VolumeCompliance {
+        VolumeCompliance { volume: volume(1), kind: VolumeKind::OperatingSystem, ..data(method) }
+    }
+
+    fn record(d: u8, reports: Vec<VolumeCompliance>) -> Device {
+        let volumes = reports.into_iter().map(|report| {
+            let empty = Volume::new(report.volume, report.kind);
+            Volume { compliance: Some((report, at(1))), ..empty }
+        });
+        Device { volumes: volumes.collect(), ..Device::new(device(d), at(1)) }
+    }
+
+    fn binding(revoked_ms: Option<u64>, answer: Option<u64>) -> NetworkBinding {
+        let (id, epoch) = (BindingId::from_bytes([1; 32]), Epoch::new(1));
+        let request = |audit_sequence| AuditedRequest {
+            at: at(1),
+            verified_ms: 0,
+            address: None,
+            outcome: AuditOutcome::Ok,
+            audit_sequence,
+        };
+        NetworkBinding {
+            key: BindingKey { id, volume: volume(1), epoch, nonce: [0; 16] },
+            created_at: at(1),
+            certificate: None,
+            status: BindingStatus::Ready,
+            cause: Text::default(),
+            expires_at: None,
+            revoked_at: revoked_ms.map(at),
+            requests: answer.map(request).into_iter().collect(),
+        }
+    }
+
+    fn risks(family: &[Device]) -> Vec<UnlockRisk> {
+        Vec::from_iter(machine_risks(device(1), family, [binding(Some(2), None)].iter()))
+    }
+
+    #[test]
+    fn machine_stops_unlocking_only_if_every_method_needs_a_person() {
+        use UnlockMethod::*;
+        let attended = [RecoveryKey, Password, TpmPin, TpmPinStartupKey, SmartCard, Fido2];
+        for method in UnlockMethod::ALL {
+            let mut expected = vec![Method(method)];
+            expected.retain(|_| !attended.contains(&method));
+            assert_eq!(risks(&[record(1, vec![system(method)])]), expected);
+            expected.retain(|_| method != ExternalKey);
+            assert_eq!(risks(&[record(1, vec![system(Password), data(method)])]), expected);
+        }
+    }
+
+    #[test]
+    fn unprotected_unexamined_or_unreported_system_volume_is_a_risk() {
+        let safe = || system(UnlockMethod::Password);
+        let (method, name) = (UnlockMethod::TpmPin, Text::default());
+        let findings = vec![Finding { id: 1, method, name, is_remembered: false }];
+        let encryption = EncryptionState::NotEncrypted;
+        for (report, risk) in [
+            (VolumeCompliance { protection_on: false, ..safe() }, Suspended),
+            (VolumeCompliance { encryption, ..safe() }, NotEncrypted),
+            (VolumeCompliance { findings, ..safe() }, Method(UnlockMethod::Other)),
+            (data(UnlockMethod::ExternalKey), NoReport),
+        ] {
+            assert_eq!(risks(&[record(1, vec![report])]), [risk]);
+        }
+        assert_eq!(risks(&[record(1, Vec::new())]), [NoReport]);
+    }
+
+    #[test]
+    fn valid_binding_and_other_records_of_the_machine_are_risks() {
+        let safe = || record(1, vec![system(UnlockMethod::Password)]);
+        let all = [binding(Some(2), None), binding(None, None)];
+        assert_eq!(Vec::from_iter(machine_risks(device(1), &[safe()], all.iter())), [NotRevoked]);
+        let mut claimed = safe();
+        claimed.volumes[0].moved_to = Some(device(2));
+        assert_eq!(risks(&[claimed]), [OtherMachine]);
+        assert_eq!(risks(&[Device { id_conflict_at: Some(at(1)), ..safe() }]), [OtherMachine]);
+        let merged = |contact_ms| Device {
+            merged_into: Some(device(1)),
+            merged_at: at(5),
+            last_contact: at(contact_ms),
+            ..record(2, vec![system(UnlockMethod::Tpm)])
+        };
+        assert!(risks(&[safe(), merged(4)]).is_empty());
+        assert_eq!(risks(&[safe(), merged(6)]), [Method(UnlockMethod::Tpm)]);
+    }
+
+    #[test]
+    fn replaced_binding_is_listed_only_with_the_last_answer() {
+        for end in [None, Some(4)] {
+            let all = [binding(Some(2), Some(7)), binding(Some(3), Some(8)), binding(end, None)];
+            let superseded = all.each_ref().map(|one| is_superseded(one, all.iter()));
+            assert_eq!(superseded, [true, false, false]);
+        }
+    }
+}
