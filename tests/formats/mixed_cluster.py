@@ -6,6 +6,7 @@ import os
 import random
 import re
 import shutil
+import socket
 import subprocess
 import threading
 import time
@@ -21,6 +22,7 @@ from releases import (
     cluster,
     command_line,
     config,
+    create_volume,
     new_installation,
     run,
 )
@@ -29,7 +31,7 @@ VOTERS = [1, 2, 3]
 USER = "alice@corp.example"
 REASON = ["--reason", "test"]
 # Exit codes of `holdfast`.
-DENIED, REFUSED, PENDING = 5, 6, 8
+FAILED, INVALID, DENIED, REFUSED, PENDING = 1, 2, 5, 6, 8
 # These settings are of every kind that is stored or audited in a way of its own.
 SETTINGS = {
     "device.retire_after_days": "400",
@@ -43,6 +45,10 @@ SETTINGS = {
 }
 # The values that are tried for a setting in which the two programs differ.
 TRIAL_VALUES = ["400", "30", "on", "off", "true", "test", "https://localhost:1", "192.0.2.0/24"]
+# The two settings of network unlock are valid only together, so no trial value reaches the leader.
+ENABLE_UNLOCK = ["settings", "set", "network_unlock.groups", "mixed", "network_unlock.networks", "127.0.0.0/8"]
+# The state version that has added network unlock, and its default port.
+UNLOCK_VERSION, UNLOCK_PORT = 2, 7406
 
 
 @dataclass(frozen=True)
@@ -68,6 +74,12 @@ class Program:
             f"{self.name} client, {arguments[:5]}: exit code {done.returncode}: {done.stderr}"
         )
         return json.loads(done.stdout or "null")
+
+    def refusal(self, *arguments, **options):
+        """Returns the exit code and the reason of a command that must fail."""
+        done = self.attempt(*arguments, **options)
+        assert done.returncode != 0, f"{self.name} client, {arguments[:5]}: accepted"
+        return done.returncode, json.loads(done.stderr.splitlines()[-1])["error"]["reason"]
 
     def disclose(self, key, **options):
         reason = ["--user", USER, "--reason-text", "test"]
@@ -117,16 +129,21 @@ class Agent:
     def __init__(self, program, site):
         self.program, self.site, self.home = program, site, HOME / program.name
         self.volume, self.id = self.home / "volume.img", str(uuid.uuid4())
+        self.host_name = f"{program.name}.corp.example"
         self.home.mkdir()
-        for name in "setup.toml", "volume.img":
-            shutil.copy(name, self.home)
+        shutil.copy("setup.toml", self.home)
+        # The agent replaces a binding only if slots stay free for the rotation of its keys.
+        create_volume(self.volume, slots=12)
         run("cryptsetup", "luksUUID", "--batch-mode", "--uuid", self.id, self.volume)
         text = AGENT_CONFIG.replace("/run/", "{home}/").format(
             servers=json.dumps(addresses()),
             node_ca=cluster()["node_ca"],
             home=self.home,
-            host_name=f"{program.name}.corp.example",
+            host_name=self.host_name,
         )
+        # The new agent asks for network unlock from the start, which old servers must tolerate.
+        if program == site.new:
+            text += "network_unlock = true\n"
         (self.home / "agent.toml").write_text(text)
         variable = f"HOLDFAST_AGENT_CONFIG={self.home}/agent.toml"
         self.command = ["env", variable, program.directory / "holdfast-agent"]
@@ -146,6 +163,31 @@ class Agent:
         self.site.wait("the agent's new key", lambda: self.newest_key() != before)
         key = self.program.disclose(self.newest_key())
         run("cryptsetup", "open", "--test-passphrase", "--key-file=-", self.volume, stdin=key)
+
+    def tested_bindings(self):
+        run(*self.command, "report")
+        bindings = self.program("device", "show", self.host_name)["network_unlock"]["bindings"]
+        return [one["id"] for one in bindings if not one.get("refusal") and one["status"] != "untested"]
+
+    def clevis_slots(self):
+        header = json.loads(run("cryptsetup", "luksDump", "--dump-json-metadata", self.volume))
+        return [slot for token in header["tokens"].values() if token["type"] == "clevis" for slot in token["keyslots"]]
+
+
+def clevis_unlocks(volume, slot):
+    command = ["clevis", "luks", "pass", "-d", volume, "-s", slot]
+    # A remaining curl may keep the standard error open.
+    options = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "text": True}
+    done = subprocess.run(command, timeout=TIMEOUT, check=False, **options)
+    if done.returncode == 0:
+        run("cryptsetup", "open", "--test-passphrase", "--key-file=-", volume, stdin=done.stdout)
+    return done.returncode == 0
+
+
+def unlock_port_is_open(node):
+    """Tries the port of a server. That of server 1 is also the default port of all servers."""
+    with socket.socket() as connection:
+        return connection.connect_ex(("127.0.0.1", UNLOCK_PORT + node - 1)) == 0
 
 
 def administer(program, node):
@@ -297,11 +339,63 @@ class Site:
                     self.check_running()
                 self.note(f"tried the setting {key} of the {program.name} program")
 
+    def check_unlock_refused(self):
+        """Checks that no server accepts a command of network unlock before its state version."""
+        if self.status()["state_version"] >= UNLOCK_VERSION:
+            return
+        device = self.agents[1].host_name
+        for node in VOTERS:
+            commands = ENABLE_UNLOCK, ["device", "revoke-binding", device]
+            found = [self.new.refusal(*command, node=node) for command in commands]
+            expected = [(REFUSED, "UPGRADE_UNFINISHED")] * 2
+            if self.installed[node] == self.old:
+                # The old program knows neither the settings nor the call.
+                expected = [(INVALID, "INVALID_FIELD"), (FAILED, "")]
+            assert found == expected, f"server {node} has refused network unlock with {found}"
+        assert not unlock_port_is_open(1), "the port for network unlock is open"
+        assert "network_unlock" not in self.new("device", "show", device), "network unlock is shown"
+        self.note("network unlock is refused")
+
+    def enable_unlock(self):
+        # The servers share an IP address, and 0.2.0 would have refused this key.
+        for node in VOTERS:
+            path = Path(config(node))
+            others = re.sub(r"network_unlock_listen = .*\n", "", path.read_text())
+            path.write_text(f'network_unlock_listen = "127.0.0.1:{UNLOCK_PORT + node - 1}"\n{others}')
+            self.install(node, self.new)
+        assert not any(map(unlock_port_is_open, VOTERS)), "a port for network unlock is open"
+        self.new(*ENABLE_UNLOCK)
+        self.wait("the ports for network unlock", lambda: all(map(unlock_port_is_open, VOTERS)))
+        self.wait("a tested binding", self.agents[1].tested_bindings)
+        self.compare_digests()
+        self.note("network unlock is enabled, and the new agent has bound its volume")
+
+    def unlock_until_lost(self, outdated):
+        """Unlocks with clevis, once the agent has replaced the bindings in `outdated`."""
+        old_agent, agent = self.agents
+        self.wait("a new binding", lambda: set(agent.tested_bindings()) - set(outdated))
+        self.wait("the removal of the old binding", lambda: len(agent.clevis_slots()) == 1)
+        # The copy stands for a stolen disk, which the agent cannot change.
+        [slot], stolen = agent.clevis_slots(), shutil.copy(agent.volume, "stolen.img")
+        assert clevis_unlocks(stolen, slot), "clevis does not unlock the volume"
+        assert not old_agent.clevis_slots(), "an agent has bound a volume without its configuration"
+        self.old("device", "show", agent.host_name)
+        self.old("device", "mark-lost", agent.host_name, *REASON)
+        assert not clevis_unlocks(stolen, slot), "clevis unlocks the volume of a lost device"
+        records = self.new("audit", "list", "--action", "network-unlock", user="auditor")["records"]
+        outcomes = {record["outcome"] for record in records}
+        assert outcomes == {"ok", "BINDING_REVOKED"}, f"the audited outcomes are {outcomes}"
+        # A client reads only the audit records whose action and details it knows.
+        assert self.old("audit", "list", "--action", "device-lost", user="auditor")["records"]
+        self.compare_digests()
+        self.note("clevis has unlocked the volume until the device was marked as lost")
+
     def work(self):
         """Makes each program the leader, and sends it commands through servers of each program."""
         for leading, leader in self.nodes().items():
             self.lead(leader)
             self.try_differing_settings()
+            self.check_unlock_refused()
             self.compare_digests()
             # Over both leaders, each version's client calls each version's server.
             for node in self.nodes().values():
@@ -373,22 +467,27 @@ class Site:
             self.wait_until_safe()
             self.note("the old program refuses to start")
 
+    def verify_audit(self, program):
+        """Checks that each server's audit chain has all receipts, and returns their number."""
+        receipts = [*HOME.glob("receipts/*"), *HOME.glob("*/agent/spool/receipts/*")]
+        options = [f"--receipt={receipt}" for receipt in receipts]
+        for node in VOTERS:
+            export = f"audit-{program.name}-{node}.jsonl"
+            self.new("audit", "export", "--out", export, user="auditor", node=node)
+            program("audit", "verify", export, *options)
+        return len(receipts)
+
     def check_receipts(self):
         """Ends the load, and checks every key, every receipt and each server's audit chain."""
         with self.paused():
             keys = self.loads[0].keys | self.loads[1].keys
             for key, password in keys.items():
                 assert self.new.disclose(key) == password, f"the key {key} has changed"
-            receipts = [*HOME.glob("receipts/*"), *HOME.glob("*/agent/spool/receipts/*")]
-            options = [f"--receipt={receipt}" for receipt in receipts]
-            for node in VOTERS:
-                export = f"audit-{node}.jsonl"
-                self.new("audit", "export", "--out", export, user="auditor", node=node)
-                self.old("audit", "verify", export, *options)
+            receipts = self.verify_audit(self.new)
             self.wait("all servers to reach one log index", self.has_one_digest)
             self.note(
                 f"passed: no escrow or disclosure failed, all {len(keys)} keys were disclosed "
-                f"again, and each server's audit chain has all {len(receipts)} receipts"
+                f"again, and each server's audit chain has all {receipts} receipts"
             )
 
 
@@ -428,5 +527,13 @@ def upgrade_and_go_back(old, new, logs):
     for node in VOTERS:
         site.install(node, new)
     site.finish(active)
+    # The old client can read the whole audit log only until a new feature has written to it.
+    with site.paused():
+        old("audit", "list", user="auditor")
+        site.verify_audit(old)
+    site.enable_unlock()
+    bindings = site.agents[1].tested_bindings()
+    # This discloses the recovery keys, after which the binding must be replaced.
     site.work()
+    site.unlock_until_lost(bindings)
     site.check_receipts()

@@ -138,11 +138,9 @@ def recover(volume):
     return True
 
 
-@contextlib.contextmanager
-def new_installation(devices):
-    """Runs a new cluster, and prepares a volume and the configuration of an agent."""
-    Path("systemd").mkdir()
-    run("truncate", "--size=3M", "volume.img")
+def create_volume(path, slots):
+    """Creates a small LUKS2 volume whose header has space for this many key slots."""
+    run("truncate", "--size=3M", path)
     run(
         "cryptsetup",
         "luksFormat",
@@ -151,10 +149,17 @@ def new_installation(devices):
         "--key-size=256",
         "--pbkdf=pbkdf2",
         "--pbkdf-force-iterations=1000",
-        "--luks2-keyslots-size=768k",
-        "volume.img",
+        f"--luks2-keyslots-size={slots * 128}k",
+        path,
         stdin="test passphrase",
     )
+
+
+@contextlib.contextmanager
+def new_installation(devices):
+    """Runs a new cluster, and prepares a volume and the configuration of an agent."""
+    Path("systemd").mkdir()
+    create_volume("volume.img", slots=6)
     with running(["holdfast", "dev", "--dir", "cluster", "--devices", str(devices)]):
         eventually(Path("cluster/dev.json").exists)
         description = json.loads(Path("cluster/dev.json").read_text())

@@ -58,15 +58,25 @@ class SerialPort:
         wait_for(path, lambda: self.socket.connect_ex(str(path)) == 0)
         self.unread = ""
 
+    def receive(self, timeout_s):
+        """Reads the next output. Returns False if there is none within the timeout."""
+        ready, _, _ = select.select([self.socket], [], [], timeout_s)
+        more = self.socket.recv(65536) if ready else b""
+        # The BIOS inserts cursor movements at random places, even inside a word.
+        self.unread = re.sub(ESCAPE_SEQUENCE, "", self.unread + more.decode(errors="replace"))
+        return bool(more)
+
+    def shows(self, text):
+        """Returns whether `text` has appeared since the last match, without waiting."""
+        self.receive(0)
+        return text in self.unread
+
     def expect(self, pattern):
         """Reads until the output matches `pattern`, and returns the match."""
         deadline = time.monotonic() + TIMEOUT_S
         while not (match := re.search(pattern, self.unread, re.DOTALL)):
-            ready, _, _ = select.select([self.socket], [], [], max(0, deadline - time.monotonic()))
-            if not ready or not (more := self.socket.recv(65536)):
+            if not self.receive(max(0, deadline - time.monotonic())):
                 raise Failure(f"expected {pattern!r}, but the output ends: {self.unread[-2000:]}")
-            # The BIOS inserts cursor movements at random places, even inside a word.
-            self.unread = re.sub(ESCAPE_SEQUENCE, "", self.unread + more.decode(errors="replace"))
         self.unread = self.unread[match.end() :]
         return match
 
@@ -136,6 +146,10 @@ class Laptop:
             self.console.send(typed + "\r")
         if self.console.expect(outcomes)[0] != "login: ":
             raise Failure("the prompt refused a secret that should unlock the disk")
+        self.connect_shell()
+
+    def connect_shell(self):
+        """Waits for the root shell of a system that has shown its login prompt."""
         self.shell.expect("shell-ready")
         self.is_up = True
         # The emulated clock counts instructions, so it has fallen behind the servers' clock.

@@ -1,6 +1,6 @@
 """Plays a scenario on each laptop in turn. tests/guest/run calls this program.
 
-Usage: main.py laptop | layouts | installer  IMAGE-DIRECTORY  WORK-DIRECTORY
+Usage: main.py laptop | layouts | installer | unlock  IMAGE-DIRECTORY  WORK-DIRECTORY
 """
 
 import os
@@ -11,6 +11,7 @@ from pathlib import Path
 import installer
 import journey
 import layouts
+import unlock
 from machine import BuiltLaptop, Failure, check, log
 from servers import Servers
 
@@ -80,6 +81,10 @@ def passes(laptop, play, *arguments):
 
 
 def play_all(scenario, image, work, servers):
+    if scenario == "unlock":
+        laptop = BuiltLaptop("laptop-clevis", work / "clevis", image / "clevis", unlock.pack_agent(work))
+        return passes(laptop, unlock.play, servers)
+    servers.kill_leader()
     [package] = work.glob("*.deb")
     if scenario == "installer":
         laptop = installer.InstalledLaptop("laptop-debian", work / "debian")
@@ -99,7 +104,6 @@ def main(scenario, image, work):
         servers.call("administrator", "cert", "agent-ca", "create")
         if scenario == "layouts":
             servers.set_policy(layouts.POLICY)
-        servers.kill_leader()
         passed = play_all(scenario, image, work, servers)
     finally:
         servers.stop()

@@ -1,5 +1,6 @@
 """Three real servers on the host (`holdfast dev`), and the help desk's browser."""
 
+import contextlib
 import csv
 import html
 import json
@@ -9,6 +10,7 @@ import signal
 import socket
 import ssl
 import subprocess
+import tomllib
 import urllib.parse
 import urllib.request
 
@@ -25,7 +27,14 @@ class Servers:
         wait_for("the servers", lambda: self.dev.poll() is not None or (directory / "dev.json").exists())
         if self.dev.poll() is not None:
             raise Failure(directory.with_suffix(".log").read_text())
-        self.about = json.loads((directory / "dev.json").read_text())
+
+    @property
+    def about(self):
+        """The description of the cluster. A server that is not running has the process id 0."""
+        return json.loads((self.directory / "dev.json").read_text())
+
+    def pids(self):
+        return {node["node_id"]: node["pid"] for node in self.about["nodes"] if node["pid"]}
 
     def stop(self):
         self.dev.terminate()
@@ -48,12 +57,46 @@ class Servers:
     def query(self, who, *arguments):
         return json.loads(self.call(who, *arguments, "--output", "json"))
 
+    def leader(self):
+        return self.query("administrator", "cluster", "status")["leader_id"]
+
     def kill_leader(self):
         """Kills the leader. Without its configuration, `holdfast dev` cannot restart it."""
-        leader = self.query("administrator", "cluster", "status")["leader_id"]
+        leader = self.leader()
         (self.directory / f"nodes/{leader}/holdfast.toml").unlink()
-        os.kill(next(node["pid"] for node in self.about["nodes"] if node["node_id"] == leader), signal.SIGKILL)
+        os.kill(self.pids()[leader], signal.SIGKILL)
         log(f"killed server {leader}, the leader")
+
+    @contextlib.contextmanager
+    def frozen_leader(self):
+        """Freezes the leader, whose ports then accept connections and never answer."""
+        leader = self.leader()
+        pid = self.pids()[leader]
+        os.kill(pid, signal.SIGSTOP)
+        log(f"froze server {leader}, the leader")
+        try:
+            yield
+        finally:
+            os.kill(pid, signal.SIGCONT)
+
+    def publish_unlock_ports(self, host):
+        """Restarts the servers, so that machines reach their ports for network unlock at `host`."""
+        before = self.pids()
+        for node, pid in before.items():
+            config = self.directory / f"nodes/{node}/holdfast.toml"
+            port = tomllib.loads(config.read_text())["network_unlock_listen"].split(":")[1]
+            config.write_text(f'network_unlock_address = "{host}:{port}"\n{config.read_text()}')
+            os.kill(pid, signal.SIGKILL)
+        wait_for("the restarts", lambda: len(self.pids().items() - before.items()) == len(before))
+
+    def unlock_requests(self, result):
+        """Returns each server's count of the requests for network unlock with this result."""
+        pattern = rf'(?m)^holdfast_network_unlock_requests_total\{{[^}}]*result="{result}"[^}}]*\}} (\d+)'
+        opener, counts = urllib.request.build_opener(urllib.request.ProxyHandler({})), {}
+        for node in self.about["nodes"]:
+            with opener.open(f"http://{node['http_address']}/metrics", timeout=TIMEOUT_S) as response:
+                counts[node["node_id"]] = sum(map(int, re.findall(pattern, response.read().decode())))
+        return counts
 
     def listening(self):
         """Returns the number of servers that accept connections."""
