@@ -154,12 +154,13 @@ mod tests {
     use super::*;
 
     /// The reasons of calls that no page makes.
-    const NOT_IN_BROWSER: [&str; 15] = [
+    const NOT_IN_BROWSER: [&str; 16] = [
         "DEVICE_ID_SHARED",
         "DEVICE_RESTRICTED",
         "EXEMPTION_LAPSED",
         "KEYRING_CHANGED",
         "LAST_AGENT_CA",
+        "NOT_BINDABLE",
         "NOT_REGISTRABLE",
         "NO_DELETION",
         "SEALED_AGAIN",

@@ -54,7 +54,7 @@ use settings::configure;
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The services of the public API.
-const SERVICES: [&str; 17] = [
+const SERVICES: [&str; 18] = [
     "holdfast.v1.AdminService",
     "holdfast.v1.AuditService",
     "holdfast.v1.BackupService",
@@ -67,6 +67,7 @@ const SERVICES: [&str; 17] = [
     "holdfast.v1.EnrolmentService",
     "holdfast.v1.ErasureService",
     "holdfast.v1.EscrowService",
+    "holdfast.v1.NetworkUnlockService",
     "holdfast.v1.PolicyService",
     "holdfast.v1.RecoveryService",
     "holdfast.v1.ReportService",

@@ -151,7 +151,7 @@ fn product_code_never_starts_a_simulation() {
 }
 
 /// The files that may contain injected bugs, besides the file that lists them.
-const FILES_WITH_INJECTED_BUGS: [&str; 15] = [
+const FILES_WITH_INJECTED_BUGS: [&str; 16] = [
     "auth/permit.rs",
     "host/lib.rs",
     "core/crypto/seal.rs",
@@ -161,6 +161,7 @@ const FILES_WITH_INJECTED_BUGS: [&str; 15] = [
     "replication/raft/transport/link.rs",
     "replication/raft/node.rs",
     "server/process.rs",
+    "service/network_unlock.rs",
     "service/recovery.rs",
     "state/apply/access.rs",
     "state/apply/requests.rs",

@@ -152,7 +152,7 @@ fn every_flag_has_the_environment_variable_of_its_name() {
         assert_eq!(arg.get_env().unwrap().to_str().unwrap(), expected);
         seen += 1;
     }
-    assert_eq!(seen, 49);
+    assert_eq!(seen, 51);
 }
 
 #[test]

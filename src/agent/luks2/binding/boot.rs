@@ -130,7 +130,8 @@ fn find_image(root: &Path, running: &str) -> io::Result<Option<PathBuf>> {
 }
 
 fn initramfs_blocker(root: &Path, cache: &ImageCache) -> io::Result<Option<&'static str>> {
-    let release = std::fs::read_to_string(root.join("proc/sys/kernel/osrelease"))?;
+    let release = std::fs::read(root.join("proc/sys/kernel/osrelease"))?;
+    let release = String::from_utf8_lossy(&release);
     let Some(path) = find_image(root, release.trim())? else { return Ok(Some(NO_IMAGE)) };
     let version = version(&path, &path.metadata()?);
     let known = cache.0.lock().clone().filter(|(known, _)| *known == version);
