@@ -9,6 +9,8 @@ use crate::support::machine::{Machine, PASSPHRASE, machine};
 use crate::support::require;
 
 const CONSENT: &str = "network_unlock = true\nusers = ['CORP\\alice']\n";
+/// The users stay the same, because a change of them rotates the recovery key.
+const NO_CONSENT: &str = "users = ['CORP\\alice']\n";
 const LOOPBACK: &str = "127.0.0.0/8";
 
 /// Runs a script with the disk as `$0` and its passphrase as `$1`; `None` if it fails.
@@ -87,7 +89,7 @@ async fn binding_needs_both_consents_survives_a_server_and_spares_foreign_slots(
             "{\"url\":\"http://192.0.2.1\",\"adv\":\"$0.adv\"}""#;
     shell(&machine, foreign).await.unwrap();
     let before = header(&machine).await;
-    machine.configure("");
+    machine.configure(NO_CONSENT);
     permit(&machine, LOOPBACK).await;
     report(&machine).await;
     assert_eq!(header(&machine).await, before, "the machine has not agreed");
@@ -97,7 +99,7 @@ async fn binding_needs_both_consents_survives_a_server_and_spares_foreign_slots(
     machine.fleet.harness.cluster.kill_node(1).await.unwrap();
     assert!(unlocks(&machine, &token).await);
 
-    machine.configure("");
+    machine.configure(NO_CONSENT);
     report(&machine).await;
     assert_eq!(header(&machine).await, before);
     assert!(machine.status().await["network_unlock"].is_null());

@@ -109,13 +109,19 @@ async fn restore_answers_only_unrevoked_bindings_and_only_after_the_confirmation
 
     harness.cluster.start_node(4).await.unwrap();
     let agent = harness.client_of_node(4, &harness.agent);
-    let address = addresses(&agent, &volumes, 1).await.remove(0);
+    let address = harness.cluster.node(4).unwrap().ports().unlock_address();
+    let is_open =
+        || async { TcpStream::connect(&address).await.map_err(|error| error.to_string()) };
+    wait_for("the port is open", WAIT_TIMEOUT, is_open).await.unwrap();
+    // An agent gets no orders before the confirmation, so that it keeps its later bindings.
+    addresses(&agent, &volumes, 0).await;
     let [held, revoked] = [kept, replaced].map(|one| tokio::spawn(post(address.clone(), one)));
     for change in changes["to_repeat"].as_array().unwrap() {
         run(&harness, change["command"].as_str().unwrap()).await;
     }
     assert!(!held.is_finished());
     confirm_and_unseal(&harness, 4).await;
+    assert_eq!(addresses(&agent, &volumes, 1).await, [address.as_str()]);
     assert_eq!(held.await.unwrap(), answer);
     assert_eq!(revoked.await.unwrap().0, 403);
     assert_eq!(post(address.clone(), disclosed).await.0, 403);
