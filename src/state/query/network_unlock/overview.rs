@@ -120,7 +120,10 @@ impl UnlockOverview {
                     "This machine has stopped unlocking unattended: all its bindings are revoked, \
                      and its last report had no other unattended method."
                 }
-                false => "This machine may still unlock unattended.",
+                false if risks.contains(&UnlockRisk::NotRevoked) => {
+                    "This machine may still unlock unattended."
+                }
+                false => "Its bindings are revoked, but this machine may still unlock unattended.",
             }));
             notes.extend(risks.iter().map(|risk| risk.sentence()));
             notes.push(String::from(
