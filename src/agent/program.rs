@@ -15,7 +15,6 @@ mod service;
 mod setup;
 
 use std::ffi::OsString;
-use std::process::ExitCode;
 
 use holdfast_client::console::{CliError, CommandResult, Format, Printer, finish, parse_args};
 use holdfast_core::hardening;
@@ -97,7 +96,7 @@ struct Context {
 }
 
 /// Runs `holdfast-agent` with the process's command-line arguments, and returns its exit code.
-pub fn run() -> ExitCode {
+pub fn run() -> u8 {
     run_line(std::env::args_os())
 }
 
@@ -108,11 +107,11 @@ pub fn command() -> clap::Command {
 
 /// Runs `holdfast-agent` with the given arguments, which exclude the program name, and returns its
 /// exit code.
-pub fn run_with(args: Vec<OsString>) -> ExitCode {
+pub fn run_with(args: Vec<OsString>) -> u8 {
     run_line([OsString::from("holdfast-agent")].into_iter().chain(args))
 }
 
-fn run_line(line: impl IntoIterator<Item = OsString>) -> ExitCode {
+fn run_line(line: impl IntoIterator<Item = OsString>) -> u8 {
     let cli: Cli = match parse_args(line) {
         Ok(cli) => cli,
         Err(code) => return code,

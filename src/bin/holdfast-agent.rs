@@ -2,8 +2,6 @@
 
 #![forbid(unsafe_code)]
 
-use std::process::ExitCode;
-
-fn main() -> ExitCode {
-    holdfast_agent::program::run()
+fn main() {
+    holdfast_core::process::exit(holdfast_agent::program::run())
 }

@@ -2,14 +2,12 @@
 
 #![forbid(unsafe_code)]
 
-use std::process::ExitCode;
-
 /// Uses mimalloc, because under load glibc's allocator returns memory to the kernel and faults it
 /// in again many times a second (docs/develop/performance.md). Transparent huge pages are disabled,
 /// because zeroing one stalls a thread for longer than an escrow takes.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-fn main() -> ExitCode {
-    holdfast_host::run()
+fn main() {
+    holdfast_core::process::exit(holdfast_host::run())
 }

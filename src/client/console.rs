@@ -8,7 +8,6 @@ mod stop;
 
 use std::ffi::OsString;
 use std::io::Write as _;
-use std::process::ExitCode;
 
 pub use exit::{CliError, Exit, exit_of};
 pub use output::parse_time;
@@ -23,9 +22,7 @@ pub type CommandResult = Result<Exit, CliError>;
 
 /// Parses a command line that starts with the program name. For a help request or a usage error,
 /// prints the text and returns the exit code as `Err`.
-pub fn parse_args<T: clap::Parser>(
-    line: impl IntoIterator<Item = OsString>,
-) -> Result<T, ExitCode> {
+pub fn parse_args<T: clap::Parser>(line: impl IntoIterator<Item = OsString>) -> Result<T, u8> {
     T::try_parse_from(line).map_err(|error| {
         // Help and version are not errors. Otherwise clap's code is 2, which is also Holdfast's
         // usage code.
@@ -39,7 +36,7 @@ pub fn parse_args<T: clap::Parser>(
 
 /// Returns the exit code for a command's result. An error is printed as the last line on stderr, as
 /// text or as JSON.
-pub fn finish(done: CommandResult, printer: Printer) -> ExitCode {
+pub fn finish(done: CommandResult, printer: Printer) -> u8 {
     match done {
         Ok(exit) => exit.into(),
         Err(error) => {

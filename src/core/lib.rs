@@ -21,6 +21,7 @@ pub mod fs;
 pub mod fuzzing;
 pub mod hardening;
 pub mod net;
+pub mod process;
 pub mod proxy;
 pub mod report;
 pub mod runtime;

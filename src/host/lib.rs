@@ -19,8 +19,6 @@ mod root_key;
 mod server;
 mod setup;
 
-use std::process::ExitCode;
-
 use clap::CommandFactory as _;
 use holdfast_cli::access::{cert, login, user};
 use holdfast_cli::compliance::{policy, report};
@@ -207,7 +205,7 @@ enum ClusterCommand {
 }
 
 /// Parses the process's arguments and runs the command.
-pub fn run() -> ExitCode {
+pub fn run() -> u8 {
     let cli: Cli = match parse_args(std::env::args_os()) {
         Ok(cli) => cli,
         Err(code) => return code,

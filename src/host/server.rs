@@ -4,7 +4,6 @@
 mod config;
 
 use std::collections::BTreeMap;
-use std::process::ExitCode;
 
 use holdfast_cli::NamedNode;
 use holdfast_client::console::CommandResult;
@@ -79,7 +78,7 @@ impl std::str::FromStr for PeerAddressArg {
 }
 
 /// Runs `holdfast server` or one of its subcommands, and returns the exit code.
-pub(crate) fn run(args: ServerArgs, printer: Printer) -> ExitCode {
+pub(crate) fn run(args: ServerArgs, printer: Printer) -> u8 {
     match args.command {
         None => holdfast_server::run(args.run, StateVersion::NEWEST),
         Some(ServerCommand::Config(command)) => finish(config::run(command, printer), printer),

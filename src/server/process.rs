@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::mem::ManuallyDrop;
 use std::os::unix::process::CommandExt as _;
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +31,8 @@ use super::serve::{Listeners, Outcome, Server};
 use super::startup::{self, LoadError};
 use super::threads::Threads;
 
+/// Exit code after a graceful shutdown.
+const EXIT_STOPPED: u8 = 0;
 /// Exit code for invalid arguments or configuration.
 const EXIT_USAGE: u8 = 2;
 /// Exit code for a server that could not start.
@@ -59,7 +61,7 @@ pub struct ServerArgs {
 ///
 /// `max_state_version` is the newest state version that the server supports. It is
 /// [`StateVersion::NEWEST`] except in upgrade tests.
-pub fn run(args: ServerArgs, max_state_version: StateVersion) -> ExitCode {
+pub fn run(args: ServerArgs, max_state_version: StateVersion) -> u8 {
     // The data directory contains host and user names. Group read access is left for log shippers.
     hardening::restrict_umask(0o027);
     let code = match Threads::start() {
@@ -77,7 +79,7 @@ async fn load_and_serve(
     args: ServerArgs,
     consensus: Handle,
     max_state_version: StateVersion,
-) -> ExitCode {
+) -> u8 {
     // The first process of a container ignores signals until it has installed a handler.
     let stop = match stop_signal(args.exit_with_stdin) {
         Ok(stop) => stop.shared(),
@@ -87,7 +89,7 @@ async fn load_and_serve(
         Some(Ok(files)) => files,
         Some(Err(LoadError::Invalid(error))) => return report_error(&*error, EXIT_USAGE),
         Some(Err(LoadError::Unavailable(error))) => return report_error(&error, EXIT_START_FAILED),
-        None => return ExitCode::SUCCESS,
+        None => return EXIT_STOPPED,
     };
     if let Err(error) = set_up_process(&files.0) {
         return report_error(&*error, EXIT_USAGE);
@@ -110,7 +112,7 @@ async fn load_and_serve(
                 event = "server.state_store_unusable",
                 "the state store is unusable; it will be rebuilt at the next start"
             );
-            return ExitCode::SUCCESS;
+            return EXIT_STOPPED;
         }
         reexec(&ended);
     }
@@ -140,15 +142,15 @@ fn set_up_process(config: &Config) -> Result<(), Box<dyn Error>> {
 }
 
 /// Logs why the server ended, unless it was stopped, and returns the exit code.
-fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitCode {
+fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> u8 {
     match ended {
-        Ok(Outcome::Stopped) => ExitCode::SUCCESS,
+        Ok(Outcome::Stopped) => EXIT_STOPPED,
         Ok(Outcome::Fenced) => {
             let why = LayoutError::Fenced;
             telemetry::log_final_line(|| {
                 tracing::error!(%why, event = "server.fenced", "the server is fenced; exiting");
             });
-            ExitCode::from(EXIT_FATAL)
+            EXIT_FATAL
         }
         Ok(Outcome::Failed(why)) => {
             telemetry::log_final_line(|| {
@@ -158,7 +160,7 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitC
                     "the node cannot continue; exiting immediately"
                 );
             });
-            ExitCode::from(EXIT_FATAL)
+            EXIT_FATAL
         }
         Err(error) => {
             // The systemd unit restarts the server after `EXIT_START_FAILED`, but not after
@@ -169,7 +171,7 @@ fn report_outcome(ended: Result<Outcome, Box<dyn Error + Send + Sync>>) -> ExitC
             telemetry::log_final_line(|| {
                 tracing::error!(error, event = "server.start_failed", "the server can't start")
             });
-            ExitCode::from(if is_permanent { EXIT_USAGE } else { EXIT_START_FAILED })
+            if is_permanent { EXIT_USAGE } else { EXIT_START_FAILED }
         }
     }
 }
@@ -307,7 +309,7 @@ fn abort_on_panic() {
                 );
             });
             telemetry::stderr_queue().flush_before_exit();
-            std::process::exit(EXIT_FATAL.into());
+            holdfast_core::process::exit(EXIT_FATAL);
         }
         telemetry::log_final_line(|| {
             tracing::error!(place, said, event = "server.panic", "panic; the process ends at once");
@@ -323,9 +325,9 @@ fn is_disk_failure_panic(location: &str, payload: &str) -> bool {
     location.contains("/sled-") && payload.contains("Os { code: ")
 }
 
-fn report_error(error: &dyn Error, code: u8) -> ExitCode {
+fn report_error(error: &dyn Error, code: u8) -> u8 {
     telemetry::stderr_queue().push(format!("error: {}\n", with_causes(error)).into_bytes());
-    ExitCode::from(code)
+    code
 }
 
 #[cfg(test)]

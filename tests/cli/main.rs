@@ -269,3 +269,16 @@ fn dev_cluster_is_not_created_in_a_non_empty_directory() {
     assert!(err.contains(&path) && err.contains("not empty"), "{err}");
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is made");
 }
+
+/// glibc's dynamic linker reports the constructors and the exit handlers that it calls.
+#[cfg(target_env = "gnu")]
+#[test]
+fn programs_exit_without_running_the_exit_handlers_of_libraries() {
+    for program in [env!("CARGO_BIN_EXE_holdfast"), env!("CARGO_BIN_EXE_holdfast-agent")] {
+        let output =
+            Command::new(program).arg("--version").env("LD_DEBUG", "libs").output().unwrap();
+        assert!(output.status.success() && output.stdout.starts_with(b"holdfast"), "{output:?}");
+        let calls = String::from_utf8(output.stderr).unwrap();
+        assert!(calls.contains("calling init") && !calls.contains("calling fini"), "{calls}");
+    }
+}

@@ -76,7 +76,7 @@ fn start_watchdog(limit: Duration, seed: u64) -> Sender<()> {
     std::thread::spawn(move || {
         if end.recv_timeout(limit) == Err(RecvTimeoutError::Timeout) {
             println!("\nSIMULATED seed={seed} is not done after {} s", limit.as_secs());
-            std::process::exit(101);
+            holdfast_core::process::exit(101);
         }
     });
     running

@@ -1,7 +1,6 @@
 //! Exit codes, and the one-line error message that describes a failure and what to do about it.
 
 use std::fmt;
-use std::process::ExitCode;
 
 use holdfast_core::domain::FieldError;
 
@@ -61,9 +60,9 @@ impl Exit {
     }
 }
 
-impl From<Exit> for ExitCode {
+impl From<Exit> for u8 {
     fn from(exit: Exit) -> Self {
-        Self::from(exit as u8)
+        exit as Self
     }
 }
 

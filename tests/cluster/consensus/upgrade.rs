@@ -3,8 +3,6 @@
 //! That binary is this test binary itself: [`a_server_that_knows_the_next_version`] runs the server
 //! from the same source, configured to support one more version.
 
-use std::process::ExitCode;
-
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
 use holdfast_server::config::ConfigSources;
@@ -21,10 +19,11 @@ const CONFIG: &str = "NEXT_VERSION_CONFIG";
 
 #[test]
 #[ignore = "a server, which the other test starts"]
-fn a_server_that_knows_the_next_version() -> ExitCode {
-    let Some(config) = std::env::var_os(CONFIG) else { return ExitCode::SUCCESS };
+fn a_server_that_knows_the_next_version() {
+    let Some(config) = std::env::var_os(CONFIG) else { return };
     let sources = ConfigSources { config: Some(config.into()), ..ConfigSources::default() };
-    run(ServerArgs { sources, exit_with_stdin: true }, StateVersion::NEWEST.next())
+    let args = ServerArgs { sources, exit_with_stdin: true };
+    holdfast_core::process::exit(run(args, StateVersion::NEWEST.next()))
 }
 
 /// Prepares three servers, each of which starts as the next version if its directory contains a

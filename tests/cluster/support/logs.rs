@@ -29,7 +29,7 @@ impl Harness {
     fn dump_logs(&self) {
         for node in self.cluster.nodes() {
             let log = std::fs::read_to_string(node.log_path()).unwrap_or_default();
-            let lines: Vec<_> = log.lines().collect();
+            let lines: Vec<_> = log.lines().filter(|line| !line.is_empty()).collect();
             let last = &lines[lines.len().saturating_sub(40)..];
             println!("--- node {}:\n{}", node.id(), last.join("\n"));
         }
