@@ -56,11 +56,10 @@ enum Command {
 
 #[derive(Debug, clap::Args)]
 struct RunArgs {
-    /// Duration of the fault phase: 90s, 10m, 1h
+    /// Minimum duration of the fault phase: 90s, 10m, 1h. It lasts until each fault has been injected
     #[arg(long, default_value = "120s", value_parser = duration)]
     duration: Duration,
-    /// Inject each fault exactly once, however long that takes; the duration is only the time that
-    /// the faults share
+    /// Inject each fault exactly once; the duration is only the time that the faults share
     #[arg(long)]
     once: bool,
     /// Seed of all random choices

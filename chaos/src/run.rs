@@ -33,7 +33,7 @@ pub const HISTORY_FILE: &str = "history.jsonl";
 /// The options of a run.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Duration of the fault phase.
+    /// Minimum duration of the fault phase.
     pub duration: Duration,
     /// Whether each kind is injected exactly once, however long that takes. `duration` then only
     /// determines how long each fault lasts.

@@ -284,6 +284,15 @@ fn without_root_links_are_cut_and_slowed_by_a_proxy() {
     assert_cleaned_up(&out, &before);
 }
 
+#[test]
+fn run_outlasts_its_duration_until_every_fault_has_been_injected() {
+    let _alone = test_lock();
+    let dir = tempfile::tempdir().unwrap();
+    let (out, faults) = (dir.path().join("short"), ["kill-follower", "pause-follower", "transfer"]);
+    ended(&mut start(&out, &faults.join(","), "1s", &["--plain"]));
+    assert_completed(&out, &faults);
+}
+
 /// A process that holds a directory's mounts in its own mount namespace. Neither the process nor
 /// the mounts outlive the test, even if it fails.
 struct Holder<'a> {

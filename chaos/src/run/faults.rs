@@ -40,22 +40,22 @@ impl Run {
         let millis = u64::try_from(self.options.duration.as_millis())?;
         let count = possible.len();
         let mut schedule = Schedule::new(possible, self.options.seed, millis);
+        let deadline = Instant::now() + self.options.duration;
+        // A run is valid only if every fault took effect, so the first round has no deadline.
+        let mut skipped = Vec::new();
+        for next in schedule.by_ref().take(count) {
+            if self.one_fault(next, load, stop).await? {
+                skipped.push(next);
+            }
+        }
+        // A fault that had nothing to corrupt yet, such as a snapshot, may have a target now or soon.
+        let retry_until = Instant::now() + SKIPPED_RETRY_WINDOW;
+        for next in skipped {
+            while self.one_fault(next, load, stop).await? && Instant::now() < retry_until {}
+        }
         if self.options.once {
-            let mut skipped = Vec::new();
-            for next in schedule.take(count) {
-                if self.one_fault(next, load, stop).await? {
-                    skipped.push(next);
-                }
-            }
-            // A fault that had nothing to corrupt yet, such as a snapshot, may have a target now or
-            // soon.
-            let deadline = Instant::now() + SKIPPED_RETRY_WINDOW;
-            for next in skipped {
-                while self.one_fault(next, load, stop).await? && Instant::now() < deadline {}
-            }
             return Ok(());
         }
-        let deadline = Instant::now() + self.options.duration;
         while Instant::now() < deadline
             && !*stop.borrow()
             && let Some(next) = schedule.next()
@@ -90,7 +90,10 @@ impl Run {
         let heal_at = Instant::now() + hold;
         // The first half measures the fault alone, and lets the servers notice it.
         pause(hold / 2, stop).await;
-        if !*stop.borrow() && self.wait_safe_to_stop(Duration::ZERO).await.is_ok() {
+        if !*stop.borrow()
+            && !fault.kills_unpredictably()
+            && self.wait_safe_to_stop(Duration::ZERO).await.is_ok()
+        {
             self.stop_one(load, &hit.nodes, &during, &mut rng).await?;
         }
         pause(heal_at.saturating_duration_since(Instant::now()), stop).await;
