@@ -47,7 +47,7 @@ install_host() {
     mkdir -p "$at"
     cp "$admin"/pki/*-ca.pem "$admin/node$1/node-$1".* "$admin/root.key" "$at"
     # Fill in the cluster id and the addresses, as the manual instructs.
-    sed -e "s/00000000-0000-0000-0000-000000000000/$cluster/" -e "s/0\.0\.0\.0/127.0.0.1/" "deploy/examples/node$1.toml" |
+    sed -e "s/00000000-0000-0000-0000-000000000000/$cluster/" -e "s/\[::\]/127.0.0.1/" "deploy/examples/node$1.toml" |
         of_host "$1" >"$at/node$1.toml"
     # Emulation is slow, so raise the timeouts ("Elections are frequent" in the manual).
     printf '\n[raft]\nheartbeat_ms = 500\nelection_min_ms = 3000\nelection_max_ms = 5000\n' >>"$at/node$1.toml"
