@@ -91,12 +91,6 @@ pub trait Fault: Send {
     /// Removes the fault and restarts any stopped server. Returns a description of what was
     /// observed.
     fn heal<'a>(&'a mut self, world: &'a World) -> Step<'a, String>;
-
-    /// Returns true if the fault can kill a healthy server at any time until it is healed. No status
-    /// can predict that, so the harness stops no server meanwhile.
-    fn kills_unpredictably(&self) -> bool {
-        false
-    }
 }
 
 /// Selects the servers that a fault targets.

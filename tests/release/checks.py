@@ -121,7 +121,7 @@ CHECKS = [
     *(
         Check(
             f"chaos-{part}",
-            90,
+            60,
             f'{CHAOS} run --duration 1810s --rate 115 --seed {SEED + part} --server target/programs/holdfast --out "$OUT"',
             reads="chaos",
             evidence="^Green",

@@ -128,9 +128,4 @@ impl Fault for Starve {
             restart_stopped(world).await
         })
     }
-
-    fn kills_unpredictably(&self) -> bool {
-        // Version 1 has no `memory.high`, and enforces its limit with the OOM killer.
-        self.0 == Resource::Memory && !cgroup::is_unified()
-    }
 }

@@ -90,10 +90,7 @@ impl Run {
         let heal_at = Instant::now() + hold;
         // The first half measures the fault alone, and lets the servers notice it.
         pause(hold / 2, stop).await;
-        if !*stop.borrow()
-            && !fault.kills_unpredictably()
-            && self.wait_safe_to_stop(Duration::ZERO).await.is_ok()
-        {
+        if !*stop.borrow() && self.wait_safe_to_stop(Duration::ZERO).await.is_ok() {
             self.stop_one(load, &hit.nodes, &during, &mut rng).await?;
         }
         pause(heal_at.saturating_duration_since(Instant::now()), stop).await;
