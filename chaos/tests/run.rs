@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -291,6 +291,37 @@ fn run_outlasts_its_duration_until_every_fault_has_been_injected() {
     let (out, faults) = (dir.path().join("short"), ["kill-follower", "pause-follower", "transfer"]);
     ended(&mut start(&out, &faults.join(","), "1s", &["--plain"]));
     assert_completed(&out, &faults);
+}
+
+#[test]
+fn host_that_outgrows_its_memory_limit_keeps_its_processes() {
+    require_isolation();
+    let _alone = test_lock();
+    let dir = tempfile::tempdir().unwrap();
+    let (out, before) = (dir.path().join("memory"), outside());
+    let mut harness = start(&out, "memory-limit", "10s", &["--once"]);
+    let is_limited = |group: &PathBuf| {
+        ["memory.limit_in_bytes", "memory.high"].iter().any(|file| {
+            let limit = std::fs::read_to_string(group.join(file)).unwrap_or_default();
+            limit.trim().parse::<u64>().is_ok_and(|bytes| bytes < 1 << 40)
+        })
+    };
+    let mut limited = None;
+    wait_until("a host has a memory limit", || {
+        let root = holdfast_chaos::env::cgroup::hierarchy("memory");
+        limited = groups().difference(&before).map(|name| root.join(name)).find(is_limited);
+        limited.is_some()
+    });
+    let allocation = Command::new("sh")
+        .args(["-ec", "echo $$ > cgroup.procs; exec dd if=/dev/zero of=/dev/null bs=128M count=1"])
+        .current_dir(limited.unwrap())
+        .output()
+        .unwrap();
+    ended(&mut harness);
+    assert!(allocation.status.success(), "{allocation:?}");
+    assert!(took_effect(&events(&out), "memory-limit", FaultStep::Install));
+    assert_eq!(broken(&out), Vec::<serde_json::Value>::new());
+    assert_cleaned_up(&out, &before);
 }
 
 /// A process that holds a directory's mounts in its own mount namespace. Neither the process nor

@@ -13,7 +13,7 @@ pub(crate) fn is_unified() -> bool {
 }
 
 /// Returns the root of the hierarchy that has a controller.
-pub(crate) fn hierarchy(controller: &str) -> PathBuf {
+pub fn hierarchy(controller: &str) -> PathBuf {
     if is_unified() { ROOT.into() } else { Path::new(ROOT).join(controller) }
 }
 

@@ -310,9 +310,9 @@ kinds! {
     }
     "starve" {
         "cpu-starved", "a server is limited to 5% of a CPU", GROUPS, (3000, 10_000), BOUND,
-            Starve(Resource::Cpu);
+            Starve::new(Resource::Cpu);
         "memory-limit", "a server gets less memory than it uses", GROUPS, (3000, 8000), BOUND,
-            Starve(Resource::Memory);
+            Starve::new(Resource::Memory);
     }
     "clients" {
         "flood", "3000 idle connections to a server", &[], (3000, 8000), BOUND, Clients::new(Misbehaviour::Flood);

@@ -1,15 +1,23 @@
 //! Starves servers of CPU time or memory with cgroups.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use anyhow::Context as _;
 use rand::rngs::StdRng;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::{Child, Command};
 
 use super::{
     EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
     restart_stopped, targets,
 };
 use crate::env::{Server, World, cgroup, files};
+
+/// The bytes that one process of [`reserve_memory`] holds.
+const RESERVE_STEP: u64 = 8 << 20;
+/// The number of those processes. A server that grows by more than their 512 MiB is killed.
+const RESERVE_PROCESSES: usize = 64;
 
 /// The resource that is limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +29,11 @@ pub(crate) enum Resource {
 }
 
 /// Lowers a cgroup limit of a server.
-pub(crate) struct Starve(pub(crate) Resource);
+pub(crate) struct Starve {
+    resource: Resource,
+    /// The processes of [`reserve_memory`].
+    reserve: Vec<Child>,
+}
 
 /// The file names and values that differ between the versions of cgroups.
 struct Interface {
@@ -65,12 +77,37 @@ fn counter(path: PathBuf, name: &str) -> u64 {
     found.unwrap_or(0)
 }
 
+/// Starts a process that holds memory in a cgroup, and that the OOM killer selects before the server.
+///
+/// Version 1 enforces its limit with the OOM killer. With these processes, a growing server stays at
+/// the limit instead of being killed, as with `memory.high` in version 2.
+async fn reserve_memory(group: &Path) -> anyhow::Result<Child> {
+    // dd fills its buffer and then blocks on the pipe, so it also ends if the harness is killed.
+    let script = format!(
+        "echo $$ > cgroup.procs; echo 1000 > /proc/self/oom_score_adj
+         exec dd if=/dev/zero bs={RESERVE_STEP} count=1"
+    );
+    let mut command = Command::new("sh");
+    command.args(["-ec", &script]).current_dir(group).stdout(Stdio::piped());
+    let mut child = command.process_group(0).kill_on_drop(true).spawn().context("running sh")?;
+    let output = child.stdout.as_mut().context("dd has no output")?;
+    output.read_u8().await.context("reserving memory with dd")?;
+    Ok(child)
+}
+
 impl Starve {
+    pub(crate) fn new(resource: Resource) -> Self {
+        Self { resource, reserve: Vec::new() }
+    }
+
     /// Applies the limit. Returns the counter that shows its effect: file, line prefix and
     /// description.
-    fn limit(&self, server: &Server) -> anyhow::Result<(PathBuf, &'static str, &'static str)> {
+    async fn limit(
+        &mut self,
+        server: &Server,
+    ) -> anyhow::Result<(PathBuf, &'static str, &'static str)> {
         let names = interface();
-        match self.0 {
+        match self.resource {
             Resource::Cpu => {
                 let group = group(server, "cpu")?;
                 // The period of a new cgroup is 100,000 microseconds.
@@ -80,11 +117,15 @@ impl Starve {
             Resource::Memory => {
                 let group = group(server, "memory")?;
                 let used = counter(group.join(names.memory_usage), "");
+                while !cgroup::is_unified() && self.reserve.len() < RESERVE_PROCESSES {
+                    self.reserve.push(reserve_memory(&group).await?);
+                }
+                let reserved = counter(group.join(names.memory_usage), "").saturating_sub(used);
                 // The page cache can be reclaimed, but the server needs some memory to keep
                 // running.
                 let mut limit = (used / 2).max(24 << 20);
                 let file = group.join(names.memory_limit);
-                while files::write_kernel_file(&file, &limit.to_string()).is_err()
+                while files::write_kernel_file(&file, &(reserved + limit).to_string()).is_err()
                     && limit < used * 2
                 {
                     limit += 1 << 20;
@@ -102,7 +143,7 @@ impl Fault for Starve {
             let (hit, target) = targets(world, TargetSelector::Any, rng).await?;
             mark_at_risk(&hit);
             let server = *hit.first().context("no target server")?;
-            let (file, line, what) = self.limit(server)?;
+            let (file, line, what) = self.limit(server).await?;
             let before = counter(file.clone(), line);
             let more = poll_until(EFFECT_TIMEOUT, || async {
                 counter(file.clone(), line).checked_sub(before).filter(|more| *more > 0)
@@ -124,6 +165,9 @@ impl Fault for Starve {
                 if let Some(group) = server.group("memory") {
                     files::write_kernel_file(&group.join(names.memory_limit), names.unlimited)?;
                 }
+            }
+            for mut process in self.reserve.drain(..) {
+                process.kill().await.context("releasing the reserved memory")?;
             }
             restart_stopped(world).await
         })
