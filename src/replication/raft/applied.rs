@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use holdfast_core::domain::{Actor, NodeId};
-use holdfast_state::{StateMeta, StateVersion};
+use holdfast_state::{StateMeta, StateVersion, StoreError};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -87,19 +87,18 @@ impl AppliedState {
         (meta.denials, meta.denial_changes)
     }
 
-    /// Returns true if the node is on the deny-list. Fails closed: a read error counts as denied,
-    /// and the fault is reported elsewhere.
-    pub(crate) fn is_denied(&self, id: NodeId) -> bool {
+    /// Returns true if the node is on the deny-list. A read error is logged, unless the store has
+    /// been closed for a shutdown.
+    pub(crate) fn is_denied(&self, id: NodeId) -> Result<bool, StoreError> {
         if self.meta.read().denials == 0 {
-            return false;
+            return Ok(false);
         }
-        match holdfast_state::query::denial_of(&*self.state_store, &Actor::Node(id), None) {
-            Ok(denial) => denial.is_some(),
-            Err(error) => {
+        let denial = holdfast_state::query::denial_of(&*self.state_store, &Actor::Node(id), None);
+        denial.map(|denial| denial.is_some()).inspect_err(|error| {
+            if !matches!(error, StoreError::Closed) {
                 tracing::error!(%error, node = id.get(), event = "raft.deny_list_unreadable", "the deny-list can't be read");
-                true
             }
-        }
+        })
     }
 
     /// Returns the index of the last applied log entry, or `None` if none has been applied.
@@ -136,6 +135,17 @@ impl AppliedState {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn closed_store_gives_an_error_instead_of_a_denial() {
+        let store = Arc::new(StateStore::in_memory());
+        let mut meta = StateMeta::default();
+        meta.denials += 1;
+        let applied = AppliedState::new(store.clone(), meta.version, meta);
+        assert!(matches!(applied.is_denied(NodeId::new(2)), Ok(false)));
+        store.close_clean().unwrap();
+        assert!(matches!(applied.is_denied(NodeId::new(2)), Err(StoreError::Closed)));
+    }
 
     #[test]
     fn only_the_newest_digests_are_retained() {

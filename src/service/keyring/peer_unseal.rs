@@ -105,7 +105,7 @@ impl PeerUnsealing {
         // Use linearizable state to check for denials, removals and a sealed cluster.
         self.context.read(false).await?;
         self.context.refuse_denied(caller, GET_ROOT_KEY_OPERATION)?;
-        PeerHandle::new(self.context.consensus()).check(sender, Call::MembersOnly).map_err(
+        PeerHandle::new(self.context.consensus()).check(sender, Call::MembersOnly)?.map_err(
             |refusal| {
                 let (reason, message) = (refusal.reason(), refusal.to_string());
                 self.refuse(caller, Denied::new(reason, message))

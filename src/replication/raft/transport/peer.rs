@@ -13,7 +13,7 @@ pub use super::peers::{
 pub use crate::raft::api::{PeerRefusal, Sender};
 
 use holdfast_core::domain::{ClusterId, NodeId};
-use holdfast_state::{Applied, Position};
+use holdfast_state::{Applied, Position, StoreError};
 
 use crate::raft::adapter::consensus::{AppendBatch, RequestVote, stopped};
 use crate::raft::adapter::types::position;
@@ -64,17 +64,22 @@ impl PeerHandle {
     }
 
     /// Checks that a call is intended for this node and that its sender matches the membership
-    /// (I7).
-    pub fn check(&self, sender: &Sender, call: Call) -> Result<(), PeerRefusal> {
-        let checked = self.check_sender(sender, call);
+    /// (I7). The outer error means that this node cannot read its deny-list, which is no fault of
+    /// the sender.
+    pub fn check(
+        &self,
+        sender: &Sender,
+        call: Call,
+    ) -> Result<Result<(), PeerRefusal>, StoreError> {
+        let checked = self.check_sender(sender, call, self.0.0.applied.is_denied(sender.id)?);
         if let Err(refusal) = &checked {
             let alone = self.0.known_leader(&self.0.0.link.raft.current_metrics()).is_none();
             self.0.0.link.peers.rejections.on_refused_call(sender, refusal, alone);
         }
-        checked
+        Ok(checked)
     }
 
-    fn check_sender(&self, sender: &Sender, call: Call) -> Result<(), PeerRefusal> {
+    fn check_sender(&self, sender: &Sender, call: Call, denied: bool) -> Result<(), PeerRefusal> {
         let own = self.0.identity();
         if sender.cluster != own.cluster {
             return Err(PeerRefusal::OtherCluster(sender.cluster));
@@ -88,7 +93,7 @@ impl PeerHandle {
         if sender.to_incarnation.is_none() && call != Call::Handshake {
             return Err(PeerRefusal::NoIncarnation);
         }
-        if self.0.0.applied.is_denied(sender.id) {
+        if denied {
             return Err(PeerRefusal::Denied(sender.id));
         }
         let metrics = self.0.0.link.raft.current_metrics();

@@ -231,10 +231,10 @@ impl Peers {
         drop(self.applied.set(applied));
     }
 
-    /// Returns true if the node is on the deny-list. Nothing is sent to such a node and its
-    /// messages are ignored, because an attacker with its key could run anything there.
+    /// Returns true if the node is or may be on the deny-list. Nothing is sent to such a node and
+    /// its messages are ignored, because an attacker with its key could run anything there.
     pub(crate) fn is_denied(&self, node: NodeId) -> bool {
-        self.applied.get().is_some_and(|applied| applied.is_denied(node))
+        self.applied.get().is_some_and(|applied| applied.is_denied(node).unwrap_or(true))
     }
 
     /// Returns the time since a quorum last acknowledged this node as the leader, in milliseconds,
@@ -320,7 +320,8 @@ impl Peers {
         to: NodeId,
         incarnation: Option<Incarnation>,
     ) -> Result<IdentityInterceptor, RaftError> {
-        if self.is_denied(to) {
+        let denied = self.applied.get().map_or(Ok(false), |applied| applied.is_denied(to));
+        if denied.map_err(|error| RaftError::Membership(error.to_string()))? {
             let what = format!("the certificate of node/{to} was denied by an administrator");
             return Err(RaftError::Membership(what));
         }

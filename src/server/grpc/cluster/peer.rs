@@ -60,7 +60,10 @@ impl PeerApi {
     fn check<T>(&self, request: &Request<T>, call: Call) -> Result<NodeId, Status> {
         let (cluster, now) = (self.node.cluster(), self.clock.now());
         let (sender, _) = sender(request, &self.authorities, cluster, now)?;
-        let checked = self.node.check(&sender, call);
+        let checked = self
+            .node
+            .check(&sender, call)
+            .map_err(|error| Status::unavailable(error.to_string()))?;
         checked.map_err(|refusal| Status::permission_denied(refusal.to_string()))?;
         Ok(sender.id)
     }
