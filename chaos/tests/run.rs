@@ -308,17 +308,22 @@ fn host_that_outgrows_its_memory_limit_keeps_its_processes() {
     };
     let mut limited = None;
     wait_until("a host has a memory limit", || {
+        assert_eq!(harness.try_wait().unwrap(), None, "the run has ended without a limit");
         let root = holdfast_chaos::env::cgroup::hierarchy("memory");
         limited = groups().difference(&before).map(|name| root.join(name)).find(is_limited);
         limited.is_some()
     });
+    let group = limited.unwrap();
     let allocation = Command::new("sh")
         .args(["-ec", "echo $$ > cgroup.procs; exec dd if=/dev/zero of=/dev/null bs=128M count=1"])
-        .current_dir(limited.unwrap())
+        .current_dir(&group)
         .output()
         .unwrap();
+    // Only cgroup v1 has this file, and enforces the limit with the OOM killer.
+    let kills = std::fs::read_to_string(group.join("memory.oom_control")).unwrap_or_default();
     ended(&mut harness);
     assert!(allocation.status.success(), "{allocation:?}");
+    assert!(!kills.contains("oom_kill 0"), "the allocation did not exceed the limit");
     assert!(took_effect(&events(&out), "memory-limit", FaultStep::Install));
     assert_eq!(broken(&out), Vec::<serde_json::Value>::new());
     assert_cleaned_up(&out, &before);

@@ -80,7 +80,7 @@ pub(super) async fn delay_incoming(
     (base, jitter): (u64, u64),
 ) -> anyhow::Result<Child> {
     let [program, namespace] = network(server)?.enter();
-    let own = own_program().context("the program holdfast-chaos")?;
+    let own = own_program().context("this program must have the name holdfast-chaos")?;
     let numbers = [QUEUE.to_owned(), base.to_string(), jitter.to_string()];
     let mut command = Command::new(program);
     command.arg(namespace).arg(own).arg("delay-packets").args(numbers);
