@@ -146,10 +146,12 @@ async fn build() -> anyhow::Result<PathBuf> {
     let built = Command::new(cargo)
         .args(["test", "--release", "--package", "holdfast", "--test", "simulation", "--no-run"])
         .arg("--message-format=json-render-diagnostics")
-        .stderr(Stdio::inherit())
-        .output()
-        .await
-        .context("running cargo; name a built test with --binary")?;
+        // Tokio's `output` would also capture stderr, and hide the compiler's messages.
+        .stdout(Stdio::piped())
+        .spawn()
+        .context("running cargo; name a built test with --binary")?
+        .wait_with_output()
+        .await?;
     if !built.status.success() {
         bail!("cargo could not build the simulation: {}", built.status);
     }
