@@ -40,7 +40,7 @@ fn entry(index: u64, actor: Actor, body: CommandBody) -> (Position, Entry) {
 fn bootstrap() -> Result<(Position, Entry), holdfast_core::domain::FieldError> {
     let body = CommandBody::Bootstrap(Bootstrap {
         disclosure_policy: DisclosurePolicy::default(),
-        version: Default::default(),
+        version: holdfast_state::StateVersion::NEWEST,
         cluster: ClusterId::from_bytes([1; 16]),
         administrator: "root".parse()?,
         root_check: [0; 32],

@@ -12,7 +12,6 @@ use std::task::{Context, Poll};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
-use holdfast_core::compatibility::API_PRODUCT;
 use http::uri::PathAndQuery;
 use prost::{DecodeError, Message};
 use tonic::body::Body;
@@ -22,12 +21,16 @@ use tonic::transport::Endpoint;
 use tonic::{Request, Response, Status, Streaming};
 use tower::{BoxError, Service};
 
-/// Returns the endpoint of the public API at `uri`. Its calls state the version of the API.
+/// The user agent. Servers ignore it, except for previews, which would otherwise tell the user of
+/// this client that it is too old.
+const USER_AGENT: &str = "holdfast-api/2";
+
+/// Returns the endpoint of the public API at `uri`.
 ///
 /// # Errors
 /// Fails if `uri` is malformed.
 pub fn endpoint(uri: String) -> Result<Endpoint, tonic::transport::Error> {
-    Endpoint::from_shared(uri)?.user_agent(API_PRODUCT)
+    Endpoint::from_shared(uri)?.user_agent(USER_AGENT)
 }
 
 /// A message of any type that is to be sent. Clones share the message.

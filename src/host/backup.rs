@@ -186,7 +186,6 @@ async fn verify(context: &Context, args: &VerifyArgs) -> CommandResult {
         archived_sequence: meta.audit_start().sequence,
         audit_hash: hex::encode(meta.audit.hash),
         newest_epoch: newest.unwrap_or_default(),
-        conversion: trial.restoring.conversion().map(Into::into),
         decrypted: trial.keys,
         missing,
     })?;
@@ -267,8 +266,6 @@ struct VerifiedView {
     newest_epoch: u32,
     #[serde(flatten)]
     decrypted: KeysView,
-    /// The results of converting a backup of 0.1.0.
-    conversion: Option<crate::conversion::ConversionView>,
     missing: Missing,
 }
 
@@ -291,7 +288,6 @@ impl Show for VerifiedView {
             ("decrypted", self.decrypted.summary()),
         ]);
         let output = self.decrypted.add_warning(output);
-        let output = self.conversion.iter().fold(output, |output, one| one.add_to(output));
         self.missing
             .add_to(output.lines(holdfast_client::views::archived_notice(self.archived_sequence)))
     }

@@ -6,7 +6,6 @@
 mod backup;
 mod backup_file;
 mod connection_file;
-mod conversion;
 mod custody;
 mod fence;
 mod freeze;

@@ -29,7 +29,6 @@ use serde::Serialize;
 use uuid::Uuid;
 
 use crate::backup_file::{BackupFile, RootKeyArgs, new_file, snapshot_progress, work_directory};
-use crate::conversion::ConversionView;
 use crate::custody::configured_root_key;
 use crate::missing::{EvidenceArgs, Missing};
 
@@ -131,7 +130,6 @@ pub(crate) async fn restore_here(
         starts: false,
         needs_certificate: node != config.node_id,
         node_id: node.get(),
-        conversion: restoring.conversion().map(Into::into),
         state: complete(restoring, &file, &root, node, by)?,
         missing,
         newer_backups,
@@ -338,8 +336,6 @@ pub(crate) struct RestoredView {
     #[serde(flatten)]
     state: RestoredState,
     missing: Missing,
-    /// The results of converting a backup of 0.1.0.
-    conversion: Option<ConversionView>,
     /// Backups in the same location that are newer or from another history, newest first.
     newer_backups: Vec<String>,
 }
@@ -383,7 +379,6 @@ impl Show for RestoredView {
             .lines(unconfirmed)
             .line("All enrolment tokens are revoked. So are the tokens of service accounts. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.")
             .line("A restore does not stop the former servers. If they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" in the manual).");
-        let output = self.conversion.iter().fold(output, |output, one| one.add_to(output));
         let output = self
             .missing
             .add_to(output)

@@ -80,7 +80,7 @@ impl std::str::FromStr for PeerAddressArg {
 /// Runs `holdfast server` or one of its subcommands, and returns the exit code.
 pub(crate) fn run(args: ServerArgs, printer: Printer) -> u8 {
     match args.command {
-        None => holdfast_server::run(args.run, StateVersion::NEWEST),
+        None => holdfast_server::run(args.run, supported_version()),
         Some(ServerCommand::Config(command)) => finish(config::run(command, printer), printer),
         Some(ServerCommand::SetAddress(args)) => finish(set_address(*args, printer), printer),
         Some(ServerCommand::FenceStatus(config)) => {
@@ -88,6 +88,17 @@ pub(crate) fn run(args: ServerArgs, printer: Printer) -> u8 {
         }
         Some(ServerCommand::Unfence(config)) => finish(fence::undo(*config, printer), printer),
     }
+}
+
+/// Returns the newest state version of the server. A development build can stand in for the next
+/// release in upgrade tests.
+fn supported_version() -> StateVersion {
+    #[cfg(feature = "testing")]
+    if std::env::var_os("HOLDFAST_TEST_STATE_VERSION").is_some() {
+        return StateVersion::TEST;
+    }
+
+    StateVersion::NEWEST
 }
 
 fn set_address(args: SetAddressArgs, printer: Printer) -> CommandResult {

@@ -38,7 +38,6 @@ pub use cluster::fence::FenceApi;
 pub use cluster::peer::PeerApi;
 pub use controls::approvals_from;
 pub use keyring::unseal::UnsealApi;
-pub use middleware::api_version::ApiVersionCheck;
 pub use middleware::bearer::{BearerAuth, BearerAuthLayer, TokenMetrics, on_behalf_of};
 pub use middleware::caller_limits::CallerLimits;
 pub use middleware::enrolment_layer::{EnrolmentLayer, WithEnrolment};

@@ -239,7 +239,7 @@ impl ClusterService {
             epoch: epoch_record(first),
             shares: init.split.as_ref().map(|split| split.set),
             disclosure_policy: DisclosurePolicy::default(),
-            version: StateVersion::FIRST,
+            version: StateVersion::OLDEST,
         };
         Ok((epoch, bootstrap))
     }
@@ -257,7 +257,7 @@ impl ClusterService {
             consensus.initialize(members).await?;
             versions
         };
-        Ok(versions.into_iter().min().unwrap_or_default())
+        Ok(versions.into_iter().min().unwrap_or(StateVersion::OLDEST))
     }
 
     /// Contacts a node to learn its incarnation and its newest state version. Only an empty node
@@ -512,7 +512,7 @@ impl ClusterService {
 /// Returns the newest state version that each member is known to support.
 fn supported_versions(view: &ClusterView) -> impl Iterator<Item = StateVersion> {
     let reports = view.members.iter().map(|status| status.report.as_ref());
-    reports.map(|report| report.map_or(StateVersion::FIRST, |report| report.supported_version))
+    reports.map(|report| report.map_or(StateVersion::OLDEST, |report| report.supported_version))
 }
 
 /// Returns the error with the host name and the remedy for a member that blocks an upgrade, or

@@ -157,6 +157,10 @@ impl<'a> Batch<'a> {
                 Ok(Accepted::Nothing)
             }
             Entry::Command(bytes) => {
+                if self.meta.cluster.is_some() {
+                    self.meta.version.check_not_obsolete()?;
+                }
+
                 // The leader has decoded this entry, so skipping it would fork the state.
                 let index = position.index;
                 let (command, body_digest, reading) =

@@ -87,7 +87,8 @@ pub fn records(bytes: &[u8]) -> bool {
         return false;
     }
     let queries_ok = run_queries(&store, &keys);
-    let Ok(mut machine) = Machine::open(store) else { return false };
+    // The records may be of any earlier state version, like those of a backup.
+    let Ok(mut machine) = Machine::open_for_restore(store) else { return false };
     let first = machine.meta().position.map_or(0, |last| last.index.saturating_add(1));
     let entries = (0..).zip(commands).map(|(n, command)| {
         (Position { term: u64::MAX, index: first.saturating_add(n) }, Entry::Command(command))

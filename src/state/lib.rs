@@ -12,7 +12,6 @@ mod bounds;
 mod clock;
 pub mod codec;
 mod command;
-pub mod conversion;
 mod digest;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;

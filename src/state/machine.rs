@@ -95,6 +95,16 @@ impl<S: Store> Machine<S> {
         })
     }
 
+    /// Opens the state of a backup, and raises its version with the next batch, because this program
+    /// may lack the backup's rules. No log entry records that, so other servers must receive the
+    /// result as a snapshot.
+    pub fn open_for_restore(store: Arc<S>) -> Result<Self, StoreError> {
+        let mut machine = Self::open(store)?;
+        machine.meta.version.check(StateVersion::NEWEST)?;
+        machine.meta.version = StateVersion::NEWEST;
+        Ok(machine)
+    }
+
     /// Overrides the newest supported state version. The state machine stops at a log entry that
     /// raises the version above it.
     #[must_use]

@@ -182,6 +182,16 @@ pub enum StoreError {
         /// The newest state version that this program supports.
         knows: StateVersion,
     },
+    /// The log needs rules that this program no longer has.
+    #[error(
+        "the log needs the rules of state version {found}, and this program has those from version {} on: start the program that wrote it, \
+         and upgrade one release at a time, each with `holdfast cluster finish-upgrade` (see \"If a server's program is too new\" in the manual)",
+        StateVersion::OLDEST
+    )]
+    OlderState {
+        /// The state version at which the log's entries were written.
+        found: StateVersion,
+    },
     /// A committed log entry is invalid for this program, or above the active state version.
     #[error(
         "this program can't apply log entry {index} ({why}). The data is intact: install the program of the server that was the leader, and start this server again"

@@ -4,77 +4,10 @@ use std::fmt;
 
 use super::StoreError;
 
-/// The items that each version after the first has added. A command that contains an item needs its
-/// version. The tests compare this list with those of the releases, and print what it lacks.
-pub(crate) const ADDITIONS: &Additions = &[(
-    StateVersion::SECOND,
-    &[
-        Item::Setting("network_unlock.groups"),
-        Item::Setting("network_unlock.networks"),
-        Item::Table(91),
-        Item::Field("CommandBody.network_unlock"),
-        Item::Field("Volume.is_bound"),
-        Item::Field("NetworkUnlock.create"),
-        Item::Field("NetworkUnlock.report"),
-        Item::Field("NetworkUnlock.revoke"),
-        Item::Field("NetworkUnlock.request"),
-        Item::Field("NetworkUnlock.announce"),
-        Item::Field("BindingKey.id"),
-        Item::Field("BindingKey.volume_id"),
-        Item::Field("BindingKey.epoch"),
-        Item::Field("BindingKey.nonce"),
-        Item::Field("NewBinding.device_id"),
-        Item::Field("NewBinding.key"),
-        Item::Field("BindingRef.device_id"),
-        Item::Field("BindingRef.binding_id"),
-        Item::Field("BindingReport.device_id"),
-        Item::Field("BindingReport.binding_id"),
-        Item::Field("BindingReport.status"),
-        Item::Field("BindingReport.cause"),
-        Item::Field("DeviceBindings.bindings"),
-        Item::Field("NetworkBinding.key"),
-        Item::Field("NetworkBinding.created_at_ms"),
-        Item::Field("NetworkBinding.certificate"),
-        Item::Field("NetworkBinding.agent_ca"),
-        Item::Field("NetworkBinding.status"),
-        Item::Field("NetworkBinding.cause"),
-        Item::Field("NetworkBinding.expires_at_ms"),
-        Item::Field("NetworkBinding.revoked_at_ms"),
-        Item::Field("NetworkBinding.requests"),
-        Item::Field("AuditedRequest.at_ms"),
-        Item::Field("AuditedRequest.verified_ms"),
-        Item::Field("AuditedRequest.address"),
-        Item::Field("AuditedRequest.outcome"),
-        Item::Field("AuditedRequest.audit_sequence"),
-        Item::Field("UnlockAddresses.servers"),
-        Item::Field("UnlockAddress.node_id"),
-        Item::Field("UnlockAddress.address"),
-        Item::Field("Rejection.network_unlock_off"),
-        Item::Field("Rejection.device_restricted"),
-        Item::Field("Rejection.device_inactive"),
-        Item::Field("Rejection.outside_networks"),
-        Item::Field("Rejection.not_bindable"),
-        Item::Field("Rejection.unknown_binding"),
-        Item::Field("Rejection.binding_revoked"),
-        Item::Field("Rejection.binding_expired"),
-        Item::Field("Rejection.too_many_bindings"),
-        Item::Value("BINDING_STATUS_UNSPECIFIED"),
-        Item::Value("BINDING_STATUS_UNTESTED"),
-        Item::Value("BINDING_STATUS_NOT_AT_BOOT"),
-        Item::Value("BINDING_STATUS_READY"),
-        Item::Value("BINDING_STATUS_REMOVED"),
-        Item::Value("AUDIT_ACTION_BINDING_CREATE"),
-        Item::Value("AUDIT_ACTION_BINDING_TEST"),
-        Item::Value("AUDIT_ACTION_BINDING_REVOKE"),
-        Item::Value("AUDIT_ACTION_NETWORK_UNLOCK"),
-        Item::Text("AuditDetail.name", "binding"),
-        Item::Text("AuditDetail.name", "test_result"),
-        Item::Code("unlock-address"),
-        Item::Code("binding-removed"),
-        Item::Code("binding-replaced"),
-        Item::Code("device-lost"),
-    ],
-)];
+/// The items that each version after [`StateVersion::OLDEST`] has added. A command that contains an
+/// item needs its version. The tests compare this list with that of the previous release, and print
+/// what it lacks.
+pub(crate) const ADDITIONS: &Additions = &[];
 
 /// State versions in ascending order, each with the items that it has added.
 pub(crate) type Additions = [(StateVersion, &'static [Item<'static>])];
@@ -99,11 +32,12 @@ pub(crate) enum Item<'a> {
     /// A setting or a rule of the compliance policy, and one of the words that it allows.
     Choice(&'a str, &'a str),
     /// The tag of a table of the state.
+    #[allow(dead_code, reason = "only a release that adds a table lists one")]
     Table(u8),
 }
 
 impl Item<'_> {
-    /// Returns the version that has added the item.
+    /// Returns the version that has added the item, or the first one if the item is not listed.
     pub(crate) fn version(self, additions: &Additions) -> StateVersion {
         let row = additions.iter().find(|(_, items)| items.contains(&self));
         row.map_or(StateVersion::FIRST, |(version, _)| *version)
@@ -116,15 +50,18 @@ impl Item<'_> {
 pub struct StateVersion(u32);
 
 impl StateVersion {
-    /// The state version of the release 0.2.0.
+    /// The version of an empty state. The previews had this version and the next one.
     pub const FIRST: Self = Self(1);
-    /// The state version that adds network unlock.
-    pub const SECOND: Self = Self(2);
+    /// The oldest version whose rules this program has: that of the previous release, if any.
+    pub const OLDEST: Self = Self(3);
     /// The newest version that this program supports. After a release, any change to the effect of
     /// a log entry on the state (a command, a field, an enum value, a limit, a rule, or a text in a
     /// record) must raise this by one, keep the old behaviour while the state has an older version,
     /// and list what is new in `ADDITIONS`.
-    pub const NEWEST: Self = Self::SECOND;
+    pub const NEWEST: Self = Self(3);
+    /// A version that changes the rule for similar group names, with which tests try an upgrade.
+    #[cfg(any(test, feature = "testing"))]
+    pub const TEST: Self = Self::NEWEST.next();
 
     /// Creates a state version from its number. 0, the value of an absent field, means the first
     /// version.
@@ -153,6 +90,14 @@ impl StateVersion {
         } else {
             Ok(())
         }
+    }
+
+    /// Checks that this program still has the rules of this version.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::OlderState`], which names the way to upgrade.
+    pub fn check_not_obsolete(self) -> Result<(), StoreError> {
+        if self < Self::OLDEST { Err(StoreError::OlderState { found: self }) } else { Ok(()) }
     }
 
     /// Returns the number that represents this state version in a protobuf field. The first version

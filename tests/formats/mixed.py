@@ -1,8 +1,6 @@
 #!/usr/bin/env python3
 """Runs the programs of an earlier commit and today's in one cluster under load: forwards, back, and
-forwards again until the upgrade is finished (docs/develop/state-versions.md). Needs root.
-
-The exit code is 0 if all checks pass, 1 if one fails, and 2 if the pair cannot be tested."""
+forwards again until the upgrade is finished (docs/develop/state-versions.md). Needs root."""
 
 import argparse
 import os
@@ -10,18 +8,18 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import tomllib
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from cluster import REPOSITORY, run
 from mixed_cluster import Program, upgrade_and_go_back
-from releases import REMEDY, isolate, run
+from releases import isolated
 
-ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ["holdfast", "holdfast-agent"]
 
 
 def git(*arguments):
-    return run("git", "-C", ROOT, *arguments).strip()
+    return run("git", "-C", REPOSITORY, *arguments).strip()
 
 
 def build(source, target, environment):
@@ -33,7 +31,7 @@ def build(source, target, environment):
 def programs_of(commit):
     """Returns the directory with the programs of a commit, which are built on the first call."""
     commit = git("rev-parse", "--verify", f"{commit}^{{commit}}")
-    cached = ROOT / "target/earlier" / commit
+    cached = REPOSITORY / "target/earlier" / commit
     if not cached.exists():
         target = cached.with_suffix(".build")
         # Today's lints and Cargo configuration must not apply to an earlier commit.
@@ -52,14 +50,6 @@ def programs_of(commit):
     return cached
 
 
-def version_of(source):
-    """Returns the version of a directory of programs or of a commit, without building anything."""
-    if all(Path(source, name).is_file() for name in PROGRAMS):
-        return run(Path(source, "holdfast").absolute(), "--version").split()[1]
-    manifest = tomllib.loads(git("show", f"{source}:Cargo.toml"))
-    return (manifest.get("workspace", {}).get("package") or manifest["package"])["version"]
-
-
 def directory_of(source):
     return Path(source).resolve() if Path(source, "holdfast").is_file() else programs_of(source)
 
@@ -68,27 +58,22 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("earlier", help="a commit, or a directory with holdfast and holdfast-agent")
     parser.add_argument("--programs", help="the directory of today's programs (default: build them)")
+    parser.add_argument(
+        "--test-version", action="store_true", help="give today's servers the test version, which needs a debug build"
+    )
     arguments = parser.parse_args()
-    for source in filter(None, [arguments.earlier, arguments.programs]):
-        try:
-            version = version_of(source)
-        except AssertionError as error:
-            parser.error(f"{source} is neither a commit nor a directory with both programs: {error}")
-        if version.startswith("0.1."):
-            parser.error(f"{source} is Holdfast {version}, which forms no cluster with another version: {REMEDY}")
     if os.geteuid() != 0:
         parser.error("the agents and the namespaces need root")
+
     earlier = directory_of(arguments.earlier)
-    today = directory_of(arguments.programs or build(ROOT, ROOT / "target", os.environ))
+    today = directory_of(arguments.programs or build(REPOSITORY, REPOSITORY / "target", os.environ))
     # This script starts again inside the namespaces, where nothing can be built.
     sys.argv[1:] = [str(earlier), "--programs", str(today)]
-    isolate(earlier)
-    logs = Path(tempfile.mkdtemp(prefix="holdfast-mixed-"))
-    try:
-        upgrade_and_go_back(Program("old", earlier), Program("new", today), logs)
-    except (AssertionError, subprocess.TimeoutExpired) as error:
-        sys.exit(f"FAILED: {error}\nThe logs are in {logs}")
-    shutil.rmtree(logs)
+    if arguments.test_version:
+        sys.argv.append("--test-version")
+
+    with isolated(earlier):
+        upgrade_and_go_back(Program("old", earlier), Program("new", today, arguments.test_version))
 
 
 if __name__ == "__main__":

@@ -4,34 +4,22 @@ import contextlib
 import json
 import os
 import random
-import re
 import shutil
-import socket
-import subprocess
 import threading
 import time
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
-from releases import (
-    AGENT_CONFIG,
-    HOME,
-    TIMEOUT,
-    addresses,
-    cluster,
-    command_line,
-    config,
-    create_volume,
-    new_installation,
-    run,
-)
+from cluster import TIMEOUT, VOTERS, run, spawn, wait_for
+from releases import HOME, LOGS, ROOT_KEY, agent_config, cluster, create_volume
 
-VOTERS = [1, 2, 3]
 USER = "alice@corp.example"
 REASON = ["--reason", "test"]
 # Exit codes of `holdfast`.
-FAILED, INVALID, DENIED, REFUSED, PENDING = 1, 2, 5, 6, 8
+DENIED = 5
+REFUSED = 6
+PENDING = 8
 # These settings are of every kind that is stored or audited in a way of its own.
 SETTINGS = {
     "device.retire_after_days": "400",
@@ -45,10 +33,6 @@ SETTINGS = {
 }
 # The values that are tried for a setting in which the two programs differ.
 TRIAL_VALUES = ["400", "30", "on", "off", "true", "test", "https://localhost:1", "192.0.2.0/24"]
-# The two settings of network unlock are valid only together, so no trial value reaches the leader.
-ENABLE_UNLOCK = ["settings", "set", "network_unlock.groups", "mixed", "network_unlock.networks", "127.0.0.0/8"]
-# The state version that has added network unlock, and its default port.
-UNLOCK_VERSION, UNLOCK_PORT = 2, 7406
 
 
 @dataclass(frozen=True)
@@ -57,16 +41,14 @@ class Program:
 
     name: str
     directory: Path
+    has_test_version: bool = False
 
-    def attempt(self, *arguments, user="administrator", node=None, stdin=""):
+    def attempt(self, *arguments, node=None, **options):
         """Runs a command with the default timeout, at one server or at all in a random order."""
-        command = command_line(*map(str, arguments), user=user)
-        command[0] = self.directory / "holdfast"
-        servers = [addresses()[node - 1]] if node else random.sample(addresses(), len(VOTERS))
-        command[command.index("--addr") + 1] = ",".join(servers)
-        timeout = command.index("--timeout")
-        del command[timeout : timeout + 2]
-        return subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        address = ",".join(map(cluster.address, [node] if node else random.sample(VOTERS, len(VOTERS))))
+        return cluster.attempt(
+            *arguments, "-o", "json", address=address, program=self.directory / "holdfast", **options
+        )
 
     def __call__(self, *arguments, code=0, **options):
         done = self.attempt(*arguments, **options)
@@ -132,22 +114,13 @@ class Agent:
         self.host_name = f"{program.name}.corp.example"
         self.home.mkdir()
         shutil.copy("setup.toml", self.home)
-        # The agent replaces a binding only if slots stay free for the rotation of its keys.
-        create_volume(self.volume, slots=12)
+        create_volume(self.volume, slots=6)
         run("cryptsetup", "luksUUID", "--batch-mode", "--uuid", self.id, self.volume)
-        text = AGENT_CONFIG.replace("/run/", "{home}/").format(
-            servers=json.dumps(addresses()),
-            node_ca=cluster()["node_ca"],
-            home=self.home,
-            host_name=self.host_name,
-        )
-        # The new agent asks for network unlock from the start, which old servers must tolerate.
-        if program == site.new:
-            text += "network_unlock = true\n"
+        text = agent_config(self.home, self.host_name).replace("/run/agent.sock", f"{self.home}/agent.sock")
         (self.home / "agent.toml").write_text(text)
         variable = f"HOLDFAST_AGENT_CONFIG={self.home}/agent.toml"
         self.command = ["env", variable, program.directory / "holdfast-agent"]
-        site.spawn(f"agent-{program.name}", *self.command, "run")
+        self.process = spawn(LOGS / f"agent-{program.name}.log", *self.command, "run")
         files = [self.home / "agent/identity.pem", self.home / "agent.sock"]
         site.wait("the agent's enrolment", lambda: all(map(Path.exists, files)))
         run(*self.command, "protect", "--wait", self.volume, stdin="test passphrase\n")
@@ -164,30 +137,9 @@ class Agent:
         key = self.program.disclose(self.newest_key())
         run("cryptsetup", "open", "--test-passphrase", "--key-file=-", self.volume, stdin=key)
 
-    def tested_bindings(self):
-        run(*self.command, "report")
-        bindings = self.program("device", "show", self.host_name)["network_unlock"]["bindings"]
-        return [one["id"] for one in bindings if not one.get("refusal") and one["status"] != "untested"]
 
-    def clevis_slots(self):
-        header = json.loads(run("cryptsetup", "luksDump", "--dump-json-metadata", self.volume))
-        return [slot for token in header["tokens"].values() if token["type"] == "clevis" for slot in token["keyslots"]]
-
-
-def clevis_unlocks(volume, slot):
-    command = ["clevis", "luks", "pass", "-d", volume, "-s", slot]
-    # A remaining curl may keep the standard error open.
-    options = {"stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL, "text": True}
-    done = subprocess.run(command, timeout=TIMEOUT, check=False, **options)
-    if done.returncode == 0:
-        run("cryptsetup", "open", "--test-passphrase", "--key-file=-", volume, stdin=done.stdout)
-    return done.returncode == 0
-
-
-def unlock_port_is_open(node):
-    """Tries the port of a server. That of server 1 is also the default port of all servers."""
-    with socket.socket() as connection:
-        return connection.connect_ex(("127.0.0.1", UNLOCK_PORT + node - 1)) == 0
+def data_dir(node):
+    return cluster.config(node).with_name("data")
 
 
 def administer(program, node):
@@ -224,9 +176,12 @@ def administer(program, node):
 class Site:
     """The servers, the agents and the load."""
 
-    def __init__(self, old, new, logs):
-        self.old, self.new, self.logs = old, new, logs
-        self.processes, self.installed, self.agents = {}, {}, []
+    def __init__(self, old, new):
+        self.old = old
+        self.new = new
+        self.installed = {}
+        self.agents = []
+        self.is_finished = False
         self.loads = [Load(old), Load(new)]
         self.last_node, self.began = VOTERS[-1], time.monotonic()
 
@@ -234,34 +189,20 @@ class Site:
         versions = " ".join(self.installed[node].name for node in VOTERS)
         print(f"{time.monotonic() - self.began:4.0f} s  [{versions}]  {text}", flush=True)
 
-    def log(self, name):
-        return self.logs / f"{name}.log"
-
-    def spawn(self, name, *command):
-        with self.log(name).open("a") as log:
-            self.processes[name] = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
-
     def start(self, node, program):
         self.installed[node] = program
-        self.spawn(f"server-{node}", program.directory / "holdfast", "server", "--config", config(node))
-
-    def stop(self, node):
-        process = self.processes.pop(f"server-{node}")
-        process.terminate()
-        assert process.wait(TIMEOUT) == 0, f"server {node} did not stop cleanly"
+        variables = {"HOLDFAST_TEST_STATE_VERSION": "1"} if program.has_test_version else {}
+        cluster.start(node, program=program.directory / "holdfast", env=variables)
 
     def check_running(self):
-        for name, process in self.processes.items():
-            assert process.poll() is None, f"{name} has stopped: {self.log(name).read_text()[-600:]}"
+        cluster.check_running()
+        for agent in self.agents:
+            assert agent.process.poll() is None, f"the {agent.program.name} agent has stopped"
         for load in self.loads:
             assert not load.error, f"the load has failed: {load.error}"
 
     def wait(self, what, condition):
-        deadline = time.monotonic() + TIMEOUT
-        while not condition():
-            self.check_running()
-            assert time.monotonic() < deadline, f"timed out waiting for {what}"
-            time.sleep(0.1)
+        wait_for(what, lambda: self.check_running() or condition())
         self.check_running()
 
     def status(self):
@@ -303,7 +244,7 @@ class Site:
     def install(self, node, program):
         """Replaces the program of a server as the manual describes."""
         self.wait_until_safe()
-        self.stop(node)
+        cluster.stop(node)
         self.wait_for_load()
         self.start(node, program)
         self.wait_until_safe()
@@ -339,63 +280,25 @@ class Site:
                     self.check_running()
                 self.note(f"tried the setting {key} of the {program.name} program")
 
-    def check_unlock_refused(self):
-        """Checks that no server accepts a command of network unlock before its state version."""
-        if self.status()["state_version"] >= UNLOCK_VERSION:
-            return
-        device = self.agents[1].host_name
+    def try_changed_rule(self):
+        """Creates groups whose names differ in a hyphen, which only the active test version refuses."""
         for node in VOTERS:
-            commands = ENABLE_UNLOCK, ["device", "revoke-binding", device]
-            found = [self.new.refusal(*command, node=node) for command in commands]
-            expected = [(REFUSED, "UPGRADE_UNFINISHED")] * 2
-            if self.installed[node] == self.old:
-                # The old program knows neither the settings nor the call.
-                expected = [(INVALID, "INVALID_FIELD"), (FAILED, "")]
-            assert found == expected, f"server {node} has refused network unlock with {found}"
-        assert not unlock_port_is_open(1), "the port for network unlock is open"
-        assert "network_unlock" not in self.new("device", "show", device), "network unlock is shown"
-        self.note("network unlock is refused")
+            name = uuid.uuid4().hex[:8]
+            self.old("device", "group", "create", f"g{name}", node=node)
 
-    def enable_unlock(self):
-        # The servers share an IP address, and 0.2.0 would have refused this key.
-        for node in VOTERS:
-            path = Path(config(node))
-            others = re.sub(r"network_unlock_listen = .*\n", "", path.read_text())
-            path.write_text(f'network_unlock_listen = "127.0.0.1:{UNLOCK_PORT + node - 1}"\n{others}')
-            self.install(node, self.new)
-        assert not any(map(unlock_port_is_open, VOTERS)), "a port for network unlock is open"
-        self.new(*ENABLE_UNLOCK)
-        self.wait("the ports for network unlock", lambda: all(map(unlock_port_is_open, VOTERS)))
-        self.wait("a tested binding", self.agents[1].tested_bindings)
-        self.compare_digests()
-        self.note("network unlock is enabled, and the new agent has bound its volume")
-
-    def unlock_until_lost(self, outdated):
-        """Unlocks with clevis, once the agent has replaced the bindings in `outdated`."""
-        old_agent, agent = self.agents
-        self.wait("a new binding", lambda: set(agent.tested_bindings()) - set(outdated))
-        self.wait("the removal of the old binding", lambda: len(agent.clevis_slots()) == 1)
-        # The copy stands for a stolen disk, which the agent cannot change.
-        [slot], stolen = agent.clevis_slots(), shutil.copy(agent.volume, "stolen.img")
-        assert clevis_unlocks(stolen, slot), "clevis does not unlock the volume"
-        assert not old_agent.clevis_slots(), "an agent has bound a volume without its configuration"
-        self.old("device", "show", agent.host_name)
-        self.old("device", "mark-lost", agent.host_name, *REASON)
-        assert not clevis_unlocks(stolen, slot), "clevis unlocks the volume of a lost device"
-        records = self.new("audit", "list", "--action", "network-unlock", user="auditor")["records"]
-        outcomes = {record["outcome"] for record in records}
-        assert outcomes == {"ok", "BINDING_REVOKED"}, f"the audited outcomes are {outcomes}"
-        # A client reads only the audit records whose action and details it knows.
-        assert self.old("audit", "list", "--action", "device-lost", user="auditor")["records"]
-        self.compare_digests()
-        self.note("clevis has unlocked the volume until the device was marked as lost")
+            similar = ["device", "group", "create", f"g-{name}"]
+            if self.is_finished and self.new.has_test_version:
+                _, reason = self.old.refusal(*similar, node=node)
+                assert reason == "SIMILAR_GROUP", reason
+            else:
+                self.old(*similar, node=node)
 
     def work(self):
         """Makes each program the leader, and sends it commands through servers of each program."""
         for leading, leader in self.nodes().items():
             self.lead(leader)
             self.try_differing_settings()
-            self.check_unlock_refused()
+            self.try_changed_rule()
             self.compare_digests()
             # Over both leaders, each version's client calls each version's server.
             for node in self.nodes().values():
@@ -413,32 +316,15 @@ class Site:
         self.lead(leader)
         sender("escrow-key", "rotate", node=leader)
         sender("backup", "create", "--to", f"{node}.backup", node=leader)
-        receiver("backup", "verify", f"{node}.backup", "--key-file", "cluster/root.key")
-        run(
-            "holdfast",
-            "cert",
-            "issue",
-            "node",
-            "--dir",
-            "cluster/pki",
-            "--id",
-            str(node),
-            "--host",
-            "127.0.0.1",
-            "--out",
-            f"cluster/nodes/{node}",
-        )
-        text = re.sub(r"(nodes/|node-|node_id = )1\b", rf"\g<1>{node}", Path(config(1)).read_text())
-        for port, name in enumerate(["client", "peer", "http", "portal"]):
-            text = re.sub(f"{name}_listen = .*", f'{name}_listen = "127.0.0.1:70{node}{port}"', text)
-        Path(config(node)).write_text(text)
+        receiver("backup", "verify", f"{node}.backup", *ROOT_KEY)
+
+        add = ["cluster", "add-node", cluster.prepare_server(node)]
         self.start(node, receiver)
-        add = ["cluster", "add-node", f"{node}=127.0.0.1:70{node}0,127.0.0.1:70{node}1"]
         self.wait("the learner to be added", lambda: receiver.attempt(*add).returncode == 0)
-        self.wait("the snapshot", lambda: "snapshot installed" in self.log(f"server-{node}").read_text())
+        self.wait("the snapshot", lambda: "snapshot installed" in cluster.log(node).read_text())
         assert self.status()["leader_id"] == leader, "another server may have sent the snapshot"
         self.compare_digests()
-        self.stop(node)
+        cluster.stop(node)
         sender("cluster", "remove-node", node)
         self.note(f"the {receiver.name} program has read a snapshot and a backup of the other")
 
@@ -454,18 +340,66 @@ class Site:
         return max(supported)
 
     def finish(self, active):
+        """Finishes the upgrade, and interrupts the compaction of two servers' logs."""
         newest = self.check_unfinished(active)
-        assert self.new("cluster", "finish-upgrade")["changed"] == (newest > active)
-        self.compare_digests()
+        if newest == active:
+            assert not self.new.has_test_version, "the new program lacks the test version"
+            assert not self.new("cluster", "finish-upgrade")["changed"]
+            return
+
+        def is_compacted(node):
+            return f"state {newest}\n" in (data_dir(node) / "FORMAT").read_text()
+
+        def is_reported():
+            return any(fault["kind"] == "upgrade_compaction" for fault in self.status()["faults"])
+
+        # Server 3 crashes at once, and stays down until the others have purged the entries that it
+        # lacks. Server 2 cannot record its purge, and crashes afterwards.
+        self.lead(1)
+        earlier = {file.name for file in cluster.directory.glob("nodes/*/data/snapshots/*")}
+        obstacle = data_dir(2) / "FORMAT.tmp"
+        obstacle.mkdir()
+        assert self.new("cluster", "finish-upgrade")["changed"]
+        cluster.kill(3)
+        self.is_finished = True
+
+        self.wait("the compaction of server 1", lambda: is_compacted(1))
+        self.wait("the failure of server 2", lambda: "upgrade_compaction_failed" in cluster.log(2).read_text())
+        self.wait("the fault of server 2", is_reported)
+        self.start(3, self.new)
+        self.wait_until_safe()
+
+        cluster.kill(2)
+        obstacle.rmdir()
+        self.start(2, self.new)
+        self.wait("all compactions", lambda: all(map(is_compacted, VOTERS)) and not is_reported())
         assert self.status()["state_version"] == newest, "the state version has not changed"
         self.note(f"the upgrade is finished; the state version was {active}, and is {newest}")
-        if newest > active:
-            self.stop(1)
-            self.start(1, self.old)
-            assert self.processes.pop("server-1").wait(TIMEOUT) != 0
-            self.start(1, self.new)
-            self.wait_until_safe()
-            self.note("the old program refuses to start")
+
+        for node in VOTERS:
+            self.check_no_way_back(node, earlier)
+        self.compare_digests()
+        self.note("the old program refuses to start, and no server has an older entry to replay")
+
+    def check_no_way_back(self, node, earlier_snapshots):
+        """Checks that neither the old program nor an earlier snapshot fits a server's log."""
+        self.wait_until_safe()
+        cluster.stop(node)
+        self.start(node, self.old)
+        assert cluster.servers.pop(node).wait(TIMEOUT) != 0
+
+        # The server has to rebuild its state from what the compaction has left.
+        shutil.rmtree(data_dir(node) / "state")
+        run("cp", "--archive", data_dir(node), "copy")
+        self.start(node, self.new)
+
+        for file in Path("copy/snapshots").iterdir():
+            if file.name not in earlier_snapshots:
+                file.unlink()
+        replayed = self.new.attempt("backup", "from-data-dir", "copy", "--to", "copy.backup", *ROOT_KEY)
+        assert "no intact snapshot or state store that fits its log" in replayed.stderr, replayed
+        shutil.rmtree("copy")
+        self.wait_until_safe()
 
     def verify_audit(self, program):
         """Checks that each server's audit chain has all receipts, and returns their number."""
@@ -491,25 +425,27 @@ class Site:
             )
 
 
-def upgrade_and_go_back(old, new, logs):
+def upgrade_and_go_back(old, new):
     """Runs the whole test. Its processes end with the namespace of the caller."""
-    with open(logs / "setup.log", "w") as log, contextlib.redirect_stderr(log), new_installation(20):
-        old("device", "group", "create", "mixed")
-        old("token", "create", "--group", "mixed", "--count", "10000", "--out", "setup.toml")
-        old("key", "mass-recovery", "start", *REASON)
+    cluster.create(devices=20)
+    Path("systemd").mkdir()
     run("mount", "--bind", "systemd", "/var/lib/systemd")
     Path("receipts").mkdir()
     Path("package").write_bytes(os.urandom(4096))
     Path("webhook.secret").write_text("whsec_" + "test" * 8)
     # With the default, a learner would replay a log of this size instead of receiving a snapshot.
     for node in VOTERS:
-        with open(config(node), "a") as file:
+        with open(cluster.config(node), "a") as file:
             file.write("\n[storage]\nsnapshot_floor_bytes = 1048576\n")
 
-    site = Site(old, new, logs)
+    site = Site(old, new)
     for node in VOTERS:
         site.start(node, old)
     site.wait_until_safe()
+    old("device", "group", "create", "mixed")
+    old("token", "create", "--group", "mixed", "--count", "10000", "--out", "setup.toml")
+    old("key", "mass-recovery", "start", *REASON)
+
     active = site.status()["state_version"]
     site.agents = [Agent(old, site), Agent(new, site)]
     for load in site.loads:
@@ -531,9 +467,5 @@ def upgrade_and_go_back(old, new, logs):
     with site.paused():
         old("audit", "list", user="auditor")
         site.verify_audit(old)
-    site.enable_unlock()
-    bindings = site.agents[1].tested_bindings()
-    # This discloses the recovery keys, after which the binding must be replaced.
     site.work()
-    site.unlock_until_lost(bindings)
     site.check_receipts()

@@ -4,25 +4,31 @@ archive (CONTRIBUTING.md). Needs root.
 
     tests/formats/releases.py write|check PROGRAM_DIRECTORY ARCHIVE
 
-The archive has three data directories, a backup, an audit export, a LUKS2 volume and the state of
-its agent. Its keys and certificates are test data. Private namespaces give the installation the
-same paths, ports and machine id everywhere, and libfaketime keeps its certificates valid."""
+The archive has three data directories, a backup, an audit export, evidence, a LUKS2 volume and the
+state of its agent. Its keys and certificates are test data. Private namespaces give the installation
+the same paths, ports and machine id everywhere, and libfaketime keeps its certificates valid."""
 
 import contextlib
 import json
 import os
 import shutil
 import socket
-import subprocess
 import sys
 import time
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from cluster import VOTERS, Cluster, attempt, enter_namespaces, run, spawn, terminate, wait_for
+
 HOME = Path("/run/installation")
-# Time limit, in seconds, for a command or a condition.
-TIMEOUT = 120
+LOGS = Path("/run/logs")
 DAY = 86400
-REMEDY = "the upgrade is a backup and a restore"
+PREVIEW_REMEDY = "`holdfast backup from-data-dir` of the old program"
+# The archives whose data directories are too old, each with the remedy in its refusal.
+OBSOLETE = {"0.2.0.tar.xz": PREVIEW_REMEDY, "ddec501c.tar.xz": PREVIEW_REMEDY}
+ROOT_KEY = ["--key-file", "cluster/root.key"]
+# No server of an archive has had this id.
+RESTORED_NODE = 9
 HOST_NAME = "frozen.corp.example"
 AGENT_CONFIG = """
 servers = {servers}
@@ -38,80 +44,19 @@ report.jitter_s = 0
 keys.seal_with = "host"
 """
 
-
-def run(*command, stdin=""):
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
-    return done.stdout
+cluster = Cluster("holdfast", HOME / "cluster", LOGS)
+holdfast = cluster.query
 
 
-def refused(*command):
-    """Checks that a command fails with the remedy for 0.1.0."""
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    assert done.returncode != 0 and REMEDY in done.stderr, f"{command}: {done.stdout}{done.stderr}"
+def refused(remedy, *command):
+    """Checks that a command fails, and names the remedy."""
+    done = attempt(*command)
+    assert done.returncode != 0 and remedy in done.stderr, f"{command}: {done.stdout}{done.stderr}"
 
 
-def eventually(condition):
-    deadline = time.monotonic() + TIMEOUT
-    while True:
-        try:
-            assert condition(), "the condition is false"
-            return
-        except AssertionError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(0.1)
-
-
-@contextlib.contextmanager
-def running(*commands):
-    processes = [subprocess.Popen(command, stdout=sys.stderr) for command in commands]
-    try:
-        yield
-    finally:
-        for process in processes:
-            process.terminate()
-        for process in processes:
-            process.wait(TIMEOUT)
-
-
-def cluster():
-    return json.loads(Path("cluster.json").read_text())
-
-
-def addresses():
-    return [node["client_address"] for node in cluster()["nodes"]]
-
-
-def command_line(*arguments, user="administrator"):
-    """Returns a command for a user of cluster.json, or for the identity in the directory `user`."""
-    files = cluster().get(user) or {"cert": next(Path(user).glob("*.pem")), "key": next(Path(user).glob("*.key"))}
-    connection = ["--addr", ",".join(addresses()), "--cacert", cluster()["node_ca"]]
-    return [
-        "holdfast",
-        *arguments,
-        *connection,
-        "--cert",
-        files["cert"],
-        "--key",
-        files["key"],
-        "--timeout",
-        "60",
-        "-o",
-        "json",
-    ]
-
-
-def holdfast(*arguments, user="administrator", stdin=""):
-    return json.loads(run(*command_line(*arguments, user=user), stdin=stdin))
-
-
-def config(node):
-    return f"{HOME}/cluster/nodes/{node}/holdfast.toml"
-
-
-def servers(*nodes):
-    return running(*(["holdfast", "server", "--config", config(node)] for node in nodes))
+def agent_config(home, host_name):
+    servers = json.dumps([cluster.address(node) for node in VOTERS])
+    return AGENT_CONFIG.format(servers=servers, node_ca=cluster.about["node_ca"], home=home, host_name=host_name)
 
 
 @contextlib.contextmanager
@@ -119,10 +64,12 @@ def agent():
     run("mount", "--bind", "systemd", "/var/lib/systemd")
     status = Path("agent/status.json")
     status.unlink(missing_ok=True)
-    with running(["holdfast-agent", "run"]):
-        # A command that came first would lock the state directory itself.
-        eventually(lambda: status.exists() and Path("/run/agent.sock").exists())
-        yield
+
+    process = spawn(LOGS / "agent.log", "holdfast-agent", "run")
+    # A command that came first would lock the state directory itself.
+    wait_for("the agent", lambda: status.exists() and Path("/run/agent.sock").exists())
+    yield
+    terminate(process)
 
 
 def newest_key():
@@ -130,12 +77,11 @@ def newest_key():
     return max(found["keys"], key=lambda key: key["version"])
 
 
-def recover(volume):
-    """Checks that the help desk gets a key that unlocks the volume."""
+def is_recoverable():
+    """Returns whether the help desk gets a key that unlocks the volume."""
     reason = ["--user", "alice@corp.example", "--reason-text", "test"]
-    disclosed = holdfast("key", "disclose", newest_key()["protector_id"], *reason, user="help_desk")
-    run("cryptsetup", "open", "--test-passphrase", "--key-file=-", volume, stdin=disclosed["recovery_key"])
-    return True
+    key = holdfast("key", "disclose", newest_key()["protector_id"], *reason, user="help_desk")["recovery_key"]
+    return attempt("cryptsetup", "open", "--test-passphrase", "--key-file=-", "volume.img", stdin=key).returncode == 0
 
 
 def create_volume(path, slots):
@@ -155,23 +101,6 @@ def create_volume(path, slots):
     )
 
 
-@contextlib.contextmanager
-def new_installation(devices):
-    """Runs a new cluster, and prepares a volume and the configuration of an agent."""
-    Path("systemd").mkdir()
-    create_volume("volume.img", slots=6)
-    with running(["holdfast", "dev", "--dir", "cluster", "--devices", str(devices)]):
-        eventually(Path("cluster/dev.json").exists)
-        description = json.loads(Path("cluster/dev.json").read_text())
-        Path("cluster.json").write_text(json.dumps({**description, "program": "holdfast"}))
-        Path("agent.toml").write_text(
-            AGENT_CONFIG.format(
-                servers=json.dumps(addresses()), node_ca=cluster()["node_ca"], home=HOME, host_name=HOST_NAME
-            )
-        )
-        yield
-
-
 def set_clock(seconds):
     """Makes the programs start this long after the archive was written."""
     offset = int(Path("written").read_text()) + seconds - int(time.time())
@@ -183,126 +112,159 @@ def set_clock(seconds):
 @contextlib.contextmanager
 def restored():
     """Restores the backup at the address of the first server, and runs that server."""
-    shutil.rmtree("cluster/nodes/1/data", ignore_errors=True)
-    # A restored server needs a new id.
-    if not Path("cluster/nodes/1/node-4.pem").exists():
-        run(
-            "holdfast",
-            "cert",
-            "issue",
-            "node",
-            "--dir",
-            "cluster/pki",
-            "--id",
-            "4",
-            "--host",
-            "127.0.0.1",
-            "--out",
-            "cluster/nodes/1",
-        )
-    text = Path(config(1)).read_text().replace("node_id = 1", "node_id = 4")
-    Path(config(1)).write_text(text.replace("node-1.", "node-4."))
-    holdfast("backup", "restore", "state.backup", "--keep-node-id", "--config", config(1))
-    with servers(1):
-        eventually(lambda: holdfast("cluster", "confirm-restore"))
-        holdfast("root-key", "unseal", "--auto")
-        yield
+    config = cluster.config(RESTORED_NODE)
+    shutil.rmtree(config.parent, ignore_errors=True)
+    cluster.prepare_server(RESTORED_NODE)
+    cluster.configure(RESTORED_NODE, client_listen=cluster.address(1))
+    holdfast("backup", "restore", "state.backup", "--keep-node-id", "--config", config)
+
+    cluster.start(RESTORED_NODE)
+    holdfast("cluster", "confirm-restore")
+    holdfast("root-key", "unseal", "--auto")
+    assert not holdfast("cluster", "finish-upgrade")["changed"], "the restore has not raised the state version"
+    yield
+    cluster.stop(RESTORED_NODE)
+
+
+def bindings():
+    """Returns the ids of the volume's bindings for network unlock."""
+    return [one["id"] for one in holdfast("device", "show", HOST_NAME)["network_unlock"]["bindings"]]
 
 
 def write(archive):
-    with new_installation(devices=20):
-        holdfast("device", "group", "create", "laptops")
-        holdfast("token", "create", "--group", "laptops", "--count", "1", "--out", "setup.toml")
-        with agent():
-            eventually(Path("agent/identity.pem").exists)
-            run("holdfast-agent", "protect", "--wait", f"{HOME}/volume.img", stdin="test passphrase\n")
+    Path("systemd").mkdir()
+    create_volume("volume.img", slots=12)
+    cluster.start_dev(devices=20)
+    Path("agent.toml").write_text(agent_config(HOME, HOST_NAME) + "network_unlock = true\n")
+
+    holdfast("device", "group", "create", "laptops")
+    holdfast("token", "create", "--group", "laptops", "--count", "1", "--out", "setup.toml")
+    holdfast("settings", "set", "network_unlock.groups", "laptops", "network_unlock.networks", "127.0.0.0/8")
+    with agent():
+        wait_for("the enrolment", Path("agent/identity.pem").exists)
+        run("holdfast-agent", "protect", "--wait", f"{HOME}/volume.img", stdin="test passphrase\n")
+
+        def is_bound():
             run("holdfast-agent", "report")
-        holdfast("backup", "create", "--to", "state.backup")
-        holdfast("audit", "export", "--out", "audit.jsonl", user="auditor")
+            return holdfast("audit", "list", "--action", "binding-test", user="auditor")["records"]
+
+        wait_for("a tested binding", is_bound)
+
+    Path("bindings.json").write_text(json.dumps(bindings()))
+    holdfast("device", "evidence", HOST_NAME, "--out", "device.evidence", user="auditor")
+    holdfast("audit", "checkpoint", "--out", "checkpoint.json", user="auditor")
+    holdfast("backup", "create", "--to", "state.backup")
+    holdfast("audit", "export", "--out", "audit.jsonl", user="auditor")
+    cluster.close()
+
     Path("written").write_text(str(int(time.time())))
+    Path("cluster/dev.json").write_text(json.dumps({**cluster.about, "program": "holdfast"}))
     for segment in Path("cluster").glob("nodes/*/data/wal/*.log"):
         run("fallocate", "--dig-holes", segment)
-    run("tar", "--create", "--xz", "--sparse", "--exclude=log.txt", "--file", archive, ".")
+    run("tar", "--create", "--xz", "--sparse", "--exclude=log.txt", "--exclude=environment", "--file", archive, ".")
 
 
-def check_refusal():
-    """Checks that every command refuses a data directory of 0.1.0, and leaves it unchanged."""
+def check_refusal(remedy):
+    """Checks that every command refuses an old data directory, and leaves it unchanged."""
     data = Path("cluster/nodes/1/data")
+    config = ["--config", cluster.config(1)]
+    back_up = ["holdfast", "backup", "from-data-dir", data, "--to", "new.backup", *ROOT_KEY]
 
     def changes():
         return {path: path.stat().st_ctime_ns for path in [data, *data.rglob("*")]}
 
     before = changes()
     for command in [], ["check-config"], ["set-address", "2=127.0.0.1:1"]:
-        refused("holdfast", "server", *command, "--config", config(1))
-    refused(*command_line("backup", "restore", "state.backup", "--config", config(1)))
-    refused("holdfast", "backup", "from-data-dir", data, "--to", "new.backup", "--key-file", "cluster/root.key")
+        refused(remedy, "holdfast", "server", *command, *config)
+    refused(remedy, *cluster.command_line("backup", "restore", "state.backup", *config))
+    refused(remedy, *back_up)
     assert changes() == before
+
+    # Even without the file that states the version, no entry is applied with the wrong rules.
+    (data / "FORMAT").unlink()
+    refused("the log needs the rules of state version", *back_up)
     print("the data directory is refused")
 
 
 def check_servers():
     # This server must compute the same state again from its WAL and its snapshots.
     shutil.rmtree("cluster/nodes/3/data/state")
-    with servers(1, 2, 3):
-        eventually(lambda: holdfast("cluster", "status", "--safe-to-stop"))
-        recover("volume.img")
-        holdfast("audit", "verify", user="auditor")
+    cluster.start(*VOTERS)
+    cluster.wait_until_safe()
+
+    assert is_recoverable()
+    holdfast("audit", "verify", user="auditor")
+    cluster.stop(*VOTERS)
     print("the servers disclose the key")
 
 
 def check(archive):
     run("tar", "--extract", "--file", archive)
     set_clock(60)
+    # The archive of 0.2.0 has no checkpoint, no evidence and no binding.
+    is_complete = archive.name != "0.2.0.tar.xz"
+
     [receipt] = Path("agent/spool/receipts").iterdir()
     holdfast("key", "verify-receipt", receipt)
     holdfast("audit", "verify", "audit.jsonl", "--receipt", receipt)
-    print("the audit export and the receipt are valid")
-    if archive.name == "0.1.0.tar.xz":
-        check_refusal()
+    if is_complete:
+        holdfast("audit", "verify", "audit.jsonl", "--checkpoint", "checkpoint.json")
+        holdfast("device", "verify-evidence", "device.evidence")
+    print("the signed files are valid")
+
+    if archive.name in OBSOLETE:
+        check_refusal(OBSOLETE[archive.name])
     else:
         check_servers()
 
-    run("holdfast", "backup", "verify", "state.backup", "--key-file", "cluster/root.key")
+    run("holdfast", "backup", "verify", "state.backup", *ROOT_KEY)
     # The agent's certificate is due for renewal by then.
     set_clock(80 * DAY)
     identity = Path("agent/identity.pem").read_text()
     with restored():
-        recover("volume.img")
+        assert not is_complete or bindings() == json.loads(Path("bindings.json").read_text())
+        assert is_recoverable()
         print("the restored backup has the key")
+
         with agent():
             run("holdfast-agent", "report")
             run("holdfast-agent", "verify-keys")
             run("holdfast-agent", "rotate")
-            eventually(lambda: newest_key()["version"] > 1 and recover("volume.img"))
-            eventually(lambda: Path("agent/identity.pem").read_text() != identity)
+            wait_for("the new key", lambda: newest_key()["version"] > 1 and is_recoverable())
+            wait_for("the renewal", lambda: Path("agent/identity.pem").read_text() != identity)
         holdfast("audit", "verify", user="auditor")
     print("the agent reports, rotates the key and renews its certificate")
 
 
-def isolate(programs):
-    """Starts the script again in private namespaces, where this call prepares them and returns."""
-    if "HOLDFAST_TEST_NAMESPACE" not in os.environ:
-        namespaces = ["unshare", "--mount", "--net", "--uts", "--pid", "--kill-child", "--mount-proc"]
-        os.execvpe("unshare", [*namespaces, sys.executable, *sys.argv], {**os.environ, "HOLDFAST_TEST_NAMESPACE": "1"})
+@contextlib.contextmanager
+def isolated(programs):
+    """Starts the script again in private namespaces, prepares them, and prints the logs after a failure."""
+    enter_namespaces()
     os.environ.clear()
     os.environ.update(PATH=f"{programs}:/usr/sbin:/usr/bin", HOLDFAST_AGENT_CONFIG=f"{HOME}/agent.toml")
-    run("ip", "link", "set", "lo", "up")
     socket.sethostname(HOST_NAME)
     for directory in filter(os.path.exists, ["/run", "/dev/shm", "/sys/class/dmi"]):
         run("mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", directory)
     Path("/run/machine-id").write_text("5d1c0b7e3a2f4c6d8e9f0a1b2c3d4e5f\n")
     run("mount", "--bind", "/run/machine-id", "/etc/machine-id")
     HOME.mkdir()
+    LOGS.mkdir()
     os.chdir(HOME)
+
+    try:
+        yield
+    except Exception:
+        for log in sorted(LOGS.iterdir()):
+            print(f"== {log.name}", *log.read_text().splitlines()[-25:], sep="\n", file=sys.stderr)
+        raise
 
 
 def main(actions, usage):
     if len(sys.argv) != 4 or sys.argv[1] not in actions:
         sys.exit(usage)
     programs, archive = (Path(path).resolve() for path in sys.argv[2:])
-    isolate(programs)
-    actions[sys.argv[1]](archive)
+    with isolated(programs):
+        actions[sys.argv[1]](archive)
 
 
 if __name__ == "__main__":

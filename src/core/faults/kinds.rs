@@ -238,6 +238,9 @@ kinds! {
         "An upgrade is not finished, so its new features are off and you can still go back.",
         "Upgrade all servers, check that everything works, and then finish the upgrade.",
         "holdfast cluster finish-upgrade";
+    UpgradeCompaction = "upgrade_compaction", Info, Server, Allows,
+        "The log of {servers} has entries from before the upgrade, which the next release refuses.",
+        "Wait for the server's snapshot. If this lasts, check its disk space and its log.";
     NoMailRecipient = "no_mail_recipient", Info, Cluster, Allows,
         "Faults are mailed to nobody, because no administrator has a known address.",
         "Follow \"Get mail about faults\" in the manual.";

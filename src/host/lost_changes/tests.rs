@@ -338,7 +338,6 @@ fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
 }
 
 fn enable_network_unlock(rig: &mut Rig) {
-    rig.accept(operator(ROOT), CommandBody::RaiseVersion(StateVersion::SECOND));
     let scope = [("network_unlock.groups", "vip"), ("network_unlock.networks", "192.0.2.0/24")];
     rig.accept(operator(ROOT), edit(&scope));
 }
@@ -421,13 +420,15 @@ fn binding_whose_expiry_is_lost_with_a_disclosure_is_revoked_once() {
 #[test]
 fn upgrade_is_finished_once_before_the_settings_that_need_it() {
     let mut old = Rig::empty();
-    let CommandBody::Bootstrap(first) = bootstrap() else { unreachable!() };
-    let first = Bootstrap { version: StateVersion::FIRST, ..first };
-    old.accept(operator(ROOT), CommandBody::Bootstrap(first));
+    old.accept(operator(ROOT), bootstrap());
     old.accept(operator(ROOT), CommandBody::CreateGroup(group_name("vip")));
     let lines = feed_after(old.fork(), |rig| {
-        enable_network_unlock(rig);
-        enable_network_unlock(rig);
+        let upgraded = Machine::open(rig.machine.store().clone()).unwrap();
+        rig.machine = upgraded.with_supported_version(StateVersion::TEST);
+        for _ in 0..2 {
+            rig.accept(operator(ROOT), CommandBody::RaiseVersion(StateVersion::TEST));
+            enable_network_unlock(rig);
+        }
         rig.entry(membership(b"one", &[1]));
         let announce = NetworkUnlock::Announce(name("192.0.2.1:7406"));
         rig.accept(node(1), CommandBody::NetworkUnlock(announce));

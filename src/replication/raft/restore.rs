@@ -16,7 +16,6 @@ use holdfast_core::crypto::{BackupKey, RootKeyId};
 use holdfast_core::domain::{Actor, ClusterId, NodeId, RequestId, Text, Timestamp};
 use holdfast_core::fs::{Fs, OpenMode};
 use holdfast_proto::v1::SnapshotProgress;
-use holdfast_state::conversion::{self, Conversion};
 use holdfast_state::{
     Command, CommandBody, Entry, FenceStep, FormerServer, Machine, Position, Record, Rejection,
     StateMeta, StateVersion, Store, StoreError, Table, WriteSet, codec, query,
@@ -31,7 +30,7 @@ use super::start::bounds_of;
 use crate::storage::layout::{DataDir, ExpectedIdentity, LayoutError};
 use crate::storage::recovery::{self, RecoveryError};
 use crate::storage::snapshot::{
-    SnapshotError, SnapshotFile, SnapshotReader, Snapshots, to_current_format,
+    START_OF_0_1, SnapshotError, SnapshotFile, SnapshotReader, Snapshots,
 };
 use crate::storage::state_store::{StateStore, StateStoreError, StateStoreOptions};
 use crate::storage::wal::{DurableCallback, Vote, Wal, WalError, WalOptions};
@@ -87,6 +86,12 @@ pub enum RestoreError {
         /// Free disk space at the restore location, in bytes.
         free: u64,
     },
+    /// The backup has the records of 0.1.0, which only the later previews convert.
+    #[error(
+        "the backup is of the preview 0.1.0: restore it with the preview 0.2.0 (commit bcf11e0d) first, and then upgrade from that \
+         (see \"Upgrade from a preview\" in the manual)"
+    )]
+    FirstPreview,
     /// The backup belongs to another cluster.
     #[error("the backup is of cluster {found}, not of cluster {expected}")]
     OtherCluster {
@@ -145,7 +150,6 @@ pub struct PendingRestore {
     data_dir: DataDir,
     snapshots: Snapshots,
     records: BTreeMap<Table, u64>,
-    conversion: Option<Conversion>,
     state_store: Arc<StateStore>,
 }
 
@@ -160,6 +164,13 @@ impl PendingRestore {
         target: RestoreTarget,
         (size, content): (u64, &mut dyn Read),
     ) -> Result<Self, RestoreError> {
+        // This refusal comes first, because 0.2.0 could not use a directory that this program began.
+        let mut start = [0; START_OF_0_1.len()];
+        content.read_exact(&mut start).map_err(RestoreError::Unreadable)?;
+        if start == START_OF_0_1 {
+            return Err(RestoreError::FirstPreview);
+        }
+
         let expected = ExpectedIdentity { cluster: target.cluster, node: target.id };
         let data_dir = DataDir::begin_restore(fs.clone(), &target.data_dir, expected)?;
         let snapshots = Snapshots::open(fs.clone(), &data_dir.snapshots())?;
@@ -169,20 +180,14 @@ impl PendingRestore {
             return Err(RestoreError::InsufficientSpace { needed, free });
         }
         let state_store = StateStore::open(&data_dir.state_store(), StateStoreOptions::default())?;
-        let (records, is_old) = load(&state_store, &target, size, content)?;
-        let conversion = is_old.then(|| conversion::convert(&state_store)).transpose()?;
+        let records = load(&state_store, &target, size, &mut start.as_slice().chain(content))?;
         let state_store = Arc::new(state_store);
-        Ok(Self { fs, target, data_dir, snapshots, records, conversion, state_store })
+        Ok(Self { fs, target, data_dir, snapshots, records, state_store })
     }
 
     /// Returns the number of records that the backup has in `table`.
     pub fn record_count(&self, table: Table) -> u64 {
         self.records.get(&table).copied().unwrap_or_default()
-    }
-
-    /// Returns the results of the conversion; `None` unless the backup is of 0.1.0.
-    pub const fn conversion(&self) -> Option<&Conversion> {
-        self.conversion.as_ref()
     }
 
     /// Returns the restored state store.
@@ -206,7 +211,7 @@ impl PendingRestore {
     ) -> Result<StateMeta, RestoreError> {
         let store = Arc::clone(&self.state_store);
         let recorded = Arc::new(RecordingStore { store, changes: Mutex::default() });
-        let mut machine = Machine::open(Arc::clone(&recorded))?;
+        let mut machine = Machine::open_for_restore(Arc::clone(&recorded))?;
         let last = machine.meta().position.ok_or(RestoreError::Empty)?;
         let first = Position { term: last.term, index: last.index.saturating_add(1) };
         let now = commands.last().map_or(machine.meta().time, |last| last.time);
@@ -220,17 +225,14 @@ impl PendingRestore {
             applied.outcome?;
         }
         let state_meta = machine.meta().clone();
-        if self.conversion.is_some() {
-            // A conversion changes more records than fit into memory.
-            self.snapshots.build_with(&self.state_store, progress)?;
-        } else {
-            let base = SnapshotReader::new(Box::new(content), size, Path::new("in the backup"))?;
-            let changes = std::mem::take(&mut *recorded.changes.lock());
-            self.snapshots.build_from(&self.state_store, base, changes, progress)?;
-        }
+
+        let base = SnapshotReader::new(Box::new(content), size, Path::new("in the backup"))?;
+        let changes = std::mem::take(&mut *recorded.changes.lock());
+        self.snapshots.build_from(&self.state_store, base, changes, progress)?;
         self.begin_log(state_meta.position.unwrap_or(last))?;
         self.state_store.close_clean()?;
         self.data_dir.store_backup_key(backup_key)?;
+        self.data_dir.set_log_version(state_meta.version)?;
         self.data_dir.end_restore()?;
         Ok(state_meta)
     }
@@ -339,19 +341,18 @@ fn done(submit: impl FnOnce(DurableCallback) -> Result<(), WalError>) -> Result<
 }
 
 /// Loads a snapshot of `size` bytes into an empty state store, if `target` may restore it. Returns
-/// the number of records in each table, and whether they are of 0.1.0.
+/// the number of records in each table.
 fn load(
     store: &StateStore,
     target: &RestoreTarget,
     size: u64,
     content: &mut dyn Read,
-) -> Result<(BTreeMap<Table, u64>, bool), RestoreError> {
+) -> Result<BTreeMap<Table, u64>, RestoreError> {
     let of_backup = |error| match error {
         SnapshotError::Io(error) => RestoreError::Unreadable(error),
         other => other.into(),
     };
-    let (converted, is_old) = to_current_format(&mut *content).map_err(RestoreError::Unreadable)?;
-    let reader = SnapshotReader::new(Box::new(converted), size, Path::new("in the backup"));
+    let reader = SnapshotReader::new(Box::new(&mut *content), size, Path::new("in the backup"));
     let reader = reader.map_err(of_backup)?;
     let meta = reader.state_meta();
     meta.version.check(StateVersion::NEWEST)?;
@@ -369,7 +370,7 @@ fn load(
     store.switch_to(loaded.map_err(of_backup)?)?;
     // Reading to the end also authenticates the backup's last chunk.
     match content.read(&mut [0]).map_err(RestoreError::Unreadable)? {
-        0 => Ok((counts, is_old)),
+        0 => Ok(counts),
         _ => Err(RestoreError::Size),
     }
 }

@@ -108,6 +108,19 @@ fn storage_options(
     (wal, view)
 }
 
+/// Opens the WAL, and marks the node as a member if it has voted or has entries (I7).
+fn open_wal(data_dir: &DataDir, options: WalOptions) -> Result<Wal, StartError> {
+    let wal = match Wal::open(data_dir.fs().clone(), &data_dir.wal(), options) {
+        Err(WalError::Missing { .. }) => return Err(StartError::LogLost(data_dir.identity().node)),
+        opened => opened?,
+    };
+
+    if wal.vote().is_some() || wal.last().is_some() {
+        data_dir.joined().set()?;
+    }
+    Ok(wal)
+}
+
 async fn peers(
     identity: Identity,
     options: &NodeOptions,
@@ -178,6 +191,7 @@ impl Node {
         let freezer = Freezer::default();
         let fs = freezer.write_barrier.wrap(fs);
         let data_dir = DataDir::open_or_create(fs.clone(), &options.data_dir, expected)?;
+        let log_version = Mutex::new(data_dir.log_version()?);
         let copied = data_dir.is_frozen().map_err(LayoutError::from)?;
         let incarnation = data_dir.identity().incarnation;
         let identity = Identity { cluster: options.cluster, id: options.id, incarnation };
@@ -185,13 +199,7 @@ impl Node {
         let (wal_options, store_options) =
             storage_options(&options.sizes, joined, options.supported_version, simulated.is_some());
         tracing::info!(path = %options.data_dir.display(), "opening the log and the state store");
-        let wal = match Wal::open(fs.clone(), &data_dir.wal(), wal_options) {
-            Err(WalError::Missing { .. }) => return Err(StartError::LogLost(options.id)),
-            opened => opened?,
-        };
-        if wal.vote().is_some() || wal.last().is_some() {
-            data_dir.joined().set()?;
-        }
+        let wal = open_wal(&data_dir, wal_options)?;
         let snapshots = Arc::new(Snapshots::open(fs.clone(), &data_dir.snapshots())?);
         let newest_version = snapshots.current().map(|newest| newest.meta().version);
         newest_version.map(|version| version.check(options.supported_version)).transpose()?;
@@ -221,6 +229,7 @@ impl Node {
             snapshots,
             applied,
             data_dir,
+            log_version,
             failed: watch::Sender::new(None),
             elections: AtomicU64::new(0),
             draining: AtomicBool::new(false),

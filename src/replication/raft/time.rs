@@ -321,7 +321,7 @@ mod tests {
             },
             shares: None,
             disclosure_policy: DisclosurePolicy::new(parts).unwrap(),
-            version: Default::default(),
+            version: holdfast_state::StateVersion::NEWEST,
         };
         let key = Sealed {
             epoch: Epoch::new(1),

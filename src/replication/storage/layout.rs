@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! LOCK         locked while a process uses the directory
-//! FORMAT       version of the layout
+//! FORMAT       version of the layout, and the oldest state version that the log may need
 //! IDENTITY     cluster, node and incarnation (I7)
 //! JOINED       exists once the node has been a member, so its log cannot be empty (I7);
 //!              named JOINED.ready until then
@@ -42,12 +42,11 @@ pub use error::LayoutError;
 pub use fence::FenceMarkers;
 use holdfast_core::domain::{ClusterId, Incarnation, NodeId};
 use holdfast_core::fs::{self, File, Fs, OpenMode};
+use holdfast_state::StateVersion;
 pub use joined::JoinedMarker;
 
-/// The data directory layout version that this program writes and reads.
-pub const FORMAT: u32 = 2;
-/// The layout version of 0.1.0. Its log must not be applied, because the rules have changed.
-const FORMAT_OF_0_1: u32 = 1;
+/// The data directory layout version that this program writes and reads. Previews had lower ones.
+pub const FORMAT: u32 = 3;
 
 const LOCK_FILE: &str = "LOCK";
 const FORMAT_FILE: &str = "FORMAT";
@@ -130,12 +129,13 @@ impl DataDir {
         Self::check_version(fs, path)
     }
 
-    /// Fails if the directory states another layout version than this program's. A damaged or
-    /// missing `FORMAT` file states none, so that it does not prevent a backup of the last disk.
+    /// Fails if the directory has another layout, or needs rules that this program no longer has. A
+    /// damaged or missing `FORMAT` file passes, so that it does not prevent a backup of the last
+    /// disk. The state machine then stops at an entry whose rules it lacks.
     pub fn check_version(fs: &Fs, path: &Path) -> Result<(), LayoutError> {
         match check_format(fs, path, false) {
             Err(LayoutError::Damaged { .. }) => Ok(()),
-            checked => checked,
+            checked => checked.map(drop),
         }
     }
 
@@ -174,7 +174,7 @@ impl DataDir {
         } else {
             let identity =
                 Identity { cluster: expected.cluster, node: expected.node, incarnation: mint() };
-            fs.write_atomically(&path.join(FORMAT_FILE), &format_text())?;
+            fs.write_atomically(&path.join(FORMAT_FILE), &format_text(StateVersion::OLDEST))?;
             fs.write_atomically(&path.join(IDENTITY_FILE), &identity_text(&identity))?;
             identity
         };
@@ -185,6 +185,16 @@ impl DataDir {
         let directory = Self { fs, path: path.to_owned(), identity, lock: Some(lock).into() };
         directory.joined().prepare()?;
         Ok(directory)
+    }
+
+    /// Returns the oldest state version whose rules a replay of the log may need.
+    pub(crate) fn log_version(&self) -> Result<StateVersion, LayoutError> {
+        check_format(&self.fs, &self.path, true)
+    }
+
+    /// Records that the log has no entry from before `version`.
+    pub(crate) fn set_log_version(&self, version: StateVersion) -> io::Result<()> {
+        self.fs.write_atomically(&self.path.join(FORMAT_FILE), &format_text(version))
     }
 
     /// Releases the lock. The WAL and the state store must be closed.
@@ -290,21 +300,27 @@ fn lock(fs: &Fs, path: &Path) -> Result<File, LayoutError> {
     }
 }
 
-fn check_format(fs: &Fs, path: &Path, must_exist: bool) -> Result<(), LayoutError> {
+/// Checks the `FORMAT` file, and returns the oldest state version that the log may need.
+fn check_format(fs: &Fs, path: &Path, must_exist: bool) -> Result<StateVersion, LayoutError> {
     let file = path.join(FORMAT_FILE);
+    let damaged = |what| LayoutError::Damaged { file: file.clone(), what };
     if !fs.exists(&file)? {
-        let missing = LayoutError::Damaged { file, what: "it is missing" };
-        return if must_exist { Err(missing) } else { Ok(()) };
+        return if must_exist { Err(damaged("it is missing")) } else { Ok(StateVersion::OLDEST) };
     }
+
     let text = read_checked(fs, &file)?;
+    let path = path.to_owned();
     match field::<u32>(&text, "version") {
-        Some(FORMAT) => Ok(()),
-        Some(FORMAT_OF_0_1) => Err(LayoutError::FirstRelease { path: path.to_owned() }),
-        Some(found) if found > FORMAT => {
-            Err(LayoutError::NewerFormat { path: path.to_owned(), found })
-        }
-        _ => Err(LayoutError::Damaged { file, what: "it names no version" }),
+        None | Some(0) => return Err(damaged("it names no version")),
+        Some(1..FORMAT) => return Err(LayoutError::Preview { path }),
+        Some(FORMAT) => {}
+        Some(found) => return Err(LayoutError::NewerFormat { path, found }),
     }
+
+    let version = field(&text, "state").map(StateVersion::new);
+    let version = version.ok_or_else(|| damaged("it names no state version"))?;
+    version.check_not_obsolete().map_err(|why| LayoutError::OlderState { path, why })?;
+    Ok(version)
 }
 
 fn read_identity(
@@ -336,8 +352,8 @@ fn read_identity(
     Ok(identity)
 }
 
-fn format_text() -> Vec<u8> {
-    with_checksum(format!("version {FORMAT}\n"))
+fn format_text(log_version: StateVersion) -> Vec<u8> {
+    with_checksum(format!("version {FORMAT}\nstate {log_version}\n"))
 }
 
 fn identity_text(identity: &Identity) -> Vec<u8> {

@@ -6,7 +6,6 @@
 //! modified or repaired: a damaged snapshot is reported and skipped.
 
 mod background;
-mod conversion;
 #[cfg(test)]
 mod crashes;
 mod file;
@@ -27,8 +26,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-pub(crate) use conversion::to_current_format;
 pub use file::SnapshotFile;
+pub(crate) use format::START_OF_0_1;
 pub(crate) use reader::SnapshotReader;
 pub use receive::SnapshotReceiver;
 
@@ -215,7 +214,7 @@ impl Snapshots {
     }
 
     /// Like [`Snapshots::build`], but passes the progress to `progress`.
-    pub(crate) fn build_with(
+    fn build_with(
         &self,
         store: &StateStore,
         progress: &mut (dyn FnMut(SnapshotProgress) + Send),

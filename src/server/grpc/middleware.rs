@@ -1,6 +1,5 @@
 //! The layers that a call passes before it reaches its handler.
 
-pub(super) mod api_version;
 pub(super) mod bearer;
 pub(super) mod caller_limits;
 mod device_proxy;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use holdfast_auth::{Forbidden, IdentityError, TokenError};
 use holdfast_core::causes::with_causes;
-use holdfast_core::compatibility::{API_PRODUCT, UPGRADE_REMEDY};
 use holdfast_core::domain::Timestamp;
 use holdfast_replication::raft::{RaftError, Refusal};
 use holdfast_state::{Rejection, RejectionKind, StoreError};
@@ -120,15 +119,6 @@ pub(super) fn overloaded() -> Status {
     )
     .retry(SHORT_RETRY_DELAY)
     .into_status()
-}
-
-/// Returns the status for a call of a client that was written for the API of 0.1.0.
-pub(super) fn client_too_old() -> Status {
-    let message = format!(
-        "this client uses the API of Holdfast 0.1.0, and nothing was done: install the servers' version of holdfast or holdfast-agent on this machine. \
-         Other clients must have {API_PRODUCT} in their user agent. {UPGRADE_REMEDY}"
-    );
-    StatusBuilder::precondition("CLIENT_TOO_OLD", "user-agent", message).into_status()
 }
 
 /// Returns the status for a request message that did not arrive in time.

@@ -18,8 +18,8 @@ use tonic_health::server::HealthReporter;
 use super::{KEEPALIVE_INTERVAL, MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::error::ServeError;
 use crate::grpc::{
-    ApiVersionCheck, BearerAuthLayer, CallGuardLayer, CallerLimits, EnrolmentLayer, LoginServices,
-    ObserveLayer, RpcMetrics, Services, routes as api_routes,
+    BearerAuthLayer, CallGuardLayer, CallerLimits, EnrolmentLayer, LoginServices, ObserveLayer,
+    RpcMetrics, Services, routes as api_routes,
 };
 use crate::running::RunningServices;
 
@@ -113,7 +113,6 @@ impl Server {
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
             .http2_max_header_list_size(Some(MAX_TOKEN_HEADER_BYTES))
-            .layer(tower::layer::layer_fn(ApiVersionCheck))
             .layer(enrolment)
             .layer(ObserveLayer::new(rpc, self.config.limits.max_requests))
             .layer(bearer)

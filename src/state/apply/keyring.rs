@@ -39,6 +39,7 @@ impl Batch<'_> {
             };
         }
         bootstrap.version.check(self.supported_version)?;
+        bootstrap.version.check_not_obsolete()?;
         self.meta.version = bootstrap.version;
         let root = codec::encode(&(bootstrap.cluster, bootstrap.root_check));
         self.txn.put(Table::Keyring, &keys::ROOT.into(), root)?;

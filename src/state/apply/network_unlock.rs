@@ -1,7 +1,4 @@
 //! Network unlock: creating, testing and revoking bindings, and auditing the requests for them.
-//!
-//! No binding and no setting of network unlock exists before state version 2, so the calls from
-//! older rules change nothing until then.
 
 use std::sync::Arc;
 

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use holdfast_core::domain::{
-    CompliancePolicy, ComplianceStatus, DeviceId, Fingerprint, KeyIdPrefix, NodeId,
+    CompliancePolicy, ComplianceStatus, DeviceId, FieldError, Fingerprint, KeyIdPrefix, NodeId,
     PresentedCertificate, Timestamp, TokenBinding, UserCertificate, limits,
 };
 use holdfast_proto::store::v1 as pb;
@@ -100,6 +100,9 @@ pub fn check_entry(
     let (command, ..) = decode_entry(bytes, active)?;
     if let CommandBody::SetCompliancePolicy(set) = &command.body {
         CompliancePolicy::parse(set.text.as_str())?;
+    }
+    if matches!(&command.body, CommandBody::Bootstrap(new) if new.version < StateVersion::OLDEST) {
+        return Err(FieldError::new("version", "is older than this program's rules").into());
     }
     let CommandBody::RaiseVersion(to) = command.body else { return Ok(None) };
     Ok((to > active).then_some(to))

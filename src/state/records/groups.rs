@@ -12,14 +12,14 @@ pub(crate) struct DeviceGroups {
     /// The imported devices that were merged into the device automatically. Their keys keep their
     /// own groups until an administrator confirms the merge.
     pub(crate) unconfirmed_merges: BTreeSet<DeviceId>,
-    /// Groups that restrict the device and give no access, from a conversion or a deleted device.
+    /// Groups that restrict the device and give no access, from 0.1.0 or from a deleted device.
     pub(crate) restricting: BTreeSet<GroupName>,
-    /// Those of `groups` that do not cover imported keys. Only a conversion adds them.
+    /// Those of `groups` that do not cover imported keys. Only records from 0.1.0 have them.
     pub(crate) without_imports: BTreeSet<GroupName>,
 }
 
 impl DeviceGroups {
-    /// Puts the device into a group, without any exception from a conversion.
+    /// Puts the device into a group, without any exception from 0.1.0.
     pub(crate) fn add(&mut self, group: &GroupName) {
         self.remove(group);
         self.groups.insert(group.clone());

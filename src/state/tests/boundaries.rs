@@ -94,7 +94,7 @@ fn the_agent_of_a_shared_record_is_refused() {
     let mut rig = rig_with_key();
     let shared =
         Device { is_shared: true, ..query::device(rig.store(), device(1)).unwrap().unwrap() };
-    // Only the conversion of a backup of 0.1.0 creates such a record.
+    // Such a record comes only from a preview that has converted a backup of 0.1.0.
     edit(&mut rig, |txn, _| {
         txn.put(Table::Devices, &keys::device(shared.id), codec::encode(&shared)).unwrap();
     });

@@ -301,11 +301,3 @@ fn agents_get_the_newest_address_of_each_member() {
     let servers = query::unlock_orders(rig.store(), device(1), None).unwrap().servers;
     assert!(servers.iter().map(|server| server.address.as_str()).eq(["a:2", "c:1"]));
 }
-
-#[test]
-fn nothing_of_it_is_proposed_before_the_upgrade_is_finished() {
-    for body in [scope("racks", "192.0.2.0/24"), create(1, 1), revoke_binding(None)] {
-        let entry = Rig::empty().encode(operator(ROOT), body);
-        assert!(codec::check_entry(&entry, StateVersion::FIRST).unwrap_err().is_newer());
-    }
-}

@@ -160,7 +160,7 @@ mod tests {
             listener.join(Request::new(pb::JoinRequest { nonce: Bytes::from_static(nonce) }))
         };
         let old = pb::IntroduceRequest { protocol_version: 0, ..introduction(b"own") };
-        assert!(introduce(old).await.unwrap_err().message().contains("Upgrade from 0.1.0"));
+        assert!(introduce(old).await.unwrap_err().message().contains("Upgrade from a preview"));
         let stranger = pb::IntroduceRequest { token: random_bytes(), ..introduction(b"own") };
         assert_eq!(introduce(stranger).await.unwrap_err().code(), Code::PermissionDenied);
         assert_eq!(join(b"own").await.unwrap_err().code(), Code::PermissionDenied);

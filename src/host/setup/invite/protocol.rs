@@ -44,10 +44,11 @@ impl Invitation {
     }
 
     /// Rejects a `--host` other than the invited one, for which the certificate would not be valid,
-    /// a restore that only one side expects, and an inviter of 0.1.0.
+    /// a restore that only one side expects, and an inviter of a preview.
     pub(in crate::setup) fn check(&self, host: &str, restores: bool) -> Result<(), CliError> {
-        check_protocol(self.0.protocol_version)
-            .map_err(|error| CliError::usage(format!("the invitation is from 0.1.0: {error}")))?;
+        check_protocol(self.0.protocol_version).map_err(|error| {
+            CliError::usage(format!("the invitation is from a preview: {error}"))
+        })?;
         let invited = &self.0.host;
         if !invited.eq_ignore_ascii_case(host) {
             return Err(CliError::usage(format!(

@@ -33,7 +33,7 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(3600);
 /// threshold. Beyond that, the snapshot is taken regardless.
 const MAX_OVERDUE_FACTOR: u64 = 2;
 /// Delay before a failed attempt to take a snapshot is retried.
-const RETRY_DELAY: Duration = Duration::from_secs(30);
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(30);
 /// Delay before a failed attempt to take a snapshot is retried while no intact snapshot exists.
 const URGENT_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Replaying one byte of the log takes about as long as writing this many bytes of a snapshot.

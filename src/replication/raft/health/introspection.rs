@@ -10,6 +10,7 @@ use holdfast_state::{ClockStatus, StateMeta};
 use crate::raft::api::{
     ClusterView, Hello, Member, MemberReport, MemberStatus, NodeMetrics, RaftError, Refusal,
 };
+use crate::raft::guard::upgrade;
 use crate::raft::node::Node;
 use crate::storage::snapshot::{IncomingPhase, IncomingProgress};
 
@@ -86,7 +87,7 @@ impl Node {
             disk_low: self.0.link.disk_low(),
             from_disk_copy: self.0.link.peers.disk_copy.is_copy(),
             frozen: self.0.freezer.is_frozen(),
-            faults: self.0.faults.current(),
+            faults: self.0.faults.current().into_iter().chain(upgrade::fault(self)).collect(),
             certificates: self.0.certificates.lock().clone(),
         }
     }

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use holdfast_core::compatibility::UPGRADE_REMEDY;
 use holdfast_core::domain::{ClusterId, NodeId};
 use holdfast_core::fs::OwnerError;
+use holdfast_state::StoreError;
 
 use super::FORMAT;
 
@@ -42,9 +43,16 @@ pub enum LayoutError {
     /// The data directory, or a file in it, belongs to another user.
     #[error(transparent)]
     Owner(#[from] OwnerError),
-    /// The data directory was written by 0.1.0.
-    #[error("{} was written by Holdfast 0.1.0, and is left unchanged. {UPGRADE_REMEDY}", path.display())]
-    FirstRelease { path: PathBuf },
+    /// The data directory was written by a preview, whose rules this program lacks.
+    #[error("{} was written by a preview of Holdfast, and is left unchanged. {UPGRADE_REMEDY}", path.display())]
+    Preview { path: PathBuf },
+    /// The log may have entries from before the previous release.
+    #[error("{} is too old for this program, and is left unchanged: {why}", path.display())]
+    OlderState {
+        path: PathBuf,
+        /// The state versions and the remedy.
+        why: StoreError,
+    },
     /// The data directory has a newer layout version than this program can read.
     #[error("{} has layout version {found}; this program reads up to {FORMAT}: start the newer version", path.display())]
     NewerFormat {

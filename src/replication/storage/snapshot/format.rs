@@ -22,6 +22,8 @@ use crate::storage::state_store::TableRecord;
 pub(super) const MAGIC: &[u8; 8] = b"HFSNAP01";
 /// The snapshot file format version that is written and read.
 pub(super) const VERSION: u32 = 3;
+/// The magic and the format version with which the snapshot in a backup of 0.1.0 begins.
+pub(crate) const START_OF_0_1: [u8; 12] = *b"HFSNAP01\x02\0\0\0";
 /// Body size, in bytes, at which a snapshot block is closed and the next one begins.
 pub(super) const BLOCK_BYTES: usize = 128 * 1024;
 /// Maximum accepted size of a block body. It exceeds [`BLOCK_BYTES`] because a very large record

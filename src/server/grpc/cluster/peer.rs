@@ -88,7 +88,7 @@ pub(in crate::grpc) fn sender<T>(
     };
     let metadata = request.metadata();
     let protocol = metadata.get(peer::PROTOCOL).and_then(|value| value.to_str().ok()?.parse().ok());
-    // A server of 0.1.0 shows the message of this code in its log and its status.
+    // A preview's server shows the message of this code in its log and its status.
     check_protocol(protocol.unwrap_or_default())
         .map_err(|error| Status::permission_denied(error.to_string()))?;
     let claimed = NodeId::new(number(metadata, peer::FROM_NODE)?);

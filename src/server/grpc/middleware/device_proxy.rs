@@ -27,7 +27,7 @@ pub(in crate::grpc) fn check(
 }
 
 /// Returns true if an agent with a valid certificate may call the RPC at `path`.
-pub(super) fn is_device_call(path: &str) -> bool {
+fn is_device_call(path: &str) -> bool {
     let method = path.strip_prefix("/holdfast.v1.").and_then(|rest| rest.split_once('/'));
     let operation =
         method.and_then(|(_, method)| Operation::ALL.iter().find(|one| one.name() == method));

@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
 use crate::grpc::middleware::observe::code_name;
-use crate::grpc::status::{client_too_old, from_error, incomplete, overloaded};
+use crate::grpc::status::{from_error, incomplete, overloaded};
 use holdfast_service::{ServiceError, ShareError, ShareErrorKind};
 
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
@@ -146,7 +146,7 @@ fn statuses() -> Vec<Status> {
     errors()
         .iter()
         .map(|error| from_error(error, NOW))
-        .chain([overloaded(), incomplete(), client_too_old()])
+        .chain([overloaded(), incomplete()])
         .collect()
 }
 

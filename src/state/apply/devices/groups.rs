@@ -39,8 +39,7 @@ impl Batch<'_> {
         let created = created_groups_from(&self.txn)?;
         let is_new = !created.contains(group);
         if is_new {
-            let is_similar = |one: &&GroupName| one.as_str().eq_ignore_ascii_case(group.as_str());
-            if let Some(similar) = created.iter().find(is_similar) {
+            if let Some(similar) = created.iter().find(|one| self.are_similar(one, group)) {
                 return Err(Rejection::SimilarGroup(similar.clone()).into());
             }
             if created.len() >= limits::MAX_CREATED_GROUPS {
@@ -49,6 +48,17 @@ impl Batch<'_> {
             self.txn.put(Table::Controls, &keys::group(group), Default::default())?;
         }
         self.finish_change(context, is_new)
+    }
+
+    /// Returns true if one group name could be mistaken for the other.
+    fn are_similar(&self, one: &GroupName, other: &GroupName) -> bool {
+        #[cfg(any(test, feature = "testing"))]
+        if self.meta.version >= crate::StateVersion::TEST {
+            let without_hyphens = |name: &GroupName| name.as_str().replace('-', "");
+            return without_hyphens(one).eq_ignore_ascii_case(&without_hyphens(other));
+        }
+
+        one.as_str().eq_ignore_ascii_case(other.as_str())
     }
 
     /// Removes the record of a group. The proposing node has checked that it is unused, because

@@ -5,8 +5,8 @@ use holdfast_core::domain::{AuditAction, Role};
 use crate::testing::*;
 use crate::*;
 
-/// A hypothetical next version.
-const NEXT: StateVersion = StateVersion::NEWEST.next();
+const NEXT: StateVersion = StateVersion::TEST;
+const OBSOLETE: StateVersion = StateVersion::new(StateVersion::OLDEST.get() - 1);
 
 /// Returns a cluster whose servers support versions up to `version`.
 fn rig_supporting(version: StateVersion) -> Rig {
@@ -78,4 +78,51 @@ fn server_stops_at_an_unsupported_version_and_names_it() {
     assert!(stopped.to_string().contains(&format!("has version {NEXT}")), "{stopped}");
     let reopened = Machine::open(rig.machine.store().clone()).unwrap();
     assert_eq!(reopened.meta().version, StateVersion::NEWEST, "nothing of it was applied");
+}
+
+#[test]
+fn changed_rule_applies_only_once_its_version_is_active() {
+    let create = |name| CommandBody::CreateGroup(group_name(name));
+    let mut rig = rig_supporting(NEXT);
+    for name in ["ab", "a-b", "cd"] {
+        rig.accept(operator(ROOT), create(name));
+    }
+
+    rig.accept(operator(ROOT), CommandBody::RaiseVersion(NEXT));
+    let refused = rig.refuse(operator(ROOT), create("c-d"));
+    assert_eq!(refused, Rejection::SimilarGroup(group_name("cd")));
+}
+
+#[track_caller]
+fn assert_lacks_rules(rig: &mut Rig, body: CommandBody) {
+    let index = rig.machine.meta().position.map_or(1, |last| last.index + 1);
+    let entry = Entry::Command(rig.encode(operator(ROOT), body));
+    let stopped = rig.machine.apply([(Position { term: 1, index }, entry)]).unwrap_err();
+    assert!(matches!(stopped, StoreError::OlderState { found: OBSOLETE }), "{stopped}");
+}
+
+#[test]
+fn log_that_begins_at_an_obsolete_version_is_neither_proposed_nor_replayed() {
+    let CommandBody::Bootstrap(first) = bootstrap() else { unreachable!() };
+    let body = CommandBody::Bootstrap(Bootstrap { version: OBSOLETE, ..first });
+    let mut rig = Rig::empty();
+
+    codec::check_entry(&rig.encode(operator(ROOT), body.clone()), StateVersion::FIRST).unwrap_err();
+    assert_lacks_rules(&mut rig, body);
+}
+
+#[test]
+fn state_of_an_obsolete_version_continues_only_through_a_restore() {
+    let mut rig = Rig::ready();
+    let store = rig.machine.store().clone();
+    let old = StateMeta { version: OBSOLETE, ..rig.machine.meta().clone() };
+    let (table, key) = StateMeta::record_key();
+    store.commit(WriteSet([((table, key.into()), Some(old.encode()))].into())).unwrap();
+
+    rig.machine = Machine::open(store.clone()).unwrap();
+    assert_lacks_rules(&mut rig, seal("maintenance"));
+
+    rig.machine = Machine::open_for_restore(store.clone()).unwrap();
+    rig.accept(operator(ROOT), seal("maintenance"));
+    assert_eq!(StateMeta::load(&*store).unwrap().version, StateVersion::NEWEST);
 }

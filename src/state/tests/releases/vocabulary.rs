@@ -117,7 +117,10 @@ fn released_items_are_unchanged_and_later_ones_have_a_later_version() {
 #[test]
 fn additions_are_in_order_and_name_existing_items_once() {
     let versions = ADDITIONS.iter().map(|(version, _)| version.get());
-    assert!(versions.eq((1..=StateVersion::NEWEST.get()).skip(1)), "each version needs one row");
+    let supported = StateVersion::OLDEST.get()..=StateVersion::NEWEST.get();
+    assert!(versions.eq(supported.skip(1)), "each version after the oldest needs one row");
+    assert!(ADDITIONS.len() <= 1, "a program has the rules of only two releases");
+
     let mut existing = BTreeSet::new();
     for_each_item(|item, _| existing.extend([format!("{item:?}")]));
     for item in ADDITIONS.iter().flat_map(|(_, items)| *items) {
