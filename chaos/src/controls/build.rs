@@ -7,6 +7,9 @@ use anyhow::Context as _;
 
 /// Cargo target directory, which keeps these binaries apart from regular builds.
 const TARGET_DIR: &str = "target/inject-bugs";
+/// Cargo setting that shares the intermediate files, and so all third-party crates, with regular
+/// builds.
+const BUILD_DIR: &str = "build.build-dir='target'";
 
 /// The binaries that contain the injected bugs.
 #[derive(Debug, Clone)]
@@ -20,16 +23,18 @@ pub struct Programs {
 impl Programs {
     /// Uses the given binaries, and builds the missing ones with cargo in the current directory.
     pub fn find(server: Option<PathBuf>, simulation: Option<PathBuf>) -> anyhow::Result<Self> {
-        let server = match server {
-            Some(server) => server,
-            None => cargo_build(&["build", "--bin", "holdfast"], "holdfast")?,
+        let programs = match (server, simulation) {
+            (Some(server), Some(simulation)) => Self { server, simulation },
+            (server, simulation) => {
+                let built = cargo_build()?;
+                Self {
+                    server: server.unwrap_or(built.server),
+                    simulation: simulation.unwrap_or(built.simulation),
+                }
+            }
         };
-        let simulation = match simulation {
-            Some(simulation) => simulation,
-            None => cargo_build(&["test", "--no-run", "--test", "simulation"], "simulation")?,
-        };
-        check(&server)?;
-        Ok(Self { server, simulation })
+        check(&programs.server)?;
+        Ok(programs)
     }
 }
 
@@ -42,27 +47,24 @@ fn check(server: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn cargo_build(what: &[&str], name: &str) -> anyhow::Result<PathBuf> {
+/// Builds both binaries at once: cargo builds a package's programs for its integration tests.
+fn cargo_build() -> anyhow::Result<Programs> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
-        .args(what)
-        .args([
-            "--locked",
-            "-p",
-            "holdfast",
-            "--features",
-            "inject-bugs",
-            "--target-dir",
-            TARGET_DIR,
-        ])
+        .args(["test", "--no-run", "--locked", "-p", "holdfast", "--test", "simulation"])
+        .args(["--features", "inject-bugs", "--target-dir", TARGET_DIR, "--config", BUILD_DIR])
         .arg("--message-format=json-render-diagnostics")
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
         .context("running cargo")?;
-    anyhow::ensure!(output.status.success(), "cargo {}: {}", what.join(" "), output.status);
-    let found = executable(&String::from_utf8_lossy(&output.stdout), name);
-    found.with_context(|| format!("cargo names no program {name}"))
+    anyhow::ensure!(output.status.success(), "building the injected bugs: {}", output.status);
+
+    let messages = String::from_utf8_lossy(&output.stdout);
+    let find = |name| {
+        executable(&messages, name).with_context(|| format!("cargo names no program {name}"))
+    };
+    Ok(Programs { server: find("holdfast")?, simulation: find("simulation")? })
 }
 
 /// Returns the executable that cargo's JSON messages report for a target.
