@@ -8,12 +8,14 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use holdfast_core::domain::{ProtectorKind, RecoveryKey};
+use rustix::fs::{SeekFrom, seek};
+use rustix::io::Errno;
 
 use crate::env::files;
 use crate::history::{Call, Event};
 
 /// Number of bytes of a file that are scanned at once.
-const CHUNK_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 16;
 /// Length of the prefix of an encoding that is looked up before the whole is compared.
 const PREFIX_BYTES: usize = 8;
 
@@ -59,51 +61,73 @@ fn encodings(key: &str) -> Vec<(&'static str, Vec<u8>)> {
 pub(crate) struct Search {
     keys: Vec<String>,
     /// Sorted prefixes of the encodings, each with the index of its key.
-    prefixes: Vec<([u8; PREFIX_BYTES], u32)>,
-    /// Whether any prefix has this hash. This filter alone rejects most positions.
-    begins: Vec<bool>,
+    prefixes: Vec<(u64, u32)>,
+    /// A blocked Bloom filter of the prefixes, which alone rejects almost all positions.
+    filter: Vec<u64>,
     longest: usize,
 }
 
-fn hash(head: &[u8; PREFIX_BYTES]) -> usize {
-    let mixed = u64::from_le_bytes(*head).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-    usize::try_from(mixed).unwrap_or(0)
+/// The place of a prefix in the Bloom filter.
+struct FilterSlot {
+    word: usize,
+    bits: u64,
+}
+
+impl FilterSlot {
+    /// Hashes a prefix for a filter whose number of words is a power of two.
+    fn of(prefix: u64, words: usize) -> Self {
+        let hash = (prefix ^ (prefix >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let bits = (1 << (hash >> 58)) | (1 << ((hash >> 52) & 63));
+        Self { word: (hash >> 32) as usize & (words - 1), bits }
+    }
 }
 
 impl Search {
     /// Creates a search for all encodings of the keys.
     pub(crate) fn new(keys: Vec<String>) -> Self {
-        let (mut heads, mut begins, mut longest) = (Vec::new(), vec![false; 1 << 24], 0);
+        let mut prefixes = Vec::new();
+        let mut longest = 0;
         for (number, key) in (0_u32..).zip(&keys) {
             for (_, form) in encodings(key) {
-                let Some(head) = form.first_chunk::<PREFIX_BYTES>().copied() else { continue };
-                if let Some(begins) = begins.get_mut(hash(&head)) {
-                    *begins = true;
-                }
+                let Some(head) = form.first_chunk::<PREFIX_BYTES>() else { continue };
                 longest = longest.max(form.len());
-                heads.push((head, number));
+                prefixes.push((u64::from_be_bytes(*head), number));
             }
         }
-        heads.sort_unstable();
-        Self { keys, prefixes: heads, begins, longest }
+        prefixes.sort_unstable();
+
+        // The filter is read for every byte, so it should fit into the CPU's cache.
+        let mut filter = vec![0; (prefixes.len() / 2).next_power_of_two()];
+        for (prefix, _) in &prefixes {
+            let slot = FilterSlot::of(*prefix, filter.len());
+            if let Some(word) = filter.get_mut(slot.word) {
+                *word |= slot.bits;
+            }
+        }
+        Self { keys, prefixes, filter, longest }
     }
 
     /// Returns the keys that have an encoding with this prefix.
-    fn keys_with_prefix(&self, head: &[u8; PREFIX_BYTES]) -> impl Iterator<Item = &String> {
-        let from = self.prefixes.partition_point(|(known, _)| known < head);
+    fn keys_with_prefix(&self, head: u64) -> impl Iterator<Item = &String> {
+        let from = self.prefixes.partition_point(|(known, _)| *known < head);
         let known = self.prefixes.get(from..).unwrap_or_default().iter();
         let mut of: Vec<u32> =
-            known.take_while(|(known, _)| known == head).map(|(_, key)| *key).collect();
+            known.take_while(|(known, _)| *known == head).map(|(_, key)| *key).collect();
         of.dedup();
         of.into_iter().filter_map(|key| self.keys.get(usize::try_from(key).ok()?))
     }
 
     fn in_bytes(&self, bytes: &[u8], found: &mut impl FnMut(usize, &'static str)) {
-        for (at, head) in bytes.windows(PREFIX_BYTES).enumerate() {
-            let Ok(head) = <&[u8; PREFIX_BYTES]>::try_from(head) else { continue };
-            if self.begins.get(hash(head)) != Some(&true) {
+        let filter = self.filter.as_slice();
+        let mut head = 0_u64;
+        for (last, byte) in bytes.iter().enumerate() {
+            head = (head << 8) | u64::from(*byte);
+            let slot = FilterSlot::of(head, filter.len());
+            if !matches!(filter.get(slot.word), Some(word) if *word & slot.bits == slot.bits) {
                 continue;
             }
+
+            let Some(at) = last.checked_sub(PREFIX_BYTES - 1) else { continue };
             let rest = bytes.get(at..).unwrap_or_default();
             for (name, form) in self.keys_with_prefix(head).flat_map(|key| encodings(key)) {
                 if rest.starts_with(&form) {
@@ -131,6 +155,11 @@ impl Search {
             }
             // Most of a disk image was never written.
             if zeros.get(..buffer.len()) == Some(&buffer) {
+                match seek(&file, SeekFrom::Data(u64::try_from(offset + buffer.len())?)) {
+                    Ok(data) => offset = usize::try_from(data)? - buffer.len(),
+                    Err(Errno::NXIO) => return Ok((found, scanned)),
+                    Err(error) => return Err(error).context(path.display().to_string()),
+                }
                 continue;
             }
             scanned += u64::try_from(taken)?;
@@ -182,7 +211,10 @@ pub(crate) fn control(search: &Search, key: &str, dir: &Path) -> anyhow::Result<
 pub(crate) fn keys(history: &Path) -> anyhow::Result<Vec<String>> {
     let mut keys = Vec::new();
     for line in BufReader::new(File::open(history)?).lines() {
-        if let Ok(Event::Invoke(invoke)) = serde_json::from_str(&line?)
+        let line = line?;
+        // Parsing is slow in a debug build, and most lines are other events.
+        if line.contains(r#""call":"escrow""#)
+            && let Ok(Event::Invoke(invoke)) = serde_json::from_str(&line)
             && let Call::Escrow { key, .. } = invoke.call
         {
             keys.push(key);
@@ -234,6 +266,18 @@ mod tests {
         // A search that does not know the key fails its control.
         let blind = Search::new(vec![OTHER.to_owned()]);
         assert!(super::control(&blind, KEY, dir.path()).is_err());
+    }
+
+    #[test]
+    fn key_between_holes_of_a_sparse_file_is_found() {
+        use std::os::unix::fs::FileExt as _;
+
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(8 << 20).unwrap();
+        image.as_file().write_all_at(KEY.as_bytes(), 4_194_304).unwrap();
+
+        let (found, _) = Search::new(vec![KEY.to_owned()]).in_file(image.path()).unwrap();
+        assert_eq!(found, [format!("{}, byte 4194304: a key with dashes", image.path().display())]);
     }
 
     #[test]

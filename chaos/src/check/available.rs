@@ -115,11 +115,16 @@ pub(crate) fn gaps(history: &History<'_>) -> Vec<Gap> {
             _ => continue,
         };
         for (from, to) in single_fault_intervals(history, window, &windows, end) {
+            // Sorting the whole history for each fault would take quadratic time.
+            let overlaps = |call: &&Record<'_>| {
+                call.at <= to && call.returned.is_none_or(|(end, _)| end >= from)
+            };
+            let during: Vec<_> = history.calls.iter().filter(overlaps).collect();
             for what in CLASSES {
                 let eligible = |call: &&Record<'_>| {
                     is_in_class(call, what) && (faulty.is_none() || call.node != faulty)
                 };
-                let calls: Vec<_> = history.calls.iter().filter(eligible).collect();
+                let calls: Vec<_> = during.iter().copied().filter(eligible).collect();
                 if let Some((from, to)) = longest(&calls, from, to) {
                     let kind = window.kind.clone();
                     gaps.push(Gap { what, from, to, fault: window.number, kind });
