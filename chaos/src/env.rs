@@ -20,10 +20,10 @@ mod registry;
 mod server;
 mod world;
 
-pub(crate) use cluster::{LEADER, own_status};
+pub(crate) use cluster::{LEADER, RECOVERY_TIMEOUT, own_status};
 pub use interrupt::Interrupt;
 pub use line::LogLine;
-pub use members::CHANGE_TIMEOUT;
+pub(crate) use members::MAX_PROMOTION_TIME;
 pub use pki::{ADMINISTRATOR, AUDITOR, HELP_DESK, READER, TestPki};
 pub use registry::{Registry, began};
 pub(crate) use server::BUG_ENV;

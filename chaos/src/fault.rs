@@ -43,10 +43,10 @@ pub use needs::Need;
 use crate::env::{Server, World};
 use crate::history::Effect;
 
-/// Time allowed for a leader to be elected.
-pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time allowed for finding a leader. The checkers enforce the bounds on outages.
+pub(crate) const LEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for a fault's effect to become observable.
-const EFFECT_TIMEOUT: Duration = Duration::from_secs(5);
+const EFFECT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The future of an injection or a heal.
 pub type Step<'a, T> = Pin<Box<dyn Future<Output = anyhow::Result<T>> + Send + 'a>>;
@@ -162,7 +162,7 @@ fn mark_at_risk(servers: &[&Server]) {
 }
 
 /// Resumes or restarts every server that is not running.
-async fn restart_stopped(world: &World) -> anyhow::Result<String> {
+pub(crate) async fn restart_stopped(world: &World) -> anyhow::Result<String> {
     let mut started = Vec::new();
     for server in world.servers() {
         server.signal(rustix::process::Signal::CONT);

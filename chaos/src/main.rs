@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 
 use std::io::Write as _;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -10,14 +11,19 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Parser;
 use holdfast_chaos::controls::{self, ControlOutcome};
+use holdfast_chaos::env::Interrupt;
 use holdfast_chaos::fault::{
     CATALOGUE, delay_packets, isolation_unsupported_reason, plain_unsupported_reason, select_kinds,
     unsupported_reason,
 };
 use holdfast_chaos::run::{Options, RunEnd, create_out_dir, program, run};
 use holdfast_chaos::simulate::{SimulateArgs, simulate};
+use holdfast_chaos::workload::FinalPass;
 use holdfast_chaos::{check, report};
 use holdfast_core::bug_injection::InjectedBug;
+
+/// The exit code after SIGINT or SIGTERM.
+const INTERRUPTED: u8 = 130;
 
 /// Fault injection against real Holdfast servers
 #[derive(Debug, Parser)]
@@ -62,6 +68,9 @@ struct RunArgs {
     /// Inject each fault exactly once; the duration is only the time that the faults share
     #[arg(long)]
     once: bool,
+    /// Divide the faults among this many consecutive runs on fresh clusters, and skip no fault
+    #[arg(long, requires = "once")]
+    clusters: Option<NonZeroUsize>,
     /// Seed of all random choices
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -189,15 +198,62 @@ fn start(args: RunArgs) -> anyhow::Result<ExitCode> {
         rate: args.rate,
         clients: args.clients,
         devices: args.devices,
+        final_pass: FinalPass::default(),
         keep: args.keep,
         command,
     };
+    match args.clusters {
+        Some(clusters) => run_on_fresh_clusters(&options, clusters.get()),
+        None => run_and_check(options),
+    }
+}
+
+/// Divides the faults among several runs. Restarts, copies and checks take longer with every key, so
+/// short runs are cheaper than a long one.
+fn run_on_fresh_clusters(all: &Options, clusters: usize) -> anyhow::Result<ExitCode> {
+    let clusters = clusters.min(all.kinds.len());
+    let interrupt = Interrupt::listen()?;
+    let mut failed = 0;
+
+    for index in 0..clusters {
+        let options = Options {
+            kinds: all.kinds.iter().copied().skip(index).step_by(clusters).collect(),
+            named: true,
+            // Disclosures dominate the final pass. Together, the runs make as many as a single run.
+            final_pass: FinalPass { disclosures: all.final_pass.disclosures.div_ceil(clusters) },
+            out: all.out.join(format!("cluster-{}", index + 1)),
+            ..all.clone()
+        };
+        let names: Vec<_> = options.kinds.iter().map(|kind| kind.name).collect();
+        print_line(&format!("cluster {}: --faults {}", index + 1, names.join(",")))?;
+
+        // A run moves its thread into a network namespace, which it deletes at its end.
+        let ended = std::thread::spawn(|| run_and_check(options)).join();
+        match ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic)) {
+            Ok(code) => failed += usize::from(code != ExitCode::SUCCESS),
+            Err(error) => {
+                tracing::error!("{error:#}");
+                failed += 1;
+            }
+        }
+        if interrupt.happened() {
+            return Ok(ExitCode::from(INTERRUPTED));
+        }
+    }
+
+    let kinds = all.kinds.len();
+    print_line(&format!("{kinds} kinds of fault on {clusters} clusters, {failed} failed"))?;
+    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn run_and_check(options: Options) -> anyhow::Result<ExitCode> {
     print_line(&format!("run in {}", options.out.display()))?;
     let out = options.out.clone();
     let ended = run(options);
+    tracing::info!("checking the history");
     let verdict = check_and_report(&out);
     if ended? == RunEnd::Interrupted {
-        return Ok(ExitCode::from(130));
+        return Ok(ExitCode::from(INTERRUPTED));
     }
     verdict
 }

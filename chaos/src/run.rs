@@ -16,15 +16,15 @@ use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
 
 use crate::env::command::call_blocking;
-use crate::env::{ADMINISTRATOR, AUDITOR, Interrupt, World, WorldConfig};
-use crate::fault::{Injection, Kind, plain_unsupported_reason, unsupported_reason};
+use crate::env::{ADMINISTRATOR, AUDITOR, Interrupt, RECOVERY_TIMEOUT, World, WorldConfig};
+use crate::fault::{
+    Injection, Kind, plain_unsupported_reason, restart_stopped, unsupported_reason,
+};
 use crate::history::{Begin, Effect, Event, FaultEvent, FaultStep, SAFE_STOP};
 use crate::recorder::Recorder;
 use crate::sample;
 use crate::workload::{Agent, FinalPass, Operator, Workload, WorkloadOptions};
 
-/// Time allowed for the cluster to become healthy after a fault.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which the servers are sampled under load after the last heal.
 const FINAL_SAMPLING_WINDOW: Duration = Duration::from_secs(4);
 /// File name of the history in a run's directory.
@@ -59,6 +59,8 @@ pub struct Options {
     pub clients: u32,
     /// Number of devices.
     pub devices: u32,
+    /// The extent of the final pass.
+    pub final_pass: FinalPass,
     /// Whether the disk images are kept after the run.
     pub keep: bool,
     /// The command that reproduces the run.
@@ -70,7 +72,7 @@ pub struct Options {
 pub enum RunEnd {
     /// The run completed.
     Complete,
-    /// The run was interrupted. Its faults were healed and its resources removed.
+    /// The run was interrupted. Its resources were removed.
     Interrupted,
 }
 
@@ -111,21 +113,22 @@ pub fn run(options: Options) -> anyhow::Result<RunEnd> {
     run.begin()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let driven = runtime.block_on(run.drive(identities));
-    let stopped = runtime.block_on(run.stop_servers());
+
+    tracing::info!("stopping the servers and scanning their files");
+    runtime.block_on(run.stop_servers());
     // After an interruption, the user waits only for the cleanup, so skip the scan.
     let search = !matches!(driven, Ok(RunEnd::Interrupted));
     let searched = if search { run.search_files() } else { Ok(()) };
     let ended = runtime.block_on(run.world.tear_down());
     let searched = searched.and_then(|()| run.search_images(search));
-    if matches!(driven, Ok(RunEnd::Complete)) {
+
+    // A history without its last line is never green.
+    let outcome = driven.and_then(|end| ended.and(searched).map(|()| end));
+    if matches!(outcome, Ok(RunEnd::Complete)) {
         run.recorder.record(&Event::End { at: run.recorder.now() });
     }
     run.recorder.finish()?;
-    let driven = driven?;
-    stopped?;
-    ended?;
-    searched?;
-    Ok(driven)
+    outcome
 }
 
 /// The identities that call the servers.
@@ -252,9 +255,8 @@ impl Run {
         tokio::select! {
             worked = &mut work => worked,
             () = self.interrupt.times(1) => {
-                tracing::warn!("interrupted; healing faults and cleaning up");
+                tracing::warn!("interrupted; checking for lost keys, unless interrupted again");
                 stop.send_replace(true);
-                // Heal the current fault first. A second signal aborts that too.
                 tokio::select! {
                     worked = &mut work => worked.map(|_| RunEnd::Interrupted),
                     () = self.interrupt.times(2) => Ok(RunEnd::Interrupted),
@@ -286,33 +288,52 @@ impl Run {
         self.phase("warm-up");
         let mut workload = self.workload(identities, warm_up).await?;
         pause(warm_up, &stop).await;
-        self.phase("faults");
-        self.faults(&workload, &stop).await?;
-        self.phase("heal");
-        if let Err(error) = self.world.wait_healthy(RECOVERY_TIMEOUT).await {
-            self.world.finding("converge", true, format!("after all faults: {error:#}"));
+
+        // Nothing may return before the final pass: a lost key matters most in a run that failed.
+        let exercised = self.exercise(&workload, &stop).await;
+        let stopped = workload.stop().await;
+        if let Err(error) = &exercised {
+            self.world.finding("converge", true, format!("{error:#}"));
+            if let Err(error) = self.repair().await {
+                self.world.finding("converge", true, format!("the repair failed: {error:#}"));
+            }
         }
+
+        tracing::info!("reading all keys and the audit log");
+        let read = workload.final_pass(&self.endpoints(), options.final_pass).await;
+        stopped.and(read)
+    }
+
+    /// Injects the faults, and then verifies that the cluster tolerates the stop of a server.
+    async fn exercise(&self, load: &Workload, stop: &watch::Receiver<bool>) -> anyhow::Result<()> {
+        self.phase("faults");
+        self.faults(load, stop).await?;
+
+        self.phase("heal");
         // A status that never permits a stop must not pass.
         match self.wait_safe_to_stop(RECOVERY_TIMEOUT).await {
             _ if *stop.borrow() => {}
             Ok(()) => {
-                let mut rng = StdRng::seed_from_u64(options.seed ^ 0x7374_6f70);
-                self.stop_one(&workload, &[], "after all faults", &mut rng).await?;
-                if let Err(error) = workload.escrow_and_disclose(RECOVERY_TIMEOUT, &mut rng).await {
-                    self.world.finding("converge", true, format!("after all faults: {error:#}"));
-                }
+                let mut rng = StdRng::seed_from_u64(self.options.seed ^ 0x7374_6f70);
+                self.stop_one(load, &[], "after all faults", &mut rng).await;
+                let served = load.escrow_and_disclose(RECOVERY_TIMEOUT, &mut rng).await;
+                served.context("after all faults")?;
             }
             Err(error) => {
                 self.world.finding(SAFE_STOP, true, format!("after all faults: {error:#}"))
             }
         }
-        pause(FINAL_SAMPLING_WINDOW, &stop).await;
-        workload.stop().await?;
-        if *stop.borrow() {
-            return Ok(());
-        }
-        self.world.record_members().await?;
-        workload.final_pass(&self.endpoints(), FinalPass::default()).await
+
+        pause(FINAL_SAMPLING_WINDOW, stop).await;
+        self.world.record_members().await
+    }
+
+    /// Makes every server readable after a failure, which may have left a replacement unfinished.
+    async fn repair(&self) -> anyhow::Result<()> {
+        self.phase("repair");
+        restart_stopped(&self.world).await?;
+        self.world.repair_membership().await?;
+        self.world.wait_healthy().await
     }
 
     fn endpoints(&self) -> Vec<(u64, String)> {

@@ -40,10 +40,6 @@ impl Schedule {
         let rng = StdRng::seed_from_u64(seed ^ 0x6368_616f_735f_6e65);
         Self { kinds, rng, round: VecDeque::new(), max_hold }
     }
-
-    pub fn kinds(&self) -> &[&'static Kind] {
-        &self.kinds
-    }
 }
 
 impl Iterator for Schedule {

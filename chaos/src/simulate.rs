@@ -18,7 +18,7 @@ use crate::env::Interrupt;
 
 /// Wall-clock timeout for one seed. A seed simulates about ten seconds, so one that exceeds this
 /// will never finish.
-const SEED_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const SEED_TIMEOUT: Duration = Duration::from_secs(900);
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// From this number of seeds, every counted event must have occurred in at least one seed.

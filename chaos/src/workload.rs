@@ -132,10 +132,11 @@ impl Workload {
     /// Fails if a client panicked, which leaves the history incomplete.
     pub async fn stop(&mut self) -> anyhow::Result<()> {
         self.shared.stop.store(true, Ordering::Relaxed);
+        let mut outcome = Ok(());
         while let Some(ended) = self.tasks.join_next().await {
-            ended.context("a client of the workload")?;
+            outcome = outcome.and(ended);
         }
-        Ok(())
+        outcome.context("a client of the workload")
     }
 }
 

@@ -55,9 +55,9 @@ pub(crate) fn check(history: &History<'_>) -> CheckResult {
             keys.insert((write.protector, ack.version), key);
         }
     }
+    // The servers that were read are checked even if others were not.
     if let Some(why) = history.final_phase_problem() {
         result.not_checked(why);
-        return result;
     }
     if keys.is_empty() {
         result.not_checked("no escrow was acknowledged".to_owned());
@@ -254,6 +254,11 @@ mod tests {
             &run(&[1, 2, 3], &BOTH[1..], &disclosed(2, 2, 8)),
             "node 1 does not list it",
         );
+    }
+
+    #[test]
+    fn lost_version_is_detected_although_another_server_was_not_read() {
+        assert_violation(&run(&[1, 2], &BOTH[1..], &disclosed(2, 2, 8)), "does not list it");
     }
 
     #[test]

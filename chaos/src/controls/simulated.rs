@@ -3,16 +3,13 @@
 use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use tokio::process::Command;
 
 use super::SeedResult;
 use crate::env::BUG_ENV;
-
-/// Time after which a seed counts as hung.
-const SEED_TIMEOUT: Duration = Duration::from_secs(900);
+use crate::simulate::SEED_TIMEOUT;
 
 /// Runs a seed and writes its output to a file.
 pub(super) fn run(

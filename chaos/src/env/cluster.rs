@@ -13,8 +13,11 @@ use super::server::Server;
 use super::world::World;
 use crate::workload::Portals;
 
-/// Time a server may take to start listening. It verifies all its data first.
-pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a server that starts, rebuilds its state store or catches up counts as stuck.
+/// Such work grows with the data, so the manual promises no duration.
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// Deadline of an administrator's call that must succeed.
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl World {
     pub(crate) fn client_at(
@@ -45,7 +48,7 @@ impl World {
 
     /// Returns an administrator client for all servers.
     pub fn administrator(&self) -> anyhow::Result<Client> {
-        self.client_at(&self.endpoints(), ADMINISTRATOR, Duration::from_secs(15))
+        self.client_at(&self.endpoints(), ADMINISTRATOR, CALL_TIMEOUT)
     }
 
     /// Returns an administrator client for one server.
@@ -80,7 +83,7 @@ impl World {
             let pid = server.spawn().await?;
             self.registry.register_process(pid);
         }
-        server.start(START_TIMEOUT).await
+        server.start(RECOVERY_TIMEOUT).await
     }
 
     /// Starts all servers and initialises the cluster.
@@ -101,14 +104,14 @@ impl World {
         {
             self.holdfast(&["user", "grant", who, role]).await?;
         }
-        self.wait_healthy(START_TIMEOUT).await
+        self.wait_healthy().await
     }
 
     /// Returns the status of all members as reported by the leader. Only the leader is queried,
     /// because a node that has not yet learnt of its removal reports an outdated membership.
     pub async fn status(&self, limit: Duration) -> anyhow::Result<v1::GetStatusResponse> {
         let address = &self.leader(limit).await?.addresses.client;
-        let leader = self.client_at(address, ADMINISTRATOR, Duration::from_secs(5))?;
+        let leader = self.client_at(address, ADMINISTRATOR, CALL_TIMEOUT)?;
         Ok(leader.status(true).await?)
     }
 
@@ -140,8 +143,8 @@ impl World {
 
     /// Waits until there is a leader and all members are reachable voters that have nearly caught
     /// up and report no fault.
-    pub async fn wait_healthy(&self, limit: Duration) -> anyhow::Result<()> {
-        let deadline = Instant::now() + limit;
+    pub async fn wait_healthy(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let client = self.administrator()?;
         loop {
             let why = match client.status(true).await {
@@ -152,7 +155,7 @@ impl World {
                 Err(error) => error.to_string(),
             };
             if Instant::now() >= deadline {
-                bail!("not healthy after {limit:?}: {why}");
+                bail!("not healthy after {RECOVERY_TIMEOUT:?}: {why}");
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

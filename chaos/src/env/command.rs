@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 
-/// Timeout for programs that should exit immediately. Unmounting a file system waits for its disk.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time after which a program counts as hung. A backup or a restore processes all data of a run.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the path of a program if it is installed.
 pub fn find(program: &str) -> Option<PathBuf> {

@@ -34,11 +34,6 @@ impl Interrupt {
         Ok(Self(counted))
     }
 
-    /// Returns an instance that is never interrupted.
-    pub fn never() -> Self {
-        Self(watch::channel(0).1)
-    }
-
     /// Returns true if a termination signal was received.
     pub fn happened(&self) -> bool {
         *self.0.borrow() > 0

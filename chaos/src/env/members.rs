@@ -16,15 +16,22 @@ use super::world::World;
 use crate::history::{Change, ChangeEvent, Event, Expect, Members};
 
 /// Time a change may take with at most one faulty server.
-pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time a promotion may take. A new server becomes a voter only after it has replicated all data.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time a promotion may take after the new server last made progress in catching up. The duration
+/// of the copy itself depends on the data and on the link.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time after which a promotion fails despite progress, because the new server may never catch up.
+pub(crate) const MAX_PROMOTION_TIME: Duration = Duration::from_mins(45);
+/// Interval between measurements of a new server's progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of entries by which a new server may lag behind when it has caught up.
+const CAUGHT_UP_ENTRIES: u64 = 200;
 /// Time to wait for a change that cannot succeed.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(8);
 /// Delay before a change is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Time for all servers of a healthy cluster to agree on the membership.
-const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A server's role in the cluster membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,7 +54,34 @@ fn spec(server: &Server) -> v1::NodeSpec {
 fn expectation(change: Change) -> Expect {
     let within =
         if matches!(change, Change::Promote(_)) { PROMOTION_TIMEOUT } else { CHANGE_TIMEOUT };
-    Expect::Made { within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) }
+    made_within(within)
+}
+
+fn made_within(limit: Duration) -> Expect {
+    Expect::Made { within_ms: u64::try_from(limit.as_millis()).unwrap_or(u64::MAX) }
+}
+
+/// The position of a server that is catching up.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct CatchUpPosition {
+    applied_index: u64,
+    snapshot: Option<v1::IncomingSnapshot>,
+}
+
+impl CatchUpPosition {
+    /// Returns `None` if the node is unreachable, or only follows the workload's new writes.
+    fn of(status: &v1::GetStatusResponse, id: u64) -> Option<Self> {
+        let furthest = status.members.iter().map(|member| member.applied_index).max()?;
+        let learner = member(status, id).filter(|learner| learner.reachable)?;
+        (learner.applied_index + CAUGHT_UP_ENTRIES < furthest).then_some(Self {
+            applied_index: learner.applied_index,
+            snapshot: learner.incoming_snapshot,
+        })
+    }
+}
+
+fn member(status: &v1::GetStatusResponse, id: u64) -> Option<&v1::MemberStatus> {
+    status.members.iter().find(|member| member.node.as_ref().is_some_and(|node| node.node_id == id))
 }
 
 impl World {
@@ -64,36 +98,58 @@ impl World {
     }
 
     async fn request_change(&self, change: Change, expect: Expect) -> anyhow::Result<bool> {
-        let limit = match expect {
+        let mut limit = match expect {
             Expect::Made { within_ms } => Duration::from_millis(within_ms),
             Expect::NotMade => NO_QUORUM_TIMEOUT,
         };
         let began = Instant::now();
-        let (mut attempts, mut failed) = (0_u32, Some("it was not asked for".to_owned()));
-        while failed.is_some() && began.elapsed() < limit {
-            attempts += 1;
-            // Use a new client for each attempt, as an operator's command does.
-            let client =
-                self.client_at(&self.endpoints(), ADMINISTRATOR, Duration::from_secs(10))?;
-            let left = limit.saturating_sub(began.elapsed());
-            failed = match tokio::time::timeout(left, self.send_change(&client, change)).await {
-                Ok(Ok(())) => None,
-                Ok(Err(error)) => Some(error.to_string()),
-                Err(_) => Some(failed.map_or_else(String::new, |why| {
-                    format!("no answer within {limit:?}; before that: {why}")
-                })),
-            };
-            if failed.is_some() {
+        let mut attempts = 0_u32;
+        let mut last_error = "there was no response".to_owned();
+
+        let retries = async {
+            loop {
+                attempts += 1;
+                // Use a new client for each attempt, as an operator's command does.
+                let client =
+                    self.client_at(&self.endpoints(), ADMINISTRATOR, Duration::from_secs(10))?;
+                match self.send_change(&client, change).await {
+                    Ok(()) => return anyhow::Ok(()),
+                    Err(error) => last_error = error.to_string(),
+                }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-        }
-        let done = failed.is_none();
+        };
+        let done = tokio::select! {
+            acknowledged = retries => acknowledged.map(|()| true)?,
+            () = self.wait_for_timeout(change, began, &mut limit) => false,
+        };
+
+        let failed = (!done).then_some(last_error);
+        let expect = if expect == Expect::NotMade { expect } else { made_within(limit) };
         tracing::debug!("{change:?}: {failed:?} after {attempts} attempts, {:?}", began.elapsed());
         self.record(|recorder| {
             let (at, until) = (recorder.at(began), recorder.now());
             Event::Change(ChangeEvent { at, until, change, expect, attempts, failed })
         });
         Ok(done)
+    }
+
+    /// Waits until `limit` has passed since `began`. A promotion's progress extends the limit.
+    async fn wait_for_timeout(&self, change: Change, began: Instant, limit: &mut Duration) {
+        let Change::Promote(id) = change else { return tokio::time::sleep(*limit).await };
+
+        let mut previous = None;
+        while began.elapsed() < *limit {
+            tokio::time::sleep(PROGRESS_INTERVAL).await;
+            // A status that is unavailable shows no progress.
+            let status = self.status(Duration::ZERO).await.ok();
+            let position = status.and_then(|status| CatchUpPosition::of(&status, id));
+            if position.is_some() && position != previous {
+                tracing::debug!("node {id} is catching up: {position:?}");
+                previous = position;
+                *limit = (began.elapsed() + PROMOTION_TIMEOUT).min(MAX_PROMOTION_TIME);
+            }
+        }
     }
 
     async fn send_change(&self, client: &Client, change: Change) -> Result<(), ClientError> {
@@ -184,8 +240,7 @@ impl World {
 
     /// Returns a node's role according to a status response.
     pub fn member_state(status: &v1::GetStatusResponse, id: u64) -> MemberState {
-        let named = |m: &&v1::MemberStatus| m.node.as_ref().is_some_and(|n| n.node_id == id);
-        match status.members.iter().find(named) {
+        match member(status, id) {
             None => MemberState::Absent,
             Some(member) if member.voter => MemberState::Voter,
             Some(_) => MemberState::Learner,
@@ -211,9 +266,9 @@ impl World {
             anyhow::ensure!(admitted, "host {} did not rejoin the cluster", server.host);
         }
         let spare = self.spare();
-        if Self::member_state(&self.status(CHANGE_TIMEOUT).await?, spare.id())
-            != MemberState::Absent
-        {
+        let state = Self::member_state(&self.status(CHANGE_TIMEOUT).await?, spare.id());
+        // Until its first use, the spare has the node ID that the first replacement receives.
+        if state != MemberState::Absent && !self.ids().contains(&spare.id()) {
             let removed = self.change(Change::Remove(spare.id())).await?;
             anyhow::ensure!(removed, "node {} is still a member", spare.id());
         }
@@ -254,4 +309,29 @@ fn members(by: u64, status: &v1::GetStatusResponse) -> Members {
         ids
     };
     Members { at: 0, by, voters: with(true), learners: with(false) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn position(applied_index: u64, done_bytes: u64) -> Option<CatchUpPosition> {
+        let leader = v1::MemberStatus { applied_index: 5000, ..Default::default() };
+        let learner = v1::MemberStatus {
+            node: Some(v1::NodeSpec { node_id: 4, ..Default::default() }),
+            reachable: true,
+            applied_index,
+            incoming_snapshot: Some(v1::IncomingSnapshot { done_bytes, ..Default::default() }),
+            ..Default::default()
+        };
+        let status = v1::GetStatusResponse { members: vec![leader, learner], ..Default::default() };
+        CatchUpPosition::of(&status, 4)
+    }
+
+    #[test]
+    fn only_catching_up_counts_as_progress_of_a_promotion() {
+        assert_ne!(position(0, 100), position(0, 200));
+        assert_ne!(position(1000, 0), position(2000, 0));
+        assert_eq!(position(4990, 0), None);
+    }
 }

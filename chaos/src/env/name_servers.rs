@@ -16,7 +16,7 @@ use super::network::Network;
 use super::registry::Registry;
 
 /// Time allowed for a name server to answer its first query.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the name under which the other servers reach a host.
 pub(super) fn host_name(host: u64) -> String {

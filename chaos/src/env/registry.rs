@@ -160,7 +160,7 @@ fn end_processes(dir: &Path) {
             killed.push((pid, noted));
         }
     }
-    files::wait_until(std::time::Duration::from_secs(20), || {
+    files::wait_until(std::time::Duration::from_secs(60), || {
         killed.iter().all(|(pid, noted)| began(*pid) != Some(*noted))
     });
 }
@@ -201,7 +201,7 @@ mod tests {
         let began_at = began(child.id());
         assert!(began_at.is_some() && began_at >= began(std::process::id()));
         child.kill().unwrap();
-        files::wait_until(std::time::Duration::from_secs(10), || began(child.id()).is_none());
+        files::wait_until(std::time::Duration::from_secs(60), || began(child.id()).is_none());
         assert_eq!(began(child.id()), None, "dead, and not yet waited for");
         child.wait().unwrap();
     }

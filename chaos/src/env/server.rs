@@ -23,6 +23,8 @@ pub(crate) const BUG_ENV: &str = "HOLDFAST_INJECT_BUG";
 
 /// Interval between checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time allowed for a clean stop: `TimeoutStopSec` of the packaged unit.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time that the kernel may take to remove a process that has exited.
 const REAP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -274,7 +276,7 @@ impl Server {
     /// Sends SIGTERM and waits for the process to exit with code 0.
     pub async fn stop(&self) -> anyhow::Result<()> {
         self.signal(Signal::TERM);
-        match self.wait_ended(Duration::from_secs(30)).await? {
+        match self.wait_ended(STOP_TIMEOUT).await? {
             Some(status) if !status.success() => {
                 bail!("node {} was asked to stop, and ended with {status}", self.id())
             }

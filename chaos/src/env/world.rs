@@ -298,12 +298,6 @@ impl World {
         });
     }
 
-    /// Returns the host of the server with this node ID.
-    pub fn server(&self, id: u64) -> anyhow::Result<&Server> {
-        let found = self.servers.iter().find(|server| server.id() == id);
-        found.with_context(|| format!("there is no node {id}"))
-    }
-
     /// Returns the servers' node IDs in host order.
     pub fn ids(&self) -> Vec<u64> {
         self.servers.iter().map(Server::id).collect()

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 
 use super::{Fault, Injection, Step, TargetSelector, mark_at_risk, restart_stopped, targets};
-use crate::env::{LogLine, Server, World, files};
+use crate::env::{LogLine, RECOVERY_TIMEOUT, Server, World, files};
 
 /// The kind of corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -182,7 +182,7 @@ impl Damage {
         world.registry().register_process(server.spawn().await?);
         let refuses = matches!(self.0, Corruption::Log | Corruption::Vote);
         let ended = if refuses {
-            server.wait_ended(REACTION_TIMEOUT).await.ok().flatten()
+            server.wait_ended(RECOVERY_TIMEOUT).await.ok().flatten()
         } else {
             self.wait_for_message(server, before).await?
         };
@@ -196,7 +196,7 @@ impl Damage {
                 .map(|logged| logged + &replaced)
                 .map_err(|logged| logged + &replaced));
         }
-        if let Err(error) = world.wait_healthy(REACTION_TIMEOUT).await {
+        if let Err(error) = world.wait_healthy().await {
             return Ok(Err(format!(
                 "the cluster did not become healthy: {error:#}; log: {}",
                 reaction_text(&answer)
@@ -216,7 +216,7 @@ impl Damage {
         server: &Server,
         before: u64,
     ) -> anyhow::Result<Option<std::process::ExitStatus>> {
-        let deadline = Instant::now() + REACTION_TIMEOUT;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             if let Some(status) = server.ended().await? {
                 return Ok(Some(status));
@@ -239,9 +239,6 @@ fn reaction_text(answer: &Reaction) -> &str {
 /// A description of a server's reaction to corruption: `Ok` if it is the documented one.
 type Reaction = Result<String, String>;
 
-/// Time a server may take to react to corruption. It verifies all its data, and verifies snapshots
-/// in the background.
-const REACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// The last log message of a server that refuses to start.
 const REFUSAL_MESSAGE: &str = "the server can't start";
 

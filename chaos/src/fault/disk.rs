@@ -16,6 +16,9 @@ use super::{
 use crate::env::command::call;
 use crate::env::{Server, World, files};
 
+/// How long a server's report of a full disk is awaited. The fault counts without that report.
+const DISK_LOW_WINDOW: Duration = Duration::from_secs(5);
+
 /// Fills a disk completely.
 pub(crate) struct DiskFull(pub(crate) TargetSelector);
 
@@ -35,7 +38,7 @@ impl Fault for DiskFull {
                 taken += server.disk.as_ref().context("no disk of its own")?.fill()?;
             }
             let first = *hit.first().context("no target server")?;
-            let low = poll_until(EFFECT_TIMEOUT, || async {
+            let low = poll_until(DISK_LOW_WINDOW, || async {
                 metric(first, &FaultKind::DiskLow.series(first.id())).await.filter(|low| *low > 0.0)
             })
             .await;
@@ -69,7 +72,7 @@ pub(crate) struct HungDisk {
 
 /// Seconds after which the file system is thawed automatically, whatever happens to this process.
 /// Even `kill -9` has to wait for the thaw.
-const AUTO_THAW_SECONDS: &str = "45";
+const AUTO_THAW_SECONDS: &str = "120";
 
 impl HungDisk {
     pub(crate) const fn new(whom: TargetSelector) -> Self {

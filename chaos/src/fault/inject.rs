@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use rand::RngExt as _;
@@ -11,7 +10,8 @@ use rand::rngs::StdRng;
 use tokio::process::{Child, Command};
 
 use super::{
-    Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until, restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
+    restart_stopped, targets,
 };
 use crate::env::{Server, World, files};
 
@@ -96,7 +96,7 @@ impl Fault for Inject {
             let before = server.log_length();
             let trace = self.attach(world, server, rng).await?;
             if self.syscall_fault == SyscallFault::SlowSync {
-                let delayed = poll_until(Duration::from_secs(10), || async {
+                let delayed = poll_until(EFFECT_TIMEOUT, || async {
                     let text = std::fs::read_to_string(&trace).unwrap_or_default();
                     Some(text.matches("DELAYED").count()).filter(|count| *count > 0)
                 });
@@ -107,7 +107,7 @@ impl Fault for Inject {
                     None => Injection::unobserved(&hit, target, "no call was delayed"),
                 });
             }
-            let ended = server.wait_ended(Duration::from_secs(15)).await;
+            let ended = server.wait_ended(EFFECT_TIMEOUT).await;
             let lines = server.lines_since(before);
             let last = lines.last().map(ToString::to_string).unwrap_or_default();
             Ok(match ended {

@@ -47,7 +47,7 @@ impl Fault for RollingRestart {
                 server.set_at_risk(true);
                 server.stop().await?;
                 world.start(server).await?;
-                world.wait_healthy(Duration::from_secs(60)).await?;
+                world.wait_healthy().await?;
                 server.set_at_risk(false);
             }
             Ok(Injection::observed(

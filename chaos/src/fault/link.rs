@@ -67,7 +67,7 @@ pub(super) async fn run_in_namespace(server: &Server, words: &[&str]) -> anyhow:
 async fn connect_time(server: &Server) -> anyhow::Result<Duration> {
     let before = Instant::now();
     let connected = tokio::net::TcpStream::connect(&server.addresses.http);
-    drop(tokio::time::timeout(Duration::from_secs(3), connected).await??);
+    drop(tokio::time::timeout(EFFECT_TIMEOUT, connected).await??);
     Ok(before.elapsed())
 }
 

@@ -122,8 +122,8 @@ impl Starve {
                 }
                 let reserved = counter(group.join(names.memory_usage), "").saturating_sub(used);
                 // The page cache can be reclaimed, but the server needs some memory to keep
-                // running.
-                let mut limit = (used / 2).max(24 << 20);
+                // running. A new server may use less than that, and must reach its limit too.
+                let mut limit = (used / 2).max(24 << 20).min(used);
                 let file = group.join(names.memory_limit);
                 while files::write_kernel_file(&file, &(reserved + limit).to_string()).is_err()
                     && limit < used * 2

@@ -18,14 +18,10 @@ use super::{
 };
 use crate::env::command::call;
 use crate::env::disk::{SHARE, is_mounted};
-use crate::env::{Server, World, files};
+use crate::env::{RECOVERY_TIMEOUT, Server, World, files};
 
 /// Time allowed for all servers to access the share after a change of the backup settings.
-const ACCESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Time allowed for the backup that is due once the share responds again.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(90);
-/// Time allowed for a restarted server to verify its data and to catch up.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(60);
+const ACCESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn signal(pid: u32, signal: Signal) -> anyhow::Result<()> {
     let pid = Pid::from_raw(i32::try_from(pid)?).context("no process id")?;
@@ -105,7 +101,7 @@ impl Fault for HungShare {
                     call("umount", &["--lazy", &share.display().to_string()]).await?;
                 }
                 bindfs.wait().await?;
-                let stored = poll_until(BACKUP_TIMEOUT, || async {
+                let stored = poll_until(RECOVERY_TIMEOUT, || async {
                     let backups = world.administrator().ok()?.status(false).await.ok()?.backups?;
                     (backups.newest_ms > 0 && backups.late_ms == 0).then_some(())
                 });
@@ -134,7 +130,7 @@ impl Fault for HungNameServers {
             mark_at_risk(&hit);
             server.kill().await?;
             world.start(server).await?;
-            let rejoined = poll_until(REJOIN_TIMEOUT, || async {
+            let rejoined = poll_until(RECOVERY_TIMEOUT, || async {
                 let status = world.administrator_of(server).ok()?.status(true).await.ok()?;
                 status.members.iter().all(|one| one.unsealed && !one.lagging).then_some(())
             });

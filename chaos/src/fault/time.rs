@@ -2,14 +2,14 @@
 //! affected.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::Context as _;
 use rand::rngs::StdRng;
 
 use super::disk::metric;
 use super::{
-    Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until, restart_stopped, targets,
+    EFFECT_TIMEOUT, Fault, Injection, Step, TargetSelector, mark_at_risk, poll_until,
+    restart_stopped, targets,
 };
 use crate::env::command::call;
 use crate::env::{Server, World, files};
@@ -54,7 +54,7 @@ impl ClockJump {
         // that.
         let id = server.id().to_string();
         drop(world.holdfast(&["cluster", "transfer", &id]).await);
-        poll_until(Duration::from_secs(10), || async {
+        poll_until(EFFECT_TIMEOUT, || async {
             for off in ["ahead", "behind"] {
                 if metric(server, &format!("holdfast_clock_{off}")).await.is_some_and(|is| is > 0.0)
                 {
@@ -86,7 +86,7 @@ impl Fault for ClockJump {
             server.stop().await?;
             server.set_clock(Some(file.clone()));
             world.start(server).await?;
-            world.wait_healthy(Duration::from_secs(60)).await?;
+            world.wait_healthy().await?;
             let before = server.log_length();
             set(&file, self.offset)?;
             Ok(match Self::observe_jump(world, server, before).await {
@@ -126,7 +126,7 @@ impl AllClocksJump {
         for server in world.servers() {
             set(&clock_file(server), offset)?;
         }
-        let seen = poll_until(Duration::from_secs(20), || async {
+        let seen = poll_until(EFFECT_TIMEOUT, || async {
             for server in world.servers() {
                 metric(server, self.alarm).await.filter(|value| (*value > 0.0) == expected)?;
             }
@@ -148,7 +148,7 @@ async fn restart_each(world: &World, is_faked: bool) -> anyhow::Result<()> {
         }
         server.set_clock(is_faked.then(|| clock_file(server)));
         world.start(server).await?;
-        world.wait_healthy(Duration::from_secs(60)).await?;
+        world.wait_healthy().await?;
         server.set_at_risk(false);
     }
     Ok(())

@@ -11,7 +11,7 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 use super::{Fault, Injection, LEADER_TIMEOUT, Step};
-use crate::env::{CHANGE_TIMEOUT, Server, World};
+use crate::env::{Server, World};
 use crate::history::{Change, Effect};
 
 /// The changes that are attempted during the fault.
@@ -141,7 +141,7 @@ impl Fault for ChangeUnderFault {
             let healed = self.base.heal(world).await?;
             world.leader(LEADER_TIMEOUT).await?;
             world.repair_membership().await?;
-            world.wait_healthy(CHANGE_TIMEOUT * 2).await?;
+            world.wait_healthy().await?;
             world.record_members().await?;
             Ok(format!("{healed}; members: {:?}", world.ids()))
         })

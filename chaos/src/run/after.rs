@@ -9,7 +9,7 @@ use crate::scan;
 
 impl Run {
     /// Stops the servers cleanly, so that data in memory is written to disk too.
-    pub(super) async fn stop_servers(&self) -> anyhow::Result<()> {
+    pub(super) async fn stop_servers(&self) {
         for server in self.world.all() {
             server.set_at_risk(true);
             if server.pid().is_some()
@@ -32,7 +32,6 @@ impl Run {
                 );
             }
         }
-        Ok(())
     }
 
     fn search(&self, paths: &[PathBuf], what: &str) -> anyhow::Result<()> {

@@ -3,21 +3,23 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Context as _;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
 
-use super::{RECOVERY_TIMEOUT, Run, pause};
+use super::{Run, pause};
+use crate::env::{MAX_PROMOTION_TIME, RECOVERY_TIMEOUT};
 use crate::fault::{Fault, Injection, Kind};
 use crate::history::{Effect, FaultStep};
 use crate::schedule::{Schedule, ScheduledFault};
 use crate::workload::Workload;
 
-/// Time allowed for injecting or healing a fault. A replacement waits for a full copy of the data,
-/// and membership changes wait for each other.
-const STEP_TIMEOUT: Duration = Duration::from_secs(240);
+/// Time after which injecting or healing a fault counts as hung. The waits within a step have their
+/// own timeouts, which name the cause and should expire first.
+const STEP_TIMEOUT: Duration = MAX_PROMOTION_TIME.saturating_add(RECOVERY_TIMEOUT);
 /// How long faults that found no target are retried.
-const SKIPPED_RETRY_WINDOW: Duration = Duration::from_secs(120);
+const SKIPPED_RETRY_WINDOW: Duration = Duration::from_secs(300);
 /// Probability that a server is stopped after a heal. A stop after every heal would make runs much
 /// longer, and leave the checker `leak` no long-lived process.
 const STOP_AFTER_HEAL_PROBABILITY: f64 = 0.125;
@@ -67,7 +69,7 @@ impl Run {
         Ok(())
     }
 
-    /// Runs one fault. Returns true if it was skipped.
+    /// Runs one fault. Returns true if it was skipped, and fails if the cluster does not recover.
     async fn one_fault(
         &self,
         next: ScheduledFault,
@@ -91,7 +93,7 @@ impl Run {
         // The first half measures the fault alone, and lets the servers notice it.
         pause(hold / 2, stop).await;
         if !*stop.borrow() && self.wait_safe_to_stop(Duration::ZERO).await.is_ok() {
-            self.stop_one(load, &hit.nodes, &during, &mut rng).await?;
+            self.stop_one(load, &hit.nodes, &during, &mut rng).await;
         }
         pause(heal_at.saturating_duration_since(Instant::now()), stop).await;
         self.heal(number, next.kind, fault.as_mut(), &hit).await?;
@@ -101,11 +103,9 @@ impl Run {
             && !*stop.borrow()
             && self.wait_safe_to_stop(PERMISSION_TIMEOUT).await.is_ok()
         {
-            self.stop_one(load, &hit.nodes, &after, &mut rng).await?;
+            self.stop_one(load, &hit.nodes, &after, &mut rng).await;
         }
-        if let Err(error) = self.world.wait_healthy(RECOVERY_TIMEOUT).await {
-            self.world.finding("converge", true, format!("{after}: {error:#}"));
-        }
+        self.world.wait_healthy().await.context(after)?;
         pause(rest, stop).await;
         Ok(matches!(hit.effect, Effect::Skipped { .. }))
     }
@@ -134,7 +134,7 @@ impl Run {
         hit
     }
 
-    /// Heals a fault. A failure aborts the run, because everything after it would be evaluated
+    /// Heals a fault. A failure ends the fault phase, because later faults would be evaluated
     /// wrongly.
     async fn heal(
         &self,
@@ -144,22 +144,25 @@ impl Run {
         hit: &Injection,
     ) -> anyhow::Result<()> {
         let at = self.recorder.now();
-        let healed = tokio::time::timeout(STEP_TIMEOUT, fault.heal(&self.world)).await;
-        let healed = healed.map_err(anyhow::Error::from).flatten();
+        let healed = self.try_heal(fault).await;
         let effect = match &healed {
             Ok(seen) => Effect::Installed { seen: seen.clone() },
             Err(error) => Effect::Indeterminate { why: format!("{error:#}") },
         };
         self.record(at, number, kind.name, hit, (FaultStep::Heal, effect));
-        if let Err(error) = healed {
-            let what = format!(
-                "fault {number}, {} of {}, is not healed: {error:#}",
-                kind.name, hit.target
-            );
-            self.world.finding("converge", true, what.clone());
-            anyhow::bail!(what);
+
+        // The failed attempt may have left a part of the fault, which would hinder the final pass.
+        let what = format!("fault {number}, {} of {}, is not healed", kind.name, hit.target);
+        if healed.is_err()
+            && let Err(error) = self.try_heal(fault).await
+        {
+            self.world.finding("converge", true, format!("{what} by a second attempt: {error:#}"));
         }
-        Ok(())
+        healed.map(drop).context(what)
+    }
+
+    async fn try_heal(&self, fault: &mut dyn Fault) -> anyhow::Result<String> {
+        tokio::time::timeout(STEP_TIMEOUT, fault.heal(&self.world)).await?
     }
 }
 

@@ -3,13 +3,13 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 
-use super::{RECOVERY_TIMEOUT, Run};
-use crate::env::{ADMINISTRATOR, Server, own_status};
+use super::Run;
+use crate::env::{ADMINISTRATOR, RECOVERY_TIMEOUT, Server, own_status};
 use crate::fault::Injection;
 use crate::history::{Effect, FaultStep, SAFE_STOP};
 use crate::workload::Workload;
@@ -47,12 +47,16 @@ impl Run {
         faulty: &[u64],
         when: &str,
         rng: &mut StdRng,
-    ) -> anyhow::Result<()> {
+    ) {
         let running = || self.world.servers().iter().filter(|server| server.pid().is_some());
         // While the spare host runs, the faulty server may no longer be a member.
         let any = rng.random_bool(ANY_SERVER_PROBABILITY) && self.world.spare().pid().is_none();
         let server = running().filter(|server| any || !faulty.contains(&server.id())).choose(rng);
-        let server = server.or_else(|| running().choose(rng)).context("no server runs")?;
+        let Some(server) = server.or_else(|| running().choose(rng)) else {
+            let what = format!("the status permitted a stop {when}, but no server runs");
+            return self.world.finding(SAFE_STOP, true, what);
+        };
+
         let (number, was_at_risk) = (self.next_fault_number(), server.at_risk());
         let hit = Injection {
             target: format!("node {}, {when}", server.id()),
@@ -77,7 +81,6 @@ impl Run {
             let what = format!("the status permitted the stop of {}, but {error:#}", hit.target);
             self.world.finding(SAFE_STOP, true, what);
         }
-        Ok(())
     }
 
     /// Starts a server, and waits until it is unsealed and has caught up with a leader.

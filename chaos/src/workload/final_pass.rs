@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use holdfast_client::{Client, IdentityFiles};
@@ -20,7 +20,7 @@ use uuid::Uuid;
 
 use super::Workload;
 use super::auditor::{head, list};
-use super::calls::{CallRoute, is_definite};
+use super::calls::CallRoute;
 use super::connection::{ClientConnection, Endpoints, locked};
 use super::help_desk::{Find, disclose, exact_version_request, find, read_device};
 use super::request::DiscloseRequest;
@@ -31,8 +31,8 @@ use crate::history::{Event, Outcome};
 const WORKERS: usize = 4;
 /// Maximum number of disclosures per operator. The servers allow 200 per hour.
 const MAX_DISCLOSURES_PER_OPERATOR: u32 = 195;
-/// Maximum number of attempts for an operation with an unknown outcome.
-const MAX_ATTEMPTS: u32 = 8;
+/// Time for which an operation with an unknown outcome is retried before its worker gives up.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 
@@ -64,8 +64,8 @@ impl Workload {
     /// the faults are healed.
     ///
     /// # Errors
-    /// Fails if a certificate cannot be read or a worker panics. The servers' responses, including
-    /// errors, go to the history.
+    /// Fails if a server does not answer, but only after everything else has been read. The
+    /// servers' responses, including errors, go to the history.
     pub async fn final_pass(
         &self,
         endpoints: &[(u64, String)],
@@ -84,19 +84,23 @@ impl Workload {
                 workers.spawn(work(Arc::clone(shared), Arc::clone(server)));
             }
         }
+
+        let mut outcome = Ok(());
         while let Some(ended) = workers.join_next().await {
-            ended??;
+            outcome = outcome.and(ended.context("a worker of the final pass").flatten());
         }
+
         // Read the audit log last, after all responses have arrived, so that it must contain every
         // record.
         for server in &servers {
-            chain(shared, server).await?;
+            outcome = outcome.and(chain(shared, server).await);
         }
-        Ok(())
+        outcome
     }
 }
 
-/// Returns the tasks for each server.
+/// Returns the tasks for each server. The searches come first, because a server that cannot
+/// disclose keys may still list them.
 fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
     let mut rng = StdRng::seed_from_u64(shared.options.seed ^ 0xf1a1);
     let mut keys = shared.registry.keys();
@@ -128,7 +132,6 @@ fn plans(shared: &Shared, servers: usize, pass: FinalPass) -> Vec<Vec<Task>> {
                 plan.push(Task::Disclose(operator, ask));
             }
         }
-        plan.shuffle(&mut rng);
         plans.push(plan);
     }
     plans
@@ -182,7 +185,7 @@ async fn work(shared: Arc<Shared>, server: Arc<Server>) -> anyhow::Result<()> {
             Task::Disclose(operator, _) => *operator,
         };
         let client = server.client(&shared, operator)?;
-        retry_until_definite(|| run_task(&shared, who, &client, *task)).await;
+        retry_until_definite(&server, || run_task(&shared, who, &client, *task)).await?;
     }
     Ok(())
 }
@@ -195,12 +198,19 @@ async fn run_task(shared: &Shared, who: CallRoute, client: &Client, task: Task) 
     }
 }
 
-/// Retries an operation until its outcome is known, for a limited number of attempts.
-async fn retry_until_definite<F: Future<Output = Outcome>>(mut call: impl FnMut() -> F) {
-    for _ in 0..MAX_ATTEMPTS {
-        if is_definite(&call().await) {
-            return;
-        }
+/// Retries an operation until its outcome is known.
+async fn retry_until_definite<F: Future<Output = Outcome>>(
+    server: &Server,
+    mut call: impl FnMut() -> F,
+) -> anyhow::Result<()> {
+    let deadline = Instant::now() + RESPONSE_TIMEOUT;
+    loop {
+        let Outcome::Unknown { message, .. } = call().await else { return Ok(()) };
+        anyhow::ensure!(
+            Instant::now() < deadline,
+            "the final pass could not read node {}: {message}",
+            server.node
+        );
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
@@ -208,7 +218,6 @@ async fn retry_until_definite<F: Future<Output = Outcome>>(mut call: impl FnMut(
 async fn chain(shared: &Shared, server: &Server) -> anyhow::Result<()> {
     let who = CallRoute { client: shared.new_client(), node: Some(server.node) };
     let client = server.open(shared, &shared.options.auditor.files)?;
-    retry_until_definite(|| head(&shared.caller, who, &client)).await;
-    retry_until_definite(|| list(&shared.caller, who, &client)).await;
-    Ok(())
+    retry_until_definite(server, || head(&shared.caller, who, &client)).await?;
+    retry_until_definite(server, || list(&shared.caller, who, &client)).await
 }
