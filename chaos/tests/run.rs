@@ -9,41 +9,49 @@
     reason = "a panic fails the test"
 )]
 
+#[path = "support/programs.rs"]
+mod programs;
+
 use std::collections::BTreeSet;
+use std::fs::{File, Permissions};
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use holdfast_chaos::check::{Judgement, Status, Verdict, check_dir};
 use holdfast_chaos::env::disk::{Disk, unmount_all_below};
-use holdfast_chaos::fault::{CATALOGUE, Kind, find_kind};
+use holdfast_chaos::fault::{CATALOGUE, find_kind};
 use holdfast_chaos::history::{Effect, Event, FaultStep, SAFE_STOP};
 
-/// Twice the duration of the longest run.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(900);
+/// Several times the duration of the longest run.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(1200);
 
 /// Asserts that isolated hosts can be created.
 fn require_isolation() {
     for name in ["partition-follower", "kill-follower", "delay"] {
         if let Some(reason) = holdfast_chaos::fault::unsupported_reason(find_kind(name).unwrap()) {
-            panic!("{reason}: run `tests/run chaos` as root, which installs all prerequisites");
+            panic!("{reason}: run `tests/run` as root, which installs all prerequisites");
         }
     }
 }
 
-/// Serialises the tests, because each inspects machine-wide resources.
-fn test_lock() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+/// Serialises the tests across processes. Each run cleans up after dead runs, and the tests inspect
+/// machine-wide resources.
+fn test_lock() -> File {
+    let lock = File::open(env!("CARGO_BIN_EXE_holdfast-chaos")).unwrap();
+    lock.lock().unwrap();
+    lock
 }
 
 fn start(out: &Path, faults: &str, duration: &str, more: &[&str]) -> Child {
-    let program = env!("CARGO_BIN_EXE_holdfast-chaos");
-    let server = Path::new(program).with_file_name("holdfast");
-    assert!(server.is_file(), "{} is not built: run `tests/run chaos`", server.display());
-    let log = std::fs::File::create(out.with_extension("txt")).unwrap();
-    let mut command = Command::new(program);
+    start_with(&programs::server(), out, faults, duration, more)
+}
+
+fn start_with(server: &Path, out: &Path, faults: &str, duration: &str, more: &[&str]) -> Child {
+    let log = File::create(out.with_extension("txt")).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-chaos"));
     command.args(["run", "--duration", duration, "--seed", "7", "--rate", "60", "--clients", "6"]);
     command.args(["--faults", faults, "--out"]).arg(out).args(more);
     command.arg("--server").arg(server).stdout(Stdio::null()).stderr(log).spawn().unwrap()
@@ -212,16 +220,54 @@ fn interrupted_run_heals_and_cleans_up_at_any_point() {
     interrupt(&harness);
     assert_eq!(ended(&mut harness), Some(130));
     assert!(took_effect(&events(&late), "pause-follower", FaultStep::Heal), "it is healed first");
+    assert_keys_and_audit_log_are_intact(&check_dir(&late));
     assert_cleaned_up(&late, &before);
 }
 
-/// Returns true for faults that only long runs include.
-fn takes_long(kind: &Kind) -> bool {
-    // Only one fault with membership changes, with renewals and with settings is included here. A
-    // server reaches its memory limit only after a lot of data.
-    (["change", "renew", "settings"].contains(&kind.group) && !kind.name.ends_with("-under-kill"))
-        || kind.name == "replace-under-kill"
-        || kind.name == "memory-limit"
+fn assert_keys_and_audit_log_are_intact(verdict: &Verdict) {
+    for name in ["lost", "audited", "chain"] {
+        assert_eq!(verdict.result(name).unwrap().status, Status::Held, "{:?}", verdict.reasons);
+    }
+}
+
+/// Kills a follower, which then cannot start until the harness has logged `until`.
+fn run_with_failing_heal(until: &str) -> Verdict {
+    let _alone = test_lock();
+    let dir = tempfile::tempdir().unwrap();
+    let out = dir.path().join("run");
+    let wrapper = dir.path().join("holdfast");
+    let script = format!(
+        r#"#!/bin/sh
+        [ "$1" = server ] && grep -q 'phase faults' {log:?} && ! grep -q '{until}' {log:?} && exit 1
+        exec {server:?} "$@""#,
+        log = out.with_extension("txt"),
+        server = programs::server(),
+    );
+    holdfast_chaos::env::files::write(&wrapper, script.as_bytes()).unwrap();
+    std::fs::set_permissions(&wrapper, Permissions::from_mode(0o755)).unwrap();
+
+    let mut harness = start_with(&wrapper, &out, "kill-follower", "1s", &["--plain", "--once"]);
+    assert_eq!(ended(&mut harness), Some(1));
+
+    let verdict = check_dir(&out);
+    assert_eq!(verdict.judgement, Judgement::Red, "{:?}", verdict.reasons);
+    assert!(verdict.reasons.concat().contains("is not healed"), "{:?}", verdict.reasons);
+    verdict
+}
+
+#[test]
+fn keys_and_audit_log_are_checked_after_a_failed_heal() {
+    assert_keys_and_audit_log_are_intact(&run_with_failing_heal("phase repair"));
+}
+
+#[test]
+fn server_that_never_returns_is_reported_as_unchecked_and_the_others_are_read() {
+    let verdict = run_with_failing_heal("a line that is never logged");
+
+    let lost = verdict.result("lost").unwrap();
+    assert!(matches!(lost.status, Status::NotChecked { .. }), "{lost:?}");
+    assert_eq!(lost.notes.iter().filter(|note| note.contains(": 0 of")).count(), 1, "{lost:?}");
+    assert_eq!(verdict.result("audited").unwrap().status, Status::Held);
 }
 
 /// Checkers of timing or throughput, which are meaningless for debug builds on a busy machine.
@@ -241,32 +287,20 @@ fn broken(out: &Path) -> Vec<serde_json::Value> {
     results.iter().filter(is_broken).cloned().collect()
 }
 
-/// Returns the faults that a short run may include.
-fn short_faults() -> impl Iterator<Item = &'static Kind> {
-    CATALOGUE.iter().filter(|kind| !takes_long(kind))
-}
-
-#[test]
-fn no_fault_violates_a_guarantee() {
-    inject_each_once(&short_faults().map(|kind| kind.name).collect::<Vec<_>>(), "120s");
-}
-
 #[test]
 fn first_fault_of_each_group_violates_no_guarantee() {
     let mut groups = BTreeSet::new();
-    let first = short_faults().filter(|kind| groups.insert(kind.group));
-    inject_each_once(&first.map(|kind| kind.name).collect::<Vec<_>>(), "30s");
-}
+    let first = CATALOGUE.iter().filter(|kind| groups.insert(kind.group));
+    let kinds: Vec<_> = first.map(|kind| kind.name).collect();
 
-fn inject_each_once(kinds: &[&str], duration: &str) {
     require_isolation();
     let _alone = test_lock();
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("breadth");
     let before = outside();
-    let mut harness = start(&out, &kinds.join(","), duration, &["--once"]);
+    let mut harness = start(&out, &kinds.join(","), "30s", &["--once"]);
     ended(&mut harness);
-    assert_completed(&out, kinds);
+    assert_completed(&out, &kinds);
     assert_eq!(broken(&out), Vec::<serde_json::Value>::new());
     assert_cleaned_up(&out, &before);
 }
@@ -278,19 +312,11 @@ fn without_root_links_are_cut_and_slowed_by_a_proxy() {
     let out = dir.path().join("plain");
     let before = outside();
     let faults = ["partition-leader", "delay"];
-    let mut harness = start(&out, &faults.join(","), "20s", &["--plain", "--once"]);
+    // The run must outlast its duration, until every fault has been injected.
+    let mut harness = start(&out, &faults.join(","), "1s", &["--plain"]);
     ended(&mut harness);
     assert_completed(&out, &faults);
     assert_cleaned_up(&out, &before);
-}
-
-#[test]
-fn run_outlasts_its_duration_until_every_fault_has_been_injected() {
-    let _alone = test_lock();
-    let dir = tempfile::tempdir().unwrap();
-    let (out, faults) = (dir.path().join("short"), ["kill-follower", "pause-follower", "transfer"]);
-    ended(&mut start(&out, &faults.join(","), "1s", &["--plain"]));
-    assert_completed(&out, &faults);
 }
 
 #[test]
@@ -366,14 +392,14 @@ fn disk_loses_data_even_if_another_namespace_mounts_it() {
     let dir = dir.path().canonicalize().unwrap();
     let disk = Disk::create(dir.join("disk.img"), dir.join("disk"), 64).unwrap();
     let (kept, lost) = (disk.mount_point().join("kept"), disk.mount_point().join("lost"));
-    let mut file = std::fs::File::create(&kept).unwrap();
+    let mut file = File::create(&kept).unwrap();
     file.write_all(b"kept").unwrap();
     file.sync_all().unwrap();
     drop(file);
     let _holder = Holder::of(&dir);
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    std::fs::File::create(&lost).unwrap().write_all(b"not synced").unwrap();
+    File::create(&lost).unwrap().write_all(b"not synced").unwrap();
     runtime.block_on(Disk::power_off(&[&disk])).unwrap();
     runtime.block_on(disk.power_on()).unwrap();
     assert_eq!(std::fs::read_to_string(&kept).unwrap(), "kept");

@@ -9,6 +9,8 @@
     reason = "a panic fails the test"
 )]
 
+#[path = "../support/programs.rs"]
+mod programs;
 mod tamperings;
 
 use std::path::Path;
@@ -20,13 +22,11 @@ use holdfast_chaos::history::{
     Begin, Effect, Event, FaultEvent, FaultStep, NodeStatus, Return, Sample,
 };
 use holdfast_chaos::recorder::Recorder;
-use holdfast_chaos::run::program;
 use holdfast_chaos::workload::{self, Agent, FinalPass, Operator, WorkloadOptions};
 use holdfast_cli::pki::IssuedPaths;
 use holdfast_client::IdentityFiles;
 use holdfast_core::domain::{DeviceId, OperatorName};
 use holdfast_devtools::local_cluster::{LocalCluster, LocalOptions, wait_for};
-use tokio::sync::OnceCell;
 use uuid::Uuid;
 
 use tamperings::{TAMPERINGS, repeated, with_whole_listings};
@@ -135,11 +135,8 @@ fn begin() -> Event {
 /// Runs the workload for a few seconds while a server is killed and restarted. The sleeps give the
 /// workload time to run.
 async fn run(dir: &Path) {
-    let options_of_cluster = LocalOptions {
-        binary: program(None).unwrap(),
-        dir: dir.join("cluster"),
-        extra: settings(),
-    };
+    let options_of_cluster =
+        LocalOptions { binary: programs::server(), dir: dir.join("cluster"), extra: settings() };
     let mut cluster = LocalCluster::prepare(options_of_cluster).unwrap();
     cluster.start().await.unwrap();
     let recorder = Recorder::create(&dir.join(HISTORY_FILE)).unwrap();
@@ -201,28 +198,25 @@ fn describe_verdict(verdict: &Verdict) -> String {
     text
 }
 
-/// The history of one run, shared by all tests.
-static RUN: OnceCell<Vec<Event>> = OnceCell::const_new();
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn real_history_passes_and_each_tampering_is_detected_by_its_checker() {
+    let dir = tempfile::Builder::new().prefix("holdfast-chaos-").tempdir().unwrap();
+    run(dir.path()).await;
 
-async fn history() -> &'static [Event] {
-    RUN.get_or_init(|| async {
-        let dir = tempfile::Builder::new().prefix("holdfast-chaos-").tempdir().unwrap();
-        run(dir.path()).await;
-        let verdict = check_dir(dir.path());
-        holdfast_chaos::report::write(dir.path(), &verdict).unwrap();
-        if let Some(kept) = std::env::var_os("HOLDFAST_TEST_KEEP") {
-            for name in [HISTORY_FILE, "report.html", "report.json"] {
-                std::fs::copy(dir.path().join(name), Path::new(&kept).join(name)).unwrap();
-            }
+    holdfast_chaos::report::write(dir.path(), &check_dir(dir.path())).unwrap();
+    if let Some(kept) = std::env::var_os("HOLDFAST_TEST_KEEP") {
+        for name in [HISTORY_FILE, "report.html", "report.json"] {
+            std::fs::copy(dir.path().join(name), Path::new(&kept).join(name)).unwrap();
         }
-        events(dir.path())
-    })
-    .await
+    }
+
+    let history = events(dir.path());
+    assert_no_guarantee_is_violated(&history);
+    assert_each_tampering_is_detected(&history);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killing_and_restarting_a_server_violates_no_guarantee() {
-    let verdict = check_events(history().await);
+fn assert_no_guarantee_is_violated(history: &[Event]) {
+    let verdict = check_events(history);
     for result in &verdict.results {
         let fine = match &result.status {
             Status::Held | Status::NotApplicable { .. } => true,
@@ -242,9 +236,8 @@ async fn killing_and_restarting_a_server_violates_no_guarantee() {
     assert!(checked("live") > 0 && checked("available") > 0, "{}", describe_verdict(&verdict));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_history_tampering_is_detected_by_its_checker() {
-    let events = with_whole_listings(history().await);
+fn assert_each_tampering_is_detected(history: &[Event]) {
+    let events = with_whole_listings(history);
     let before = check_events(&events).violated();
     let repeated = repeated(&events);
     let is_repeat =
