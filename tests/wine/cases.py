@@ -224,11 +224,11 @@ def two_recovery_passwords_and_the_imported_one_goes_once_disclosed(pc):
     export.write_text(
         f"ComputerName,DomainName,RecoveryKeyId,RecoveryKey\n{pc.name},CORP,{imported.id},{imported.password}\n"
     )
-    pc.servers.ask("admin", "key", "import", export, "--yes")
+    pc.servers.ask("administrator", "key", "import", export, "--yes")
     pc.install("C:")
     first = pc.protected(pc.c, beside=[tpm, imported, unknown])
     pc.agent("report")
-    pc.servers.ask("admin", "device", "merge", "--imported", "--yes")
+    pc.servers.ask("administrator", "device", "merge", "--imported", "--yes")
     pc.agent("report")
     assert pc.protected(pc.c, beside=[tpm, imported, unknown]) is first, "an import is no reason for a new key"
     pc.read_out(imported)
@@ -328,8 +328,8 @@ def main(program, package, directory, *words):
         return "no case has such a name"
     directory = Path(directory).resolve()
     with ExitStack() as afterwards:
-        bitlocker, windows, servers = BitLocker(), Windows(directory), Servers(Path(program).resolve(), directory)
-        afterwards.callback(servers.end)
+        bitlocker, windows = BitLocker(), Windows(directory)
+        servers = afterwards.enter_context(Servers(Path(program).resolve(), directory / "servers"))
         afterwards.callback(windows.end)
         servers.prepare()
         windows.prepare(Path(package).resolve(), bitlocker.server_address[1])

@@ -68,7 +68,7 @@ def dialog_sets_and_replaces_the_pin(pc):
         pc.passwords.add(states.PIN)
         until(
             "the device complies",
-            lambda: pc.servers.ask("admin", "device", "show", pc.name)["device"]["compliance"] == "compliant",
+            lambda: pc.servers.ask("administrator", "device", "show", pc.name)["device"]["compliance"] == "compliant",
         )
         [disclosed] = pc.c.of_kind(PASSWORD)
         pc.read_out(disclosed)

@@ -212,7 +212,7 @@ def msi_removal_keeps_undelivered_keys(pc):
     [second] = [protector for protector in pc.c.of_kind(PASSWORD) if protector is not first]
     assert first in pc.c.protectors and not pc.servers.find(second)
 
-    windows.set_policy(windows.policy | {"servers": pc.servers.dev["endpoints"].split(",")})
+    windows.set_policy(windows.policy | {"servers": pc.servers.about["endpoints"].split(",")})
     windows.msiexec("/i", windows.package)
     until("the key is delivered", lambda: pc.servers.find(second))
     pc.read_out(second)

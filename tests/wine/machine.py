@@ -6,9 +6,13 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from pathlib import Path
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
+from cluster import Cluster
 
 # Timeout for all waits, in seconds.
 PATIENCE = 120
@@ -62,59 +66,41 @@ def registry_data(value):
     return f"hex({kind}):" + f"{text}\0".encode("utf-16-le").hex(",")
 
 
-class Servers:
+class Servers(Cluster):
     """The servers that `holdfast dev` runs."""
 
-    def __init__(self, program, directory):
-        self.program, self.directory = program, directory / "servers"
-        with open(directory / "servers.log", "w") as log:
-            self.process = subprocess.Popen(
-                [program, "dev", "--devices=0", "--dir", self.directory], stdout=log, stderr=log
-            )
-
     def prepare(self):
-        described = self.directory / "dev.json"
-        until("the servers run", lambda: described.exists() or self.process.poll() is not None)
-        self.dev = json.loads(described.read_text())
+        self.start_dev()
         self.token = self.directory / "token"
-        self.ask("admin", "cert", "agent-ca", "create", exits=(0, 6))
-        self.ask("admin", "device", "group", "create", "wine")
-        self.ask("admin", "token", "create", "--group", "wine", "--count", "100", "--ttl", "1d", "--out", self.token)
-        self.ask("admin", "user", "grant", "admin", "data-migration")
+        self.ask("administrator", "cert", "agent-ca", "create", exits=(0, 6))
+        self.ask("administrator", "device", "group", "create", "wine")
+        self.ask(
+            "administrator", "token", "create", "--group", "wine", "--count", "100", "--ttl", "1d", "--out", self.token
+        )
+        self.ask("administrator", "user", "grant", "admin", "data-migration")
         self.set_policy()
 
     def set_policy(self, rules=""):
         """Sets the compliance policy. Without rules, the agent manages only the volumes it is given."""
         (self.directory / "policy.toml").write_text(f"[all]\n{rules}\n")
-        self.ask("admin", "policy", "set", self.directory / "policy.toml")
-
-    def end(self):
-        self.process.terminate()
-        self.process.wait(PATIENCE)
+        self.ask("administrator", "policy", "set", self.directory / "policy.toml")
 
     def send_signal(self, number):
         """Sends a signal to all three servers."""
-        for node in self.dev["nodes"]:
+        for node in self.about["nodes"]:
             os.kill(node["pid"], number)
 
     def ask(self, who, *words, exits=(0,)):
-        identity = f"{self.dev['identities']}/operator-{who}"
-        env = {
-            "HOLDFAST_ADDR": self.dev["endpoints"],
-            "HOLDFAST_CACERT": self.dev["node_ca"],
-            "HOLDFAST_CERT": f"{identity}.pem",
-            "HOLDFAST_KEY": f"{identity}.key",
-        }
-        return json.loads(run([self.program, "-o", "json", *words], exits, env))
+        return json.loads(run(self.command_line("-o", "json", *words, user=who), exits))
 
     def find(self, protector):
         """Returns the keys that the help desk finds by the digits on the recovery screen."""
-        return self.ask("helpdesk", "key", "find", protector.digits, exits=(0, 4)).get("keys", [])
+        return self.ask("help_desk", "key", "find", protector.digits, exits=(0, 4)).get("keys", [])
 
     def disclose(self, protector):
         # A foreign password may also have been imported.
         [key] = {key["protector_id"] for key in self.find(protector)}
-        return self.ask("helpdesk", "key", "disclose", key, "--reason", "LOST_PIN", "--user", r"CORP\alice")[
+        return self.ask("help_desk", "key", "disclose", key, "--reason", "LOST_PIN", "--user", r"CORP\alice")[
             "recovery_key"
         ]
 
@@ -244,10 +230,10 @@ class Windows:
         """Resets the agent. The registry gets all that a fleet shares, and the file gets `keys`."""
         self.reset(**keys)
         shutil.copy(servers.token, self.c / "setup.toml")
-        node_ca = Path(servers.dev["node_ca"]).read_text().splitlines()
+        node_ca = Path(servers.about["node_ca"]).read_text().splitlines()
         self.set_policy(
             {
-                "servers": servers.dev["endpoints"].split(","),
+                "servers": servers.about["endpoints"].split(","),
                 "node_ca": node_ca,
                 "token_file": r"C:\setup.toml",
                 "volumes": volumes,

@@ -154,7 +154,7 @@ def check(pc, step):
         }
         expected = {"protectors": [], **expected}
         assert {name: found[name] for name in expected} == expected, (step, found)
-    device = pc.servers.ask("admin", "device", "show", pc.name)["device"]
+    device = pc.servers.ask("administrator", "device", "show", pc.name)["device"]
     assert (device["compliance"], device["reasons"]) == (step["verdict"], step.get("codes", [])), (step, device)
     failures = [volume["failure"] for volume in device["volumes"] if volume.get("failure")]
     assert any(step["failure"] in failure for failure in failures) if "failure" in step else not failures, (

@@ -9,68 +9,54 @@ import re
 import signal
 import socket
 import ssl
-import subprocess
-import tomllib
+import sys
 import urllib.parse
 import urllib.request
+from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "support"))
+from cluster import Cluster
 from machine import TIMEOUT_S, Failure, log, wait_for
 
 
 class Servers:
     def __init__(self, program, directory):
-        self.program, self.directory = program, directory
-        with open(directory.with_suffix(".log"), "w") as output:
-            self.dev = subprocess.Popen(
-                [program, "dev", "--devices=0", "--dir", directory], stdout=output, stderr=output
-            )
-        wait_for("the servers", lambda: self.dev.poll() is not None or (directory / "dev.json").exists())
-        if self.dev.poll() is not None:
-            raise Failure(directory.with_suffix(".log").read_text())
+        self.directory = directory
+        self.cluster = Cluster(program, directory)
+        self.cluster.start_dev()
 
     @property
     def about(self):
         """The description of the cluster. A server that is not running has the process id 0."""
-        return json.loads((self.directory / "dev.json").read_text())
+        return self.cluster.about
 
     def pids(self):
         return {node["node_id"]: node["pid"] for node in self.about["nodes"] if node["pid"]}
 
     def stop(self):
-        self.dev.terminate()
-        self.dev.wait()
+        self.cluster.close()
 
     def call(self, who, *arguments):
         """Runs a `holdfast` command as one of the identities of `holdfast dev`."""
-        environment = {
-            "HOLDFAST_ADDR": self.about["endpoints"],
-            "HOLDFAST_CACERT": self.about["node_ca"],
-            "HOLDFAST_CERT": self.about[who]["cert"],
-            "HOLDFAST_KEY": self.about[who]["key"],
-            "HOLDFAST_TIMEOUT": "120",
-        }
-        done = subprocess.run([self.program, *arguments], env=environment, capture_output=True, text=True, check=False)
-        if done.returncode != 0:
-            raise Failure(f"holdfast {arguments}: {done.stderr}")
-        return done.stdout
+        try:
+            return self.cluster.call(*arguments, user=who)
+        except AssertionError as error:
+            raise Failure(str(error)) from error
 
     def query(self, who, *arguments):
         return json.loads(self.call(who, *arguments, "--output", "json"))
 
-    def leader(self):
-        return self.query("administrator", "cluster", "status")["leader_id"]
-
     def kill_leader(self):
         """Kills the leader. Without its configuration, `holdfast dev` cannot restart it."""
-        leader = self.leader()
-        (self.directory / f"nodes/{leader}/holdfast.toml").unlink()
+        leader = self.cluster.leader()
+        self.cluster.config(leader).unlink()
         os.kill(self.pids()[leader], signal.SIGKILL)
         log(f"killed server {leader}, the leader")
 
     @contextlib.contextmanager
     def frozen_leader(self):
         """Freezes the leader, whose ports then accept connections and never answer."""
-        leader = self.leader()
+        leader = self.cluster.leader()
         pid = self.pids()[leader]
         os.kill(pid, signal.SIGSTOP)
         log(f"froze server {leader}, the leader")
@@ -83,9 +69,8 @@ class Servers:
         """Restarts the servers, so that machines reach their ports for network unlock at `host`."""
         before = self.pids()
         for node, pid in before.items():
-            config = self.directory / f"nodes/{node}/holdfast.toml"
-            port = tomllib.loads(config.read_text())["network_unlock_listen"].split(":")[1]
-            config.write_text(f'network_unlock_address = "{host}:{port}"\n{config.read_text()}')
+            port = self.cluster.address(node, "network_unlock").split(":")[1]
+            self.cluster.configure(node, network_unlock_address=f"{host}:{port}")
             os.kill(pid, signal.SIGKILL)
         wait_for("the restarts", lambda: len(self.pids().items() - before.items()) == len(before))
 
