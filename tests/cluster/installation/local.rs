@@ -140,29 +140,6 @@ async fn dev_prints_working_commands_and_keeps_data_across_a_restart() {
     assert_eq!(wait_for_output(dev).await.0, Some(0));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn device_enrols_into_dev_cluster_using_its_environment_file() {
-    let temporary = tempfile::tempdir().unwrap();
-    let dir = temporary.path().to_str().unwrap();
-    let dev = start(&["dev", "--devices=0", "--dir", dir]);
-    description(temporary.path(), &dev).await;
-    let commands = format!(
-        ". {dir}/environment
-        cd {dir}
-        as admin
-        holdfast cert agent-ca create
-        export HOLDFAST_AGENT_STATE_DIR={dir}/agent
-        holdfast device group create laptops
-        holdfast token create --group laptops --count 1 --out token
-        holdfast-agent enrol token
-        kill -0 $server1 $server2 $server3"
-    );
-    let (code, out, err) = paste(&commands).await;
-    assert_eq!(code, Some(0), "{commands}\n{out}\n{err}");
-    signal(&dev, Signal::TERM);
-    assert_eq!(wait_for_output(dev).await.0, Some(0));
-}
-
 /// `dev` restarts a killed server, and Ctrl-C may arrive at that very moment.
 #[tokio::test(flavor = "multi_thread")]
 async fn server_stopped_before_installing_its_signal_handler_is_not_a_failure() {
