@@ -3,6 +3,7 @@
 pub(crate) mod bench;
 pub(crate) mod containers;
 pub(crate) mod fleet;
+mod hosts;
 pub(crate) mod install;
 pub(crate) mod local;
 pub(crate) mod logs;

@@ -9,6 +9,7 @@ import urllib.error
 import urllib.request
 
 import rig
+from cluster import free_port, spawn, wait_for, wait_for_port
 
 LAPTOP, PHONE = (1366, 768), (360, 740)
 MAX_PAGE_BYTES = 100_000
@@ -24,9 +25,9 @@ class Chromium:
         self.url, self.screenshots, self.findings = url, screenshots, []
         if screenshots:
             screenshots.mkdir(parents=True, exist_ok=True)
-        port, self.downloads = rig.free_port(), directory / "downloads"
-        rig.spawn(directory / "chromedriver.log", "chromedriver", f"--port={port}")
-        rig.wait_for_port("127.0.0.1", port)
+        port, self.downloads = free_port(), directory / "downloads"
+        spawn(directory / "chromedriver.log", "chromedriver", f"--port={port}")
+        wait_for_port("127.0.0.1", port)
         self.base = f"http://127.0.0.1:{port}/session"
         flags = [
             "--headless",
@@ -92,7 +93,7 @@ class Chromium:
         script = """const retry = document.querySelector('#retry-by-hand:not([hidden]) :is(a, button)');
             if (retry && performance.now() > 3000) retry.click();
             return !window.isOld && document.readyState == 'complete' && !document.querySelector('#retry')"""
-        rig.wait_for("the next page", lambda: self.run(script))
+        wait_for("the next page", lambda: self.run(script))
 
     def find(self, selector):
         found = self.call(
@@ -146,7 +147,7 @@ class Chromium:
 
     def complete_login(self, name, password):
         while not self.run("return !!document.querySelector('[action=\"/logout\"]')"):
-            form = rig.wait_for("the next page of the login", lambda: self.run("return document.forms[0]?.outerHTML"))
+            form = wait_for("the next page of the login", lambda: self.run("return document.forms[0]?.outerHTML"))
             if 'action="/logout"' in form:
                 continue
             if 'type="password"' in form:
@@ -163,15 +164,15 @@ class Chromium:
         first = self.call("/window")
         others = lambda: set(self.call("/window/handles")) - {first}
         self.click("#test-login")
-        self.call("/window", {"handle": rig.wait_for("the new tab", others, 60).pop()})
+        self.call("/window", {"handle": wait_for("the new tab", others).pop()})
         script = """const form = document.readyState == 'complete' && !window.isOld && document.forms[0];
             if (!form) return;
             for (const field of form.querySelectorAll('[name=login], [type=password]')) field.value = arguments[+(field.type == 'password')];
             window.isOld = true;
             form.querySelector('button').click()"""
-        rig.wait_for("the tab to close", lambda: not others() or self.run(script, name, password), 60)
+        wait_for("the tab to close", lambda: not others() or self.run(script, name, password))
         self.call("/window", {"handle": first})
-        rig.wait_for("the result", lambda: self.run("return !document.querySelector('#test-login')"), 60)
+        wait_for("the result", lambda: self.run("return !document.querySelector('#test-login')"))
 
     def inspect(self, name):
         """Saves screenshots for a laptop and a phone, and collects what is wrong with the page."""

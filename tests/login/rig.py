@@ -1,20 +1,16 @@
 """Starts the real login services and a cluster behind one of them, for tests/login/run."""
 
 import base64
-import contextlib
 import json
 import os
-import random
 import re
 import shutil
-import socket
-import subprocess
 import sys
-import time
 import types
 from pathlib import Path
 
 import glewlwyd
+from cluster import VOTERS, Cluster, free_port, run, spawn, wait_for_port
 
 HERE = Path(__file__).resolve().parent
 TOOLS = HERE.parent.parent / "target/tools"
@@ -30,144 +26,49 @@ GRANTS = [
     ("group/berlin-desk", "report-reader", "--group=berlin"),
     ("group/admins", "administrator"),
 ]
-children, reservations = [], []
 
 
-def wait_for(what, condition, seconds=240):
-    deadline = time.monotonic() + seconds
-    while True:
-        try:
-            if result := condition():
-                return result
-        except OSError:
-            pass
-        if time.monotonic() > deadline:
-            sys.exit(f"timed out: {what}")
-        time.sleep(0.1)
-
-
-def wait_for_port(host, port):
-    wait_for(f"{host}:{port}", lambda: socket.create_connection((host, port)).close() or True)
-
-
-def spawn(log, *command, **options):
-    with open(log, "ab") as output:
-        child = subprocess.Popen([*map(str, command)], stdin=subprocess.PIPE, stdout=output, stderr=output, **options)
-    children.append(child)
-    return child
-
-
-def run(*command):
-    done = subprocess.run([*map(str, command)], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, (command, done.stdout, done.stderr)
-    return done.stdout
-
-
-def reserve(port):
-    """Keeps other tests away from a port, as src/devtools/local_cluster/ports.rs does."""
-    reservation = socket.socket(socket.AF_UNIX)
-    reservation.bind(f"\0holdfast-local-port-{port}")
-    reservations.append(reservation)
-
-
-def free_port():
-    """Returns a port below the ephemeral range, where no outgoing connection can take it."""
-
-    def reserved():
-        port = random.randrange(20_000, 32_000)
-        reserve(port)
-        socket.create_server(("127.0.0.1", port)).close()
-        return port
-
-    return wait_for("a free port", reserved)
-
-
-class Cluster:
+class LoginCluster(Cluster):
     """The three servers and the devices of `holdfast dev`, with another way to log in."""
 
     def __init__(self, program, directory, devices=0):
-        self.program, self.directory = program, directory / "cluster"
-        dev = spawn(directory / "dev.log", program, "dev", f"--devices={devices}", "--dir", self.directory)
-        self.dev = wait_for(
-            "holdfast dev", lambda: dev.poll() is not None or json.loads((self.directory / "dev.json").read_text())
-        )
-        assert dev.poll() is None, (directory / "dev.log").read_text()
-        dev.terminate()
-        dev.wait()
-        self.configs = sorted(self.directory.glob("nodes/*/*.toml"))
-        for port in re.findall(r'_listen = ".*:(\d+)"', "".join(map(Path.read_text, self.configs))):
-            with contextlib.suppress(OSError):
-                reserve(port)
-        self.ports = [int(re.search(r'portal_listen = ".*:(\d+)"', one.read_text())[1]) for one in self.configs]
+        super().__init__(program, directory / "cluster")
+        self.create(devices)
+
+        self.settings = directory / "settings.toml"
+        self.ports = [int(self.address(node, "portal").split(":")[1]) for node in VOTERS]
         self.url = f"https://localhost:{self.ports[0]}"
         self.ca, self.certificate, self.key = (
             self.directory / "portal" / name for name in ("ca.pem", "portal.pem", "portal.key")
         )
-        ports = [free_port() for _ in self.configs]
-        self.self_service = types.SimpleNamespace(ports=ports, url=f"https://localhost:{ports[0]}", ca=self.ca)
-        for config, port in zip(self.configs, ports, strict=True):
-            config.write_text(
-                f'portal_self_service_listen = "127.0.0.1:{port}"\nclient_proxies = ["{PROXY_SOURCE}"]\n{config.read_text()}'
-            )
 
-    def start(self, login):
+        ports = [free_port() for _ in VOTERS]
+        self.self_service = types.SimpleNamespace(ports=ports, url=f"https://localhost:{ports[0]}", ca=self.ca)
+        for node, port in zip(VOTERS, ports, strict=True):
+            self.configure(node, portal_self_service_listen=f"127.0.0.1:{port}", client_proxies=[PROXY_SOURCE])
+
+    def start_with(self, login):
         """Starts the servers, and replaces their logins. `login` continues the [portal] table."""
-        self.settings = self.directory.with_name("settings.toml")
+        self.start(*VOTERS)
+        self.wait_until_safe()
+
         self.settings.write_text(f'[portal]\nurl = "{self.url}"\nself_service_url = "{self.self_service.url}"\n{login}')
-        self.servers = [
-            spawn(one.with_name("server.log"), self.program, "server", "--config", one) for one in self.configs
-        ]
-        try:
-            wait_for(
-                "the cluster", lambda: self.command("admin", "cluster", "status", "--safe-to-stop").returncode == 0
-            )
-        except SystemExit:
-            logs = (one.with_name("server.log").read_text() for one in self.configs)
-            print(self.command("admin", "cluster", "status").stdout, *logs, sep="\n", file=sys.stderr)
-            raise
         self.apply_settings()
-        self.command("admin", "device", "group", "create", "berlin").check_returncode()
+
+        self.call("device", "group", "create", "berlin")
         for grant in GRANTS:
-            done = self.command("admin", "user", "grant", *grant, "-o", "json")
-            assert done.returncode == 0, done
+            self.call("user", "grant", *grant)
 
     def apply_settings(self):
         """Sets the file of the settings, and waits until every server has applied it."""
-        done = self.command(
-            "admin",
-            "settings",
-            "set",
-            "--unset=oidc",
-            "--unset=portal",
-            "--unset=self_service",
-            "--file",
-            self.settings,
-        )
-        assert done.returncode == 0, done
-
-    def command(self, operator, *words, address=None):
-        """Runs `holdfast` with the certificate of one of the operators of `holdfast dev`."""
-        stem = self.directory / f"identities/operator-{operator}"
-        connection = (
-            "--addr",
-            address or self.dev["endpoints"],
-            "--cacert",
-            self.dev["node_ca"],
-            "--cert",
-            f"{stem}.pem",
-            "--key",
-            f"{stem}.key",
-        )
-        return subprocess.run(
-            [*map(str, (self.program, *words, *connection))], capture_output=True, text=True, check=False
-        )
+        self.call("settings", "set", "--unset=oidc", "--unset=portal", "--unset=self_service", "--file", self.settings)
 
 
 def start_device_proxy(program, directory, cluster):
     """Runs haproxy or nginx with its configuration from deploy/proxy, and returns its address."""
     port, name = free_port(), {"haproxy": "haproxy-devices.cfg", "nginx": "nginx-devices.conf"}[program]
     text, config = (HERE.parent.parent / "deploy/proxy" / name).read_text(), directory / name
-    for number, address in enumerate(cluster.dev["endpoints"].split(","), 1):
+    for number, address in enumerate(cluster.about["endpoints"].split(","), 1):
         text = text.replace(f"10.0.0.{number}:7401", address.replace("localhost", "127.0.0.1"))
     if program == "haproxy":
         config.write_text(

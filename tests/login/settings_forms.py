@@ -13,16 +13,17 @@ import ssl
 import threading
 
 import rig
+from cluster import free_port, spawn, wait_for, wait_for_port
 
 
 class MailServer:
     """aiosmtpd, which writes each mail to its log."""
 
     def __init__(self, directory):
-        port, self.log = rig.free_port(), directory / "mail.log"
+        port, self.log = free_port(), directory / "mail.log"
         self.url = f"smtp://127.0.0.1:{port}"
-        rig.spawn(self.log, rig.TOOLS / "python/bin/python3", "-u", "-m", "aiosmtpd", "-n", "-l", f"127.0.0.1:{port}")
-        rig.wait_for_port("127.0.0.1", port)
+        spawn(self.log, rig.TOOLS / "python/bin/python3", "-u", "-m", "aiosmtpd", "-n", "-l", f"127.0.0.1:{port}")
+        wait_for_port("127.0.0.1", port)
 
 
 class ObjectStore:
@@ -31,7 +32,7 @@ class ObjectStore:
     key_id, secret, location = "holdfast", "secret-of-the-object-store", "s3://backups/holdfast"
 
     def __init__(self, directory):
-        port, self.bucket = rig.free_port(), directory / "minio/backups"
+        port, self.bucket = free_port(), directory / "minio/backups"
         self.url = f"http://127.0.0.1:{port}"
         self.bucket.mkdir(parents=True)
         environment = {
@@ -42,7 +43,7 @@ class ObjectStore:
             "MINIO_BROWSER": "off",
             "MINIO_UPDATE": "off",
         }
-        rig.spawn(
+        spawn(
             directory / "minio.log",
             rig.TOOLS / "conda/bin/minio",
             "server",
@@ -51,7 +52,7 @@ class ObjectStore:
             f"127.0.0.1:{port}",
             env=environment,
         )
-        rig.wait_for("MinIO", lambda: "API: http" in (directory / "minio.log").read_text())
+        wait_for("MinIO", lambda: "API: http" in (directory / "minio.log").read_text())
 
 
 class Webhook:
@@ -94,7 +95,7 @@ def fill(page, values):
             page.click(folded)
         if isinstance(value, os.PathLike):
             page.call(page.find(f".file:has([name='{key}']) [type=file]") + "/value", {"text": str(value)})
-            rig.wait_for("the file", lambda key=key: page.value(key), 30)
+            wait_for("the file", lambda key=key: page.value(key))
         else:
             page.fill(**{key: value})
 
@@ -104,7 +105,7 @@ def press(page, button, values=None):
     fill(page, values or {})
     page.run("window.isOld = true")
     page.click(f"//form[@id='settings']//button[starts-with(., '{button}')]")
-    rig.wait_for(button, lambda: page.run("return !document.querySelector('#progress')?.textContent"), 60)
+    wait_for(button, lambda: page.run("return !document.querySelector('#progress')?.textContent"))
     page.run("window.isOld = false")
     page.wait_for_page()
 
@@ -175,13 +176,13 @@ def set_up_login(page, issuer, ca):
 
 def back_up_now(page, store):
     """Stores a backup after the first scheduled one, and returns its name."""
-    rig.wait_for("the first backup", lambda: page.open("/settings/backups") or "Up to date" in page.text())
+    wait_for("the first backup", lambda: page.open("/settings/backups") or "Up to date" in page.text())
     newest = lambda: page.run(
         "return document.querySelector('[aria-label=\"List of backups\"] td:last-child').textContent.trim()"
     )
     before = newest()
     page.follow("Back up now")
-    rig.wait_for("the backup", lambda: newest() != before)
+    wait_for("the backup", lambda: newest() != before)
     assert (store.bucket / "holdfast" / newest()).exists()
     page.inspect("settings-backups")
     return newest()
@@ -210,8 +211,8 @@ def administrator_changes_settings(page, directory, cluster, service):
     store, receiver = ObjectStore(directory), Webhook(cluster.ca, cluster.certificate, cluster.key)
     mail = MailServer(directory)
     assert not any([set_up_mail(page, mail), set_up_backups(page, store), set_up_webhook(page, receiver)])
-    rig.wait_for("the mail about the changes", lambda: "sensitive changes were made" in mail.log.read_text())
-    rig.wait_for("audit records", lambda: len(receiver.bodies) > 1)
+    wait_for("the mail about the changes", lambda: "sensitive changes were made" in mail.log.read_text())
+    wait_for("audit records", lambda: len(receiver.bodies) > 1)
     back_up_now(page, store)
     press(page, "Test")
     page.expect("succeeded")
@@ -240,7 +241,7 @@ def administrator_changes_settings(page, directory, cluster, service):
     page.follow("Cancel", row="365")
     page.submit()
     assert not turn_off(page, "audit-feeds", "Turn the webhook off")
-    rig.wait_for(
+    wait_for(
         "the announcement", lambda: any(f'"old_value":"{receiver.url}"'.encode() in body for body in receiver.bodies)
     )
     for path in "settings/self-service", "settings/portal", "settings":

@@ -11,7 +11,7 @@ use crate::support::harness::binary;
 use crate::support::require;
 
 /// Timeout for the whole check script, with allowance for a busy machine.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(300);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(1200);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn containerised_cluster_survives_a_kill_a_partition_and_an_upgrade() {

@@ -1,23 +1,12 @@
 # shellcheck shell=bash
 # The scenario `custody` of systemd.sh: under the shipped unit, the root key moves from a file to a
 # software TPM, and then to SoftHSM.
-trap 'echo "failed in line $LINENO"; journalctl --unit holdfast --lines 20' ERR
-cd /test || exit
-export SYSTEMD_TPM2_DEVICE=$TPM HOLDFAST_CA_PASSPHRASE_FILE=/test/passphrase
+: "${repository:?systemd.sh sources this file}"
+export HOLDFAST_CA_PASSPHRASE_FILE=/test/passphrase
 (umask 077 && echo 'correct horse battery staple' >passphrase)
 credential=/etc/credstore.encrypted/holdfast.root-key
 
-# The kernel's resource manager would release the session that each decryption leaves in the TPM.
-cat >/usr/local/bin/systemd-creds <<'END'
-#!/bin/sh
-flush() { tpm2_flushcontext --tcti "$SYSTEMD_TPM2_DEVICE" --loaded-session </dev/null; }
-flush && /usr/bin/systemd-creds "$@" && flush
-END
-chmod +x /usr/local/bin/systemd-creds
-new_tpm() {
-    systemd-run --quiet --unit=tpm --service-type=forking swtpm socket --daemon --tpm2 --tpmstate "dir=$(mktemp -d)" \
-        --flags not-need-init,startup-clear --server type=tcp,port=2321 --ctrl type=tcp,port=2322
-}
+new_tpm() { "$repository/tests/support/start-tpm" && export "$(cat /run/tpm.env)"; }
 # expect CODE TEXT COMMAND...
 expect() {
     local output code=0
@@ -29,13 +18,9 @@ discloses() { wait_for is_unsealed && holdfast setup check >/dev/null 2>&1; }
 is_sealed_because() { [[ $(curl --silent http://127.0.0.1:7403/readyz) == *"$1"* ]]; }
 # The block of this language in the manual of PKCS #11 that contains the text.
 block() { awk -v fence="\`\`\`$1" -v text="$2" '$1 == fence { open = 1; lines = ""; next }
-    open && $1 == "```" { open = 0; if (index(lines, text)) printf "%s", lines } open { lines = lines $0 "\n" }' root-key-pkcs11.md; }
+    open && $1 == "```" { open = 0; if (index(lines, text)) printf "%s", lines } open { lines = lines $0 "\n" }' "$repository/docs/operate/root-key-pkcs11.md"; }
 
-# An overlay stands in for a removable medium.
-mkdir -p /run/medium/{lower,upper,work} /media/safe
-mount -t overlay overlay -o lowerdir=/run/medium/lower,upperdir=/run/medium/upper,workdir=/run/medium/work /media/safe
 new_tpm
-
 expect 0 'unencrypted in /etc/holdfast/root.key' holdfast setup server --host localhost --no-tpm
 expect 7 'the root key is unencrypted on node 1' holdfast cluster status
 expect 2 'not an offline copy' holdfast root-key protect --copy /etc/holdfast/root.key
@@ -111,4 +96,3 @@ wait_for has_restarted
 wait_for is_sealed_because pin-refused
 rm /var/lib/holdfast/root-key.wrapped.pin-refused
 discloses
-echo PASSED

@@ -1,8 +1,7 @@
 # shellcheck shell=bash
 # The scenarios `shares` and `dependencies` of systemd.sh: the table in docs/troubleshoot/network.md,
-# with the unit that the setup installs. tests/cluster/dependencies.rs tests the program alone.
-trap 'echo "failed in line $LINENO"; journalctl --unit holdfast --lines 20' ERR
-cd /test || exit
+# with the shipped unit. tests/cluster/dependencies.rs tests the program alone.
+: "${repository:?systemd.sh sources this file}"
 config=/etc/holdfast/server.toml data=/var/lib/holdfast/data
 mkdir /etc/systemd/system/holdfast.service.d
 printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStartSec=20\n' >/etc/systemd/system/holdfast.service.d/test.conf
@@ -77,7 +76,7 @@ start_dependencies() {
     daemons=()
     mount_share /mnt/backup
     rm -f ready
-    python3 services.py services.pem services.key 8025 8514 8443 8636 >ready 2>/dev/null &
+    python3 "$repository/tests/cluster/dependencies/services.py" services.pem services.key 8025 8514 8443 8636 >ready 2>/dev/null &
     daemons+=($!)
     dnsmasq --keep-in-foreground --conf-file=/dev/null --no-resolv --local=/#/ --host-record=keys.test,127.0.0.1 --pid-file= &
     daemons+=($!)
@@ -124,7 +123,6 @@ starts_without_dependencies() {
     "${new_key[@]}" -keyout services.key -out services.pem -subj /CN=localhost -CA ca.pem -CAkey ca.key \
         -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE 2>/dev/null
     install -m 0600 /dev/stdin secret <<<whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw
-    rm -f /etc/resolv.conf && echo nameserver 127.0.0.1 >/etc/resolv.conf
     mkdir export
     start_dependencies
     install_server keys.test

@@ -5,80 +5,55 @@ mod custody;
 mod invite;
 
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
-use std::time::Duration;
 
 use holdfast_cli::pki::{CaKind, IssuedPaths, Pki, Subject, Term, Unlocker};
 use holdfast_core::tls::Identity;
 use holdfast_devtools::local_cluster::wait_for;
-use tempfile::TempDir;
 use tokio::process::Command;
 
+use super::hosts::{COMMAND_TIMEOUT, Hosts, ROOT, kill, run_script};
 use crate::certificates::automatic_renewal::{days_ago, reissue};
-use crate::support::harness::{binary, operator, temporary_dir, write_file};
+use crate::support::harness::{operator, write_file};
 use crate::support::require;
 
-/// Timeout for every command in these tests.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// The socket of a host's software TPM, if it has one.
-const TPM_SOCKET: &str = "/run/test/tpm";
-
-/// Three hosts with separate file systems and networks (`hosts.sh`). They are removed on drop.
-struct Hosts {
-    dir: TempDir,
-    network: String,
-}
-
-fn hosts(what: &str, dir: &Path) -> Output {
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/hosts.sh");
-    std::process::Command::new(script).arg(what).arg(dir).arg(binary()).output().unwrap()
-}
-
-impl Drop for Hosts {
-    fn drop(&mut self) {
-        hosts("down", self.dir.path());
-    }
-}
+/// The umask of each host: two of hardened hosts, and the most permissive one.
+const UMASKS: [&str; 3] = ["027", "077", "000"];
+/// The passphrase of the CA keys.
+const PASSPHRASE: &str = "correct horse battery staple";
 
 impl Hosts {
-    fn up() -> Self {
-        require::root();
-        require::tool("ip");
-        let dir = temporary_dir();
-        let mut instance = Self { network: String::new(), dir };
-        let up = hosts("up", instance.dir.path());
-        assert!(up.status.success(), "{}", String::from_utf8_lossy(&up.stderr));
-        instance.network = String::from_utf8(up.stdout).unwrap().trim().to_owned();
-        instance
+    /// Boots three hosts on which a setup has to install the program and the unit itself.
+    async fn without_package() -> Self {
+        let hosts = Self::boot(3);
+        let prepare = format!(
+            "mkdir -p /etc/qemu/fsfreeze-hook.d; umask 077; echo {PASSPHRASE} >/run/passphrase"
+        );
+
+        for host in 1..=3 {
+            hosts.shell(host, &prepare).await;
+        }
+        hosts
     }
 
-    /// Returns the location of a host's `path` on this machine.
-    fn path(&self, host: u8, path: &str) -> PathBuf {
-        self.dir.path().join(format!("{host}/root")).join(path.trim_start_matches('/'))
+    /// Boots three hosts, and installs the server's package.
+    async fn with_package() -> Self {
+        let hosts = Self::without_package().await;
+        for host in 1..=3 {
+            hosts.shell(host, "dpkg --install holdfast_*.deb").await;
+        }
+        hosts
     }
 
+    /// Returns a command whose words are separated by spaces. No shell interprets them.
     fn command(&self, host: u8, line: &str) -> Command {
-        let mut words = line.split(' ');
-        let program = words.next().filter(|word| *word != "holdfast").map(PathBuf::from);
-        // Two umasks of hardened hosts, and the most permissive umask.
-        let umask = ["027", "077", "000"][usize::from(host) - 1];
-        let tpm = format!("SYSTEMD_TPM2_DEVICE=swtpm:path={TPM_SOCKET}");
-        let mut command = Command::new("sh");
+        let umask = UMASKS[usize::from(host) - 1];
+        let prepare = format!("umask {umask}; [ ! -e /run/tpm.env ] || . /run/tpm.env");
+
+        let mut command = self.enter(host);
         command
-            .args(["-c", &format!("umask {umask} && exec ip \"$@\""), "sh"])
-            .args(["netns", "exec", &format!("{}{host}", self.network), "chroot"])
-            .arg(self.path(host, ""))
-            .args(["env", "-i", "PATH=/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin", "HOME=/root"])
-            .arg("HOLDFAST_CA_PASSPHRASE_FILE=/run/test/passphrase")
-            .args(self.path(host, TPM_SOCKET).exists().then_some(tpm))
-            .arg(program.unwrap_or_else(binary))
-            .args(words)
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true);
+            .arg("HOLDFAST_CA_PASSPHRASE_FILE=/run/passphrase")
+            .args(["sh", "-aec", &format!("{prepare}; exec \"$@\""), "sh"])
+            .args(line.split(' '));
         command
     }
 
@@ -86,8 +61,7 @@ impl Hosts {
         let ended = tokio::time::timeout(COMMAND_TIMEOUT, self.command(host, line).output()).await;
         let ended = ended.expect("a command hangs").unwrap();
         let output = [ended.stdout, ended.stderr].concat();
-        let log = std::fs::read_to_string(self.path(host, "/run/test/log")).unwrap_or_default();
-        let output = format!("{line}: {}\n{log}", String::from_utf8_lossy(&output));
+        let output = format!("{line}: {}", String::from_utf8_lossy(&output));
         (ended.status.code().unwrap_or(-1), output)
     }
 
@@ -126,31 +100,14 @@ impl Hosts {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn six_commands_install_a_cluster_and_a_failed_setup_leaves_nothing() {
-    let hosts = Hosts::up();
-    // The first host has a tool that copies its disk (the QEMU guest agent).
-    let setup = "holdfast setup server --host keys1 --admin alice";
-    let fails = hosts.path(1, "/run/test/fails");
-    for step in ["useradd", "systemctl daemon-reload", "systemctl enable --now holdfast"] {
-        write_file(&fails, format!("{step}\n").as_bytes());
-        let (code, output) = hosts.run(1, setup).await;
-        assert!(code == 1 && output.contains("it is to fail"), "{step}: {output}");
-        assert!(!output.contains("NOT undone"), "{output}");
-        assert_eq!(hosts.installed_items(1), [""; 0], "{step}: {output}");
+    let hosts = Hosts::without_package().await;
+    // The unit's own umask would hide the modes with which the server creates its files.
+    for (host, umask) in (1..).zip(UMASKS) {
+        hosts.add_drop_in(host, "umask", &format!("[Service]\nUMask={umask}\n"));
     }
-    std::fs::remove_file(&fails).unwrap();
-    // The setup is also rolled back if registering with that tool fails, which happens after the
-    // server has started.
-    let hooks = hosts.path(1, "/etc/qemu/fsfreeze-hook.d");
-    let mount = |args: &[&str]| {
-        let mounted = std::process::Command::new(args[0]).args(&args[1..]).arg(&hooks).status();
-        assert!(mounted.unwrap().success());
-    };
-    mount(&["mount", "-t", "tmpfs", "-o", "ro", "tmpfs"]);
-    let (code, output) = hosts.run(1, setup).await;
-    assert!(code == 1 && output.contains("fsfreeze-hook.d"), "{output}");
-    assert_eq!(hosts.installed_items(1), [""; 0], "{output}");
-    mount(&["umount"]);
 
+    let setup = "holdfast setup server --host keys1 --admin alice";
+    assert_failed_setups_leave_nothing(&hosts, setup).await;
     assert_killed_setup_is_recoverable(&hosts, setup).await;
     hosts.ok(1, setup).await;
     assert!(hosts.path(1, "/etc/qemu/fsfreeze-hook.d/holdfast").exists());
@@ -215,18 +172,42 @@ async fn modes_do_not_depend_on_the_umask(hosts: &Hosts) {
     }
 }
 
+/// Makes four steps of the setup fail in turn.
+async fn assert_failed_setups_leave_nothing(hosts: &Hosts, setup: &str) {
+    let fails_with = async |message: &str| {
+        let (code, output) = hosts.run(1, setup).await;
+        assert!(code == 1 && output.contains(message), "{message}: {output}");
+        assert!(!output.contains("NOT undone"), "{output}");
+        assert_eq!(hosts.installed_items(1), [""; 0], "{output}");
+    };
+
+    hosts.shell(1, "groupadd holdfast").await;
+    fails_with("useradd: group holdfast exists").await;
+    hosts.shell(1, "groupdel holdfast").await;
+
+    hosts.shell(1, "mv /run/systemd/private{,.hidden}").await;
+    fails_with("systemctl daemon-reload: exit status").await;
+    hosts.shell(1, "mv /run/systemd/private{.hidden,}").await;
+
+    hosts.fail_start(1);
+    fails_with("systemctl enable --now holdfast: exit status").await;
+    hosts.repair_start(1);
+
+    // The hook for the QEMU guest agent is installed after the server has started.
+    hosts.shell(1, "mount -t tmpfs -o ro tmpfs /etc/qemu/fsfreeze-hook.d").await;
+    fails_with("fsfreeze-hook.d").await;
+    hosts.shell(1, "umount /etc/qemu/fsfreeze-hook.d").await;
+}
+
 /// Asserts that a killed setup is not mistaken for an installed server, and that the cleanup steps
 /// printed by the next setup are sufficient.
 async fn assert_killed_setup_is_recoverable(hosts: &Hosts, setup: &str) {
-    let hangs = hosts.path(1, "/run/test/hangs");
-    write_file(&hangs, b"systemctl daemon-reload\n");
+    hosts.pause_systemd(1);
     let mut killed = hosts.command(1, setup).spawn().unwrap();
-    let hung = wait_for("the setup comes to the service", COMMAND_TIMEOUT, || async {
-        hosts.path(1, "/run/test/hung").exists().then_some(()).ok_or_else(String::new)
-    });
-    hung.await.unwrap();
-    killed.kill().await.unwrap();
-    std::fs::remove_file(&hangs).unwrap();
+    hosts.wait_for_hung_setup(1).await;
+    kill(&mut killed).await;
+    hosts.resume_systemd(1);
+
     let (code, output) = hosts.run(1, setup).await;
     assert_eq!(code, 2, "{output}");
     let list = output.split_once("run it again: ").unwrap().1.lines().next().unwrap();
@@ -238,7 +219,7 @@ async fn assert_killed_setup_is_recoverable(hosts: &Hosts, setup: &str) {
 /// Backs up the first host's server with file-based backup tools, using the examples in
 /// `deploy/backup`.
 async fn back_up_with_file_tools(hosts: &Hosts) {
-    let example = |name: &str| format!("{}/deploy/backup/{name}", env!("CARGO_MANIFEST_DIR"));
+    let example = |name: &str| format!("{ROOT}/deploy/backup/{name}");
     let mut copies = Vec::new();
     require::tools(&["restic", "borg"]);
     let python = require::python_with("borgmatic");
@@ -272,25 +253,16 @@ async fn destroy_and_restore(hosts: &Hosts) {
     let kept = "/srv/kept";
     let admin = format!("{kept}/pki/administrator/operator-alice");
     let who = format!("--cacert {kept}/pki/node-ca.pem --cert {admin}.pem --key {admin}.key");
-    let shell = |host: u8, script: &str| {
-        let mut line = std::process::Command::new("chroot");
-        assert!(
-            line.arg(hosts.path(host, "")).args(["sh", "-c", script]).status().unwrap().success()
-        );
-    };
-    shell(
-        1,
-        "mkdir -p /srv/kept && cp -a /etc/holdfast/pki /etc/holdfast/root.key /etc/holdfast/server.toml /srv/kept",
-    );
+    let keep = format!("mkdir {kept}; cp -a /etc/holdfast/{{pki,root.key,server.toml}} {kept}");
+    hosts.shell(1, &keep).await;
     let create = format!("holdfast backup create --to {kept}/a.backup --addr keys2:7401 {who}");
     hosts.ok(1, &create).await;
-    shell(2, &format!("mkdir -p {kept}"));
+    hosts.shell(2, &format!("mkdir {kept}")).await;
     let [from, to] = [1, 2].map(|host| hosts.path(host, &format!("{kept}/a.backup")));
     std::fs::copy(from, to).unwrap();
     // The administrator's certificate in the safe has expired.
     let pki = Pki::open(&hosts.path(1, &format!("{kept}/pki"))).unwrap();
-    let passphrase = std::fs::read_to_string(hosts.path(1, "/run/test/passphrase")).unwrap();
-    let mut unlocker = Unlocker::from(secrecy::SecretString::from(passphrase.trim_end()));
+    let mut unlocker = Unlocker::from(secrecy::SecretString::from(PASSPHRASE));
     let pki = pki.unlock(&[CaKind::Operator], &mut unlocker).unwrap();
     let [certificate, private_key] =
         ["pem", "key"].map(|end| hosts.path(1, &format!("{admin}.{end}")));
@@ -298,11 +270,8 @@ async fn destroy_and_restore(hosts: &Hosts) {
         (Subject::Operator(operator("alice")), IssuedPaths { certificate, private_key });
     reissue(&pki, &alice, Term::Default, days_ago(800), &files);
     for host in 1..=3 {
-        shell(host, "kill -9 $(cat /run/test/pid)");
-    }
-    for host in 1..=3 {
-        // A killed process holds its ports for a moment. `disable` waits for it to exit.
-        shell(host, "systemctl disable --now holdfast; rm -rf /etc/holdfast /var/lib/holdfast");
+        hosts.shell(host, "systemctl kill --signal=KILL holdfast").await;
+        hosts.shell(host, "systemctl disable --now holdfast; rm -r {/etc,/var/lib}/holdfast").await;
     }
     let invite = format!("holdfast cluster invite --pki {kept}/pki --config {kept}/server.toml");
     hosts.ok(1, &format!("rm {kept}/pki/encrypted-root.key")).await;
@@ -320,28 +289,13 @@ async fn destroy_and_restore(hosts: &Hosts) {
 /// Extracts the commands from the manual's pages, counts them, and runs them on hosts with systemd.
 #[test]
 fn the_manual_installs_in_12_commands_and_restores_in_8() {
-    let tools = "cryptsetup chromedriver openssl";
-    tools.split(' ').for_each(require::tool);
-    run_on_hosts_with_systemd("manual.py", &[]);
+    require::tools(&["apt", "scp", "cryptsetup", "chromedriver", "openssl"]);
+    run_script("install/manual.py", &[]);
 }
 
 /// Each transfer of the state takes several times as long as one promotion request waits.
 #[test]
 fn the_manual_installs_replaces_and_restores_over_a_slow_link_despite_interruptions() {
-    require::tool("tc");
-    run_on_hosts_with_systemd("slow_link.py", &["3000", "1", "2mbit", "10ms"]);
-}
-
-fn run_on_hosts_with_systemd(script: &str, args: &[&str]) {
-    require::root();
-    "systemd ip nsenter pgrep apt scp python3".split(' ').for_each(require::tool);
-    let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/install");
-    let dir = temporary_dir();
-    let mut command = std::process::Command::new("unshare");
-    command.args(["--mount", "--net", "python3", "-B"]).arg(scripts.join(script));
-    command.arg(binary()).arg(crate::support::machine::agent_binary()).arg(dir.path());
-    let Output { status, stdout, stderr } = command.args(args).output().unwrap();
-    let transcript = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
-    assert!(status.success(), "{transcript}");
-    println!("{transcript}");
+    require::tools(&["apt", "scp", "tc"]);
+    run_script("install/slow_link.py", &["3000", "1", "2mbit", "10ms"]);
 }

@@ -1,10 +1,9 @@
 """Installs and uses a cluster on hosts whose name servers or addresses are faulty.
 
-Usage, in mount, network and PID namespaces of its own, whose end removes everything:
-network.py HOLDFAST HOLDFAST_AGENT DIRECTORY SCENARIO
+Usage, as root: network.py HOLDFAST HOLDFAST_AGENT SCENARIO
 
-This process is the switch, and runs dnsmasq. Hosts 1 to 3 are servers, and host 4 is a laptop. Each
-has its own network, /etc, /usr and /var. A script stands in for systemctl.
+The hosts are those of tests/support/hosts.py. Their switch runs dnsmasq. Hosts 1 to 3 are servers,
+and host 4 is a laptop.
 """
 
 import base64
@@ -20,36 +19,27 @@ import threading
 import time
 from pathlib import Path
 
-PROGRAM, AGENT, WORK = map(Path, sys.argv[1:4])
-SERVERS, LAPTOP, SWITCH = (1, 2, 3), 4, 53
+sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "support"))
+import cluster
+from hosts import PATH, SWITCH, WORK, Host, network
+
+SERVERS, LAPTOP = (1, 2, 3), 4
 NAMES = {1: "keys1.test", 2: "keys2.test", 3: "keys3.test", SWITCH: "services.test"}
 GOOD_DNS, SILENT_DNS = "10.9.0.53", "10.9.1.53"
-BEGUN, holders = time.monotonic(), {}
-SYSTEMCTL = """#!/bin/sh
-case "$*" in
-"enable --now holdfast" | "start holdfast")
-    install -d -o holdfast -g holdfast -m 0700 /var/lib/holdfast
-    SSL_CERT_FILE=/etc/services-ca.pem setsid setpriv --reuid holdfast --regid holdfast --clear-groups \\
-        holdfast server --config /etc/holdfast/server.toml >> $LOG 2>&1 < /dev/null &
-    echo $! > /run/pid ;;
-"disable --now holdfast" | "stop holdfast")
-    pid=$(cat /run/pid) && kill $pid || exit 0
-    while grep -qs 'State:.[^Z]' /proc/$pid/status; do sleep 0.05; done ;;
-esac
-"""
+BEGUN = time.monotonic()
+machines = {}
 
 
 def command(host, script):
-    enter = [] if host == SWITCH else ["nsenter", f"--target={holders[host].pid}", "--mount", "--net"]
-    variables = ["PATH=/usr/local/bin:/usr/bin:/usr/sbin", f"HOME={WORK}/{host}", f"LOG={WORK}/{host}.log"]
-    variables += ["HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES=false"]
-    return [*enter, "env", "-i", *variables, "bash", "-ec", script]
+    if host == SWITCH:
+        return ["env", "-i", f"PATH={PATH}", "bash", "-euc", script]
+    return machines[host].command(f"export HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES=false; {script}")
 
 
 def attempt(host, script, **options):
     """Returns the exit code, the output and the duration in seconds."""
     begun = time.monotonic()
-    done = subprocess.run(command(host, script), text=True, timeout=120, capture_output=True, check=False, **options)
+    done = cluster.attempt(*command(host, script), **options)
     return done.returncode, done.stdout + done.stderr, time.monotonic() - begun
 
 
@@ -75,18 +65,14 @@ def on_all(hosts, script):
 
 
 def wait_for(what, condition):
-    deadline = time.monotonic() + 90
-    while not (result := condition()):
-        assert time.monotonic() < deadline, f"timed out: {what}"
-        time.sleep(0.2)
+    cluster.wait_for(what, condition)
     note(what)
-    return result
 
 
 def address(host, ipv4=True):
     """Returns commands that give a host its addresses. 10.9.1.0/24 and fd09:1::/64 are silent."""
-    ipv4 = f"ip address add 10.9.0.{host}/16 dev eth0; ip address add 10.9.1.{host}/16 dev eth0" * ipv4
-    return f"""ip link set lo up; ip link set eth0 up; {ipv4}
+    ipv4 = f"ip address add 10.9.1.{host}/16 dev eth0" if ipv4 else "ip -4 address flush dev eth0"
+    return f"""{ipv4}
         ip address add fd09::{host}/16 dev eth0 nodad; ip address add fd09:1::{host}/16 dev eth0 nodad preferred_lft 0
         nft 'add table inet t; add chain inet t silent {{ type filter hook input priority 0; }}
             add chain inet t fault {{ type filter hook input priority 1; }}
@@ -95,10 +81,7 @@ def address(host, ipv4=True):
 
 def boot(records, name_servers, ipv4=True):
     """Creates the hosts. `records` are the addresses of each name, with {} for the host's number."""
-    run(
-        SWITCH,
-        f"mount -t tmpfs -o mode=755 tmpfs {WORK}; ip link add eth0 address 02:00:00:00:00:53 type bridge; {address(SWITCH)}",
-    )
+    run(SWITCH, address(SWITCH))
     (WORK / "records").write_text(
         "".join(f"{record.format(host)} {name}\n" for host, name in NAMES.items() for record in records)
     )
@@ -106,26 +89,19 @@ def boot(records, name_servers, ipv4=True):
         SWITCH,
         f"dnsmasq --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --addn-hosts={WORK}/records --user=root --pid-file=",
     )
-    (WORK / "systemctl").write_text(SYSTEMCTL)
+
     for host in (*SERVERS, LAPTOP):
-        holder = holders[host] = subprocess.Popen(
-            ["unshare", "--mount", "--net", "sh", "-c", "echo; exec sleep infinity"], stdout=subprocess.PIPE
-        )
-        holder.stdout.readline()
-        run(
-            SWITCH,
-            f"ip link add host{host} type veth peer name eth0 netns {holder.pid}; ip link set host{host} master eth0 up",
+        machines[host] = Host(f"host{host}", host)
+        package = "holdfast-agent" if host == LAPTOP else "holdfast"
+        variable = (
+            "HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES=false" if host == LAPTOP else "SSL_CERT_FILE=/etc/services-ca.pem"
         )
         run(
             host,
-            f"""for dir in etc usr var; do
-                mkdir -p ~/$dir ~/$dir.work; mount -t overlay overlay -o lowerdir=/$dir,upperdir=$HOME/$dir,workdir=$HOME/$dir.work /$dir
-            done
-            mount -t tmpfs tmpfs /run; install {WORK}/systemctl /usr/local/bin/
-            touch /usr/bin/holdfast /usr/bin/holdfast-agent
-            mount --bind {PROGRAM} /usr/bin/holdfast; mount --bind {AGENT} /usr/bin/holdfast-agent
-            rm -rf /etc/resolv.conf /etc/holdfast; printf 'nameserver %s\\n' {name_servers} > /etc/resolv.conf
-            echo 127.0.0.1 localhost > /etc/hosts; echo 'hosts: files dns' >> /etc/nsswitch.conf
+            f"""mkdir /etc/systemd/system/{package}.service.d
+            printf '%s\\n' '[Service]' Environment={variable} > /etc/systemd/system/{package}.service.d/test.conf
+            dpkg --install {"*.deb" if host == LAPTOP else "holdfast_*.deb"}
+            printf 'nameserver %s\\n' {name_servers} > /etc/resolv.conf; echo 127.0.0.1 localhost > /etc/hosts
             printf 'precedence %s\\n' '::/0 50' '::ffff:10.9.1.0/120 40' '::ffff:0:0/96 10' > /etc/gai.conf
             {address(host, ipv4)}""",
         )
@@ -138,10 +114,10 @@ def install(hosts=NAMES):
     inviter = subprocess.Popen(command(1, invite), stdout=subprocess.PIPE, text=True)
     for host in (2, 3):
         invitation = json.loads(inviter.stdout.readline())["invitation"]
-        run(host, f"holdfast setup server --host {hosts[host]} --join", input=invitation)
+        run(host, f"holdfast setup server --host {hosts[host]} --join", stdin=invitation)
         joined = json.loads(inviter.stdout.readline())
         assert (joined["event"], joined["node_id"], joined["changed"]) == ("joined", host, True), joined
-    inviter.communicate(timeout=120)
+    inviter.communicate(timeout=cluster.TIMEOUT)
     assert inviter.returncode == 0
     run(1, "holdfast device group create all")
     run(1, f"holdfast token create --group all --count 1 --out {WORK}/setup.toml; cp -a /etc/holdfast/pki {WORK}")
@@ -160,6 +136,8 @@ def report():
 
 def enrol():
     run(LAPTOP, f"holdfast-agent enrol {WORK}/setup.toml")
+    # Without the service, each report comes from a new process, which has only the saved addresses.
+    run(LAPTOP, "systemctl stop holdfast-agent")
     report()
 
 
@@ -203,19 +181,14 @@ def fails(host, script, code, expected):
 
 
 def silent_first_name_server():
-    boot(["10.9.0.{}"], GOOD_DNS)
+    boot(["10.9.0.{}"], f"{SILENT_DNS} {GOOD_DNS}")
     install()
-    on_all((*SERVERS, LAPTOP), f"sed -i '1i nameserver {SILENT_DNS}' /etc/resolv.conf")
+    wait_until_ready()
+
     restart(SERVERS, forget=True)
     at_once(wait_until_ready, enrol, lambda: run(LAPTOP, laptop("user list")))
     wait_for_fault(True)
     fails(1, "holdfast cluster status", 7, "respond slowly")
-
-
-def installation_with_a_silent_first_name_server():
-    boot(["10.9.0.{}"], f"{SILENT_DNS} {GOOD_DNS}")
-    install()
-    wait_until_ready()
 
 
 def all_name_servers_fail():
@@ -239,14 +212,16 @@ def all_name_servers_fail():
             lambda: wait_for_fault(True), lambda message=message: fails(LAPTOP, change, 3, message)
         )
         assert seconds < 8 and "carried out" not in output, output
-        for threads in on_all(SERVERS, "cat /proc/$(cat /run/pid)/task/*/comm || :"):
+        for threads in on_all(
+            SERVERS, "cat /proc/$(systemctl show --value --property=MainPID holdfast)/task/*/comm || :"
+        ):
             assert threads.split().count("resolver") <= len(SERVERS), threads
         restart(SERVERS)
         wait_until_ready()
         at_once(report, lambda: run(1, "holdfast setup check"))
     wait_for_fault(True)
     fails(2, "holdfast cluster status", 7, "the last good addresses are used")
-    assert all("component.failed" in (WORK / f"{host}.log").read_text() for host in SERVERS)
+    assert all("component.failed" in log for log in on_all(SERVERS, "journalctl --sync; journalctl --unit holdfast"))
 
     restart(SERVERS, forget=True)
     wait_for_fault(True)
@@ -402,7 +377,7 @@ def ipv6_only():
     ):
         output, seconds = fails(1, f"holdfast setup server --host {host}", 2, why)
         assert "--host" in output and seconds < 8, output
-        run(1, "test ! -e /etc/holdfast; ! grep holdfast ~/etc/passwd")
+        run(1, "test ! -e /etc/holdfast; ! grep holdfast /etc/passwd")
     other.close()
     output = install({1: "fd09::1", 2: "'[fd09::2]'", 3: "keys3.test"})
     assert "https://[fd09::1]:7404" in output, output
@@ -417,9 +392,5 @@ def ipv6_only():
     ], status
 
 
-try:
-    globals()[sys.argv[4]]()
-except BaseException:
-    for log in sorted(WORK.glob("*.log")):
-        print(f"--- {log.name}", *log.read_text().splitlines()[-25:], sep="\n", flush=True)
-    raise
+with network(*sys.argv[1:3]):
+    globals()[sys.argv[3]]()

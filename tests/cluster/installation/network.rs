@@ -1,36 +1,17 @@
-//! Tests with faulty name servers, silent addresses and IPv6, on hosts in namespaces. The scenarios
+//! Tests with faulty name servers, silent addresses and IPv6, on hosts with systemd. The scenarios
 //! are in `network.py`. See docs/troubleshoot/network.md.
 
-use std::path::Path;
-use std::process::Command;
-
-use crate::support::harness::{binary, temporary_dir};
+use super::hosts::run_script;
 use crate::support::require;
 
 fn run(scenario: &str) {
-    require::root();
-    require::tools(&["ip", "nft", "dnsmasq", "curl", "openssl", "python3", "unshare"]);
-    let script =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/network.py");
-    let dir = temporary_dir();
-    let ended = Command::new("unshare")
-        .args(["--mount", "--net", "--pid", "--fork", "--mount-proc", "--kill-child", "python3"])
-        .args([&script, &binary(), Path::new(env!("CARGO_BIN_EXE_holdfast-agent")), dir.path()])
-        .arg(scenario)
-        .output()
-        .unwrap();
-    let output = [ended.stdout, ended.stderr].concat();
-    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&output));
+    require::tools(&["nft", "dnsmasq", "curl", "openssl"]);
+    run_script("network.py", &[scenario]);
 }
 
 #[test]
-fn commands_agents_and_restarted_servers_connect_if_the_first_name_server_is_silent() {
+fn setups_commands_agents_and_restarted_servers_connect_if_the_first_name_server_is_silent() {
     run("silent_first_name_server");
-}
-
-#[test]
-fn a_cluster_can_be_installed_if_the_first_name_server_is_silent() {
-    run("installation_with_a_silent_first_name_server");
 }
 
 #[test]

@@ -2,8 +2,7 @@
 # The scenario `rollout` of systemd.sh, which CI does not run. It sets up devices as the manual
 # describes, with the files in deploy/ and the real tools. It needs the Debian packages ansible-core,
 # python3-apt, haproxy, nginx-light, libnginx-mod-stream and tinyproxy-bin.
-trap 'echo "FAILED in line $LINENO"; journalctl --unit holdfast-agent --lines 20' ERR
-cd /test || exit
+: "${repository:?systemd.sh sources this file}"
 export HOME=/root LC_ALL=C.UTF-8
 say() { echo "== $*"; }
 json() { python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }
@@ -34,13 +33,8 @@ ip route add local 192.0.2.10 dev lo src 203.0.113.7 table local
 for n in 1 2 3; do ip route replace local "10.0.0.$n" dev lo src 10.0.0.8 table local; done
 printf '%s\n' '127.0.0.1 localhost' '192.0.2.10 devices.example.org' 10.0.0.{1\ keys1,2\ keys2,3\ keys3}.example.org >/etc/hosts
 
-# A package with the shipped unit and scripts, around the agent under test.
-mkdir -p package/{DEBIAN,usr/bin,usr/lib/systemd/system} medium
-mv holdfast-agent package/usr/bin/
-cp deploy/systemd/holdfast-agent.service package/usr/lib/systemd/system/
-install deploy/package/agent/* package/DEBIAN/
-printf '%s\n' 'Package: holdfast-agent' 'Version: 1' 'Architecture: all' 'Maintainer: test' 'Description: test' >package/DEBIAN/control
-dpkg-deb -Znone --build package medium/holdfast-agent.deb >/dev/null
+cp -r "$repository/deploy" .
+install -D -m 644 /srv/holdfast-agent_*.deb medium/holdfast-agent.deb
 
 say "setup server, a set-up file and Ansible, with no edit and no restart"
 holdfast setup server --host keys1.example.org --no-ca-passphrase >/dev/null
@@ -86,6 +80,7 @@ install_with() {
     for directory in usr var test dev proc run; do
         mount --bind --make-private "/$directory" "/target/$directory"
     done
+    mount --mkdir --rbind --make-rprivate /opt/programs /target/opt/programs
     "$@"
     systemctl is-active --quiet holdfast-agent && false
     [ ! -e /etc/holdfast/agent.toml ]
@@ -217,4 +212,3 @@ sed 's/proxy_protocol on;/& proxy_bind 10.0.0.9;/' deploy/proxy/nginx-devices.co
 echo 'load_module /usr/lib/nginx/modules/ngx_stream_module.so; events { worker_connections 8000; } worker_rlimit_nofile 8000; include /test/edge.conf;' >nginx.conf
 nginx -c /test/nginx.conf
 through_edge
-echo PASSED

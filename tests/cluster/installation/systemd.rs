@@ -1,56 +1,63 @@
 //! Tests of the shipped units under a real systemd (`systemd.sh`).
 
-use std::path::Path;
-use std::process::Command;
+use std::time::Duration;
 
-use crate::support::harness::{binary, temporary_dir};
-use crate::support::machine::agent_binary;
+use super::hosts::{Hosts, ROOT};
 use crate::support::require;
 
-#[test]
-fn documented_portal_setup_on_port_443_works_with_the_shipped_unit() {
-    require::root();
-    require::tools(&["systemd", "ip", "curl", "openssl"]);
-    run_scenario(binary().as_ref(), "portal");
+/// Timeout for a whole scenario. Each of its waits has its own deadline.
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(1800);
+
+#[tokio::test]
+async fn documented_portal_setup_on_port_443_works_with_the_shipped_unit() {
+    require::tools(&["curl", "openssl"]);
+    run_scenario("portal").await;
 }
 
-#[test]
-fn agent_in_its_sandbox_records_console_logins_and_active_days_of_logind() {
-    let tools = ["systemd", "ip", "openssl", "loginctl", "busctl", "dbus-daemon"];
-    require::root();
+#[tokio::test]
+async fn agent_in_its_sandbox_records_console_logins_and_active_days_of_logind() {
     require::faketime();
-    require::tools(&tools);
-    run_scenario(&agent_binary(), "logins");
+    require::tools(&["openssl", "loginctl", "busctl", "dbus-daemon"]);
+    run_scenario("logins").await;
 }
 
-#[test]
-fn root_key_moves_to_a_tpm_and_to_a_pkcs11_token_under_the_shipped_unit() {
-    let tools = ["systemd", "ip", "curl", "swtpm", "softhsm2-util", "pkcs11-tool"];
-    require::root();
-    require::tools(&tools);
-    run_scenario(binary().as_ref(), "custody");
+#[tokio::test]
+async fn root_key_moves_to_a_tpm_and_to_a_pkcs11_token_under_the_shipped_unit() {
+    require::tools(&["curl", "swtpm", "softhsm2-util", "pkcs11-tool"]);
+    run_scenario("custody").await;
 }
 
-#[test]
-fn service_starts_beside_failing_shares_and_other_users_cannot_write_its_data() {
-    require::root();
-    require::tools(&["systemd", "ip", "curl", "bindfs"]);
-    run_scenario(binary().as_ref(), "shares");
+#[tokio::test]
+async fn service_starts_beside_failing_shares_and_other_users_cannot_write_its_data() {
+    require::tools(&["curl", "bindfs"]);
+    run_scenario("shares").await;
 }
 
-#[test]
-fn service_restarts_while_its_dependencies_hang_refuse_or_are_slow() {
-    require::root();
+#[tokio::test]
+async fn service_restarts_while_its_dependencies_hang_refuse_or_are_slow() {
     require::faketime();
-    require::tools(&["systemd", "ip", "curl", "bindfs", "dnsmasq", "openssl", "python3", "strace"]);
-    run_scenario(binary().as_ref(), "dependencies");
+    require::tools(&["curl", "bindfs", "dnsmasq", "openssl", "python3", "strace"]);
+    run_scenario("dependencies").await;
 }
 
-fn run_scenario(program: &Path, scenario: &str) {
-    let dir = temporary_dir();
-    let script =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/installation/systemd.sh");
-    let output = Command::new(script).arg(program).arg(dir.path()).arg(scenario).output().unwrap();
-    let printed = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
+#[tokio::test]
+#[ignore = "needs the further packages that rollout.sh lists"]
+async fn rollout_works_with_ansible_installers_and_proxies() {
+    require::tools(&["ansible-playbook", "haproxy", "nginx", "tinyproxy"]);
+    run_scenario("rollout").await;
+}
+
+async fn run_scenario(scenario: &str) {
+    let hosts = Hosts::boot(1);
+    let script = format!("{ROOT}/tests/cluster/installation/systemd.sh");
+
+    // The scenario's background processes would keep a pipe open.
+    let log = hosts.path(1, "/run/scenario.log");
+    let file = std::fs::File::create(&log).unwrap();
+    let mut command = hosts.enter(1);
+    command.args([&script, scenario]).stdout(file.try_clone().unwrap()).stderr(file);
+    let ended = tokio::time::timeout(SCENARIO_TIMEOUT, command.status()).await;
+
+    println!("{}", String::from_utf8_lossy(&std::fs::read(log).unwrap()));
+    assert!(ended.expect("the scenario hangs").unwrap().success());
 }

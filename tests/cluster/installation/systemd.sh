@@ -1,20 +1,17 @@
 #!/bin/bash
-# Runs a scenario on a host with a real systemd and the shipped units. The host is a container over
-# a copy of this machine's files, with its own processes and network.
-#   systemd.sh PROGRAM EMPTY_DIRECTORY portal|logins|rollout|custody|shares|dependencies|idle
-# The scenario `rollout` is in rollout.sh, and takes the agent from the directory of PROGRAM.
-# The scenario `custody` is in custody.sh. The scenario `idle` is an empty host for install/manual.py,
-# which shares /media/safe, /mnt/backup and /mnt/packages with it.
-# The scenarios `shares` and `dependencies` are in dependencies.sh.
-set -euo pipefail
+# The scenarios of systemd.rs, each of which runs on a new host of tests/support/hosts.py:
+#   systemd.sh portal|logins|rollout|custody|shares|dependencies
+set -Eeuo pipefail
+trap 'echo "failed in line $LINENO of ${BASH_SOURCE[0]}" >&2' ERR
+[ -e /etc/systemd/system/test.target ] || { echo "Run this script through systemd.rs: it changes its host." >&2 && exit 2; }
+here=$(dirname "$0")
+repository=$here/../../..
 
-# The software TPM that the scenario `custody` starts.
-TPM=swtpm:host=127.0.0.1,port=2321
-
+install_package() { dpkg --install /srv/"$1"_*.deb >/dev/null; }
 # The first block of this language in the manual's section.
 from_manual() {
     awk -v fence="\`\`\`$1" '/^## / { inside = $0 == "## 3. Configure the servers" }
-        open && /^```/ { exit } open; inside && $0 == fence { open = 1 }' /test/portal.md
+        open && /^```/ { exit } open; inside && $0 == fence { open = 1 }' "$repository/docs/install/portal.md"
 }
 property() { systemctl show --value --property="$1" holdfast; }
 wait_for() {
@@ -27,9 +24,7 @@ has_logged() { journalctl --unit holdfast | grep "$1"; }
 
 # Follows step 3 of docs/install/portal.md.
 portal() {
-    trap 'journalctl --unit holdfast --lines 20' ERR
     umask 027
-    cd /test
     holdfast setup server --host localhost --no-ca-passphrase
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout portal.key -out portal.pem \
         -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org 2>/dev/null
@@ -50,7 +45,6 @@ portal() {
     wait_for has_ended
     [ "$(property SubState) $(property ExecMainStatus)" = "failed 2" ]
     wait_for has_logged 'portal_listen.*CAP_NET_BIND_SERVICE'
-    echo PASSED
 }
 
 # Opens a session for one second through PAM: log_in USER [VARIABLE=VALUE...]
@@ -146,17 +140,17 @@ seats() {
 
 # The agent, in the sandbox of its unit, records the console logins that systemd-logind reports.
 logins() {
-    trap 'journalctl --lines 40; cat /var/lib/holdfast-agent/logins.json' ERR
+    trap 'cat /var/lib/holdfast-agent/logins.json' EXIT
     mkdir -p /etc/holdfast
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout /dev/null -out /etc/holdfast/ca.pem -subj /CN=ca 2>/dev/null
     printf '%s\n' 'servers = ["127.0.0.1:1"]' 'node_ca = "/etc/holdfast/ca.pem"' \
         'firmware_uuid = "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5"' >/etc/holdfast/agent.toml
-    sed 's,/usr/bin/,/usr/local/bin/,' /test/holdfast-agent.service >/etc/systemd/system/holdfast-agent.service
     printf '%s\n' 'account required pam_permit.so' 'auth required pam_permit.so' 'session required pam_systemd.so' >/etc/pam.d/test
     printf '%s:x:%s:100::/:/bin/sh\n' anna 4001 olga 4005 remote 4002 batch 4003 greeter 4004 display 998 ivan@corp.example 1543201107 >>/etc/passwd
     echo +0 >/test/clock
+    mkdir /etc/systemd/system/holdfast-agent.service.d
     printf '%s\n' '[Service]' "Environment=LD_PRELOAD=/usr/\$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1" \
-        'Environment=FAKETIME_TIMESTAMP_FILE=/test/clock FAKETIME_DONT_FAKE_MONOTONIC=1' >>/etc/systemd/system/holdfast-agent.service
+        'Environment=FAKETIME_TIMESTAMP_FILE=/test/clock FAKETIME_DONT_FAKE_MONOTONIC=1' >/etc/systemd/system/holdfast-agent.service.d/clock.conf
     systemctl daemon-reload
     systemctl start dbus.socket dbus.service systemd-logind holdfast-agent
 
@@ -173,95 +167,27 @@ logins() {
     wait_for has_no_note
     active_days "$console"
     seats "$console"
-    echo PASSED
 }
 
 # shellcheck source=rollout.sh
-rollout() { . /test/rollout.sh; }
+rollout() { . "$here/rollout.sh"; }
 # shellcheck source=custody.sh
-custody() { . /test/custody.sh; }
+custody() { . "$here/custody.sh"; }
 shares() {
     # shellcheck source=dependencies.sh
-    . /test/dependencies.sh
+    . "$here/dependencies.sh"
     starts_beside_shares
     refuses_other_users
-    echo PASSED
 }
 dependencies() {
     # shellcheck source=dependencies.sh
-    . /test/dependencies.sh
+    . "$here/dependencies.sh"
     starts_without_dependencies
     starts_with_a_wrong_clock
-    echo PASSED
-}
-idle() { touch /run/idle && sleep infinity; }
-
-boot() {
-    cd "$1/root"
-    ip link set lo up
-    # Host-wide kernel settings are read-only.
-    mount -t proc proc proc && mount --bind proc/sys proc/sys && mount -o remount,bind,ro proc/sys
-    mount -t sysfs -o ro sysfs sys && mount -t cgroup2 cgroup2 sys/fs/cgroup
-    mount -t tmpfs run run && mount -t tmpfs tmp tmp && mount -t tmpfs dev dev
-    for device in null zero full random urandom tty fuse; do cp -a "/dev/$device" dev/; done
-    mkdir dev/pts dev/shm && mount -t devpts -o newinstance devpts dev/pts && ln -s pts/ptmx dev/ptmx
-    mkdir old && pivot_root . old
-    # systemd mounts the credentials of a service in a namespace, from which they must propagate.
-    exec chroot . sh -c "umount -l /old && rmdir /old && mount --make-rshared / && exec env -i container=other SYSTEMD_TPM2_DEVICE=$TPM /lib/systemd/systemd --unit=test.service"
 }
 
-contain() {
-    local program=$1 dir=$2 root=$2/root scenario=$3
-    mount -t tmpfs tmpfs "$dir"
-    mkdir "$dir"/{upper,work,root}
-    mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/upper,workdir=$dir/work" "$root"
-    # None of this machine's services may start.
-    rm -rf "$root"/{etc,lib}/systemd/system/*.wants "$root"/lib/systemd/system-generators "$root/etc/fstab"
-    mkdir "$root/test"
-    cp "$0" "$(dirname "$0")"/../../../{docs/install/portal.md,deploy/systemd/holdfast-agent.service} "$root/test/"
-    local installed=$root/usr/local/bin/holdfast
-    local limit=180
-    case $scenario in
-    logins) installed+=-agent ;;
-    custody) cp "$(dirname "$0")"/{custody.sh,../../../docs/operate/root-key-pkcs11.md} "$root/test/" ;;
-    shares | dependencies)
-        limit=900
-        cp "$(dirname "$0")"/{dependencies.sh,../dependencies/services.py} "$root/test/"
-        ;;
-    idle)
-        limit=${HOLDFAST_TEST_HOST_SECONDS:-900} installed=$root/test/program
-        for shared in /media/safe /mnt/backup /mnt/packages; do
-            mkdir -p "$root$shared" && mount --rbind "$shared" "$root$shared"
-        done
-        ;;
-    rollout)
-        limit=1200
-        cp -r "$(dirname "$0")"/{rollout.sh,../../../deploy} "$program-agent" "$root/test/"
-        ;;
-    esac
-    touch "$installed" && mount --bind "$program" "$installed"
-    cat >"$root/etc/systemd/system/test.service" <<END
-[Unit]
-Wants=systemd-journald.service
-SuccessAction=exit-force
-FailureAction=exit-force
-[Service]
-ExecStart=/bin/bash -E /test/systemd.sh $scenario
-StandardOutput=append:/test/output
-RuntimeMaxSec=$limit
-END
-    group=$(findmnt --noheadings --types cgroup2 --output TARGET | head -n 1)/holdfast-test-$$
-    mkdir "$group"
-    trap 'find "$group" -depth -type d -exec rmdir {} \;' EXIT
-    (
-        echo "$BASHPID" >"$group/cgroup.procs"
-        exec timeout -s KILL $((limit + 20)) unshare --pid --fork --kill-child --uts --ipc --net --cgroup --mount "$0" boot "$dir"
-    ) || echo "the container ended with $?"
-    cat "$root/test/output"
-    grep -qx PASSED "$root/test/output"
-}
-
-case $1 in
-portal | logins | rollout | custody | shares | dependencies | idle | boot | contain) "$@" ;;
-*) exec unshare --mount --propagation private "$0" contain "$@" ;;
-esac
+umask 022
+mkdir /test
+cd /test
+if [ "$1" = logins ]; then install_package holdfast-agent; else install_package holdfast; fi
+"$1"

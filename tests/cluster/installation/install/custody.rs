@@ -1,31 +1,17 @@
 //! Tests of where `holdfast setup server` stores the root key on hosts with and without a TPM.
 
-use std::process::Stdio;
-
-use holdfast_devtools::local_cluster::wait_for;
-use tokio::process::Child;
-
-use super::{COMMAND_TIMEOUT, Hosts, TPM_SOCKET};
-use crate::support::harness::binary;
+use super::{Hosts, ROOT};
 use crate::support::require;
 
 const CREDENTIAL: &str = "/etc/credstore.encrypted/holdfast.root-key";
 const COPY: &str = "/media/safe/root.key";
 
 impl Hosts {
-    /// Gives a host a software TPM, which lasts as long as the returned process.
-    async fn add_tpm(&self, host: u8) -> Child {
-        let line = format!(
-            "swtpm socket --tpm2 --flags not-need-init,startup-clear --tpmstate dir=/run/test \
-             --server type=unixio,path={TPM_SOCKET} --ctrl type=unixio,path={TPM_SOCKET}.ctrl"
-        );
-        let tpm = self.command(host, &line).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let listens = wait_for("swtpm listens", COMMAND_TIMEOUT, || async {
-            let sockets = ["", ".ctrl"].map(|end| self.path(host, &format!("{TPM_SOCKET}{end}")));
-            sockets.iter().all(|socket| socket.exists()).then_some(()).ok_or_else(String::new)
-        });
-        listens.await.unwrap();
-        tpm.unwrap()
+    /// Gives each of these hosts a software TPM.
+    async fn add_tpms(&self, hosts: &[u8]) {
+        for host in hosts {
+            self.shell(*host, &format!("'{ROOT}/tests/support/start-tpm'")).await;
+        }
     }
 
     /// Returns whether a host has the root key as a credential, and whether it has it unencrypted.
@@ -37,20 +23,17 @@ impl Hosts {
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() {
     require::tools(&["swtpm", "systemd-creds"]);
-    let hosts = Hosts::up();
-    let (_first, mut second) = (hosts.add_tpm(1).await, hosts.add_tpm(2).await);
+    let hosts = Hosts::with_package().await;
+    hosts.add_tpms(&[1, 2]).await;
     let setup = "holdfast setup server --host keys1 --admin alice --root-key-copy";
     for on_host in ["/srv/root.key", "/dev/shm/root.key"] {
         let (code, output) = hosts.run(1, &format!("{setup} {on_host}")).await;
         assert!(code == 2 && output.contains("not an offline copy"), "{output}");
     }
-    crate::support::harness::write_file(
-        &hosts.path(1, "/run/test/fails"),
-        b"systemctl daemon-reload\n",
-    );
+    hosts.fail_start(1);
     assert_eq!(hosts.run(1, &format!("{setup} {COPY}")).await.0, 1);
     assert!(hosts.custody(1) == [false, false] && !hosts.path(1, COPY).exists());
-    std::fs::remove_file(hosts.path(1, "/run/test/fails")).unwrap();
+    hosts.repair_start(1);
 
     let output = hosts.ok(1, &format!("{setup} {COPY}")).await;
     assert!(output.contains("encrypted with this host's TPM"), "{output}");
@@ -65,7 +48,6 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     let copy = std::fs::read_to_string(hosts.path(1, COPY)).unwrap();
     assert_eq!(std::fs::read_to_string(hosts.path(3, "/etc/holdfast/root.key")).unwrap(), copy);
 
-    hosts.ok(3, &format!("cp /etc/holdfast/root.key {COPY}")).await;
     let (code, output) = hosts.run(3, &format!("holdfast root-key protect --copy {COPY}")).await;
     assert!(code == 7 && output.contains("can read every recovery key"), "{output}");
 
@@ -92,7 +74,7 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
     hosts.restore(1, &format!("{invite} --root-key {COPY}"), "/srv/a.backup", &[1]).await;
     assert_eq!(hosts.custody(1), [true, false]);
     hosts.ok(1, "systemctl disable --now holdfast").await;
-    second.kill().await.unwrap();
+    hosts.ok(2, "systemctl stop tpm").await;
     let (code, output) = hosts.run(2, "holdfast setup server --host keys2").await;
     assert!(code == 1 && output.contains("the TPM can't be used"), "{output}");
     let output = hosts.ok(2, "holdfast setup server --host keys2 --no-tpm").await;
@@ -109,14 +91,13 @@ async fn hosts_with_a_tpm_store_no_plaintext_once_an_offline_copy_is_verified() 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_medium_the_tpms_are_used_and_the_passphrase_recovers_from_their_loss() {
     require::tools(&["swtpm", "systemd-creds", "curl"]);
-    let hosts = Hosts::up();
-    let (first, second, _third) =
-        tokio::join!(hosts.add_tpm(1), hosts.add_tpm(2), hosts.add_tpm(3));
-    let without_file = format!("env -u HOLDFAST_CA_PASSPHRASE_FILE {}", binary().display());
+    let hosts = Hosts::with_package().await;
+    hosts.add_tpms(&[1, 2, 3]).await;
+    let without_file = "env -u HOLDFAST_CA_PASSPHRASE_FILE holdfast";
     let (code, output) =
         hosts.run(1, &format!("setsid --wait {without_file} setup server --host keys1")).await;
     assert!(code == 2 && output.contains("the CA keys need a passphrase"), "{output}");
-    assert_eq!(hosts.installed_items(1), [""; 0]);
+    assert_eq!(hosts.installed_items(1), ["/usr/bin/holdfast"], "only the package is installed");
     let output = hosts.ok(1, "holdfast setup server --host keys1 --admin alice").await;
     assert!(output.contains("encrypted-root.key to another machine"), "{output}");
     hosts.invite(1, "holdfast cluster invite --host keys2", 2).await;
@@ -153,7 +134,9 @@ async fn without_a_medium_the_tpms_are_used_and_the_passphrase_recovers_from_the
         hosts.ok(host, "mv /etc/holdfast /srv/etc").await;
         hosts.ok(host, &format!("rm -rf /var/lib/holdfast {CREDENTIAL}")).await;
     }
-    drop((first, second));
+    for host in [1, 2] {
+        hosts.ok(host, "systemctl stop tpm").await;
+    }
     let invite = "holdfast cluster invite --pki /srv/etc/pki --config /srv/etc/server.toml";
     hosts.restore(1, invite, "/srv/a.backup", &[3]).await;
     assert_eq!(hosts.custody(3), [true, false]);

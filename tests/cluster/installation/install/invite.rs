@@ -3,13 +3,10 @@
 
 use std::process::Stdio;
 
-use holdfast_devtools::local_cluster::wait_for;
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncWriteExt as _, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout};
 
-use super::{COMMAND_TIMEOUT, Hosts};
-use crate::support::harness::write_file;
+use crate::installation::hosts::{COMMAND_TIMEOUT, Hosts, kill, signal};
 
 const INVITE: &str = "holdfast cluster invite --host keys2";
 const CODE: &str = "confirmation code: ";
@@ -66,8 +63,7 @@ impl Terminal {
 
     /// Sends the signal of Ctrl-C.
     fn interrupt(&self) {
-        let pid = Pid::from_raw(self.child.id().unwrap().try_into().unwrap()).unwrap();
-        kill_process(pid, Signal::INT).unwrap();
+        signal(&self.child, "INT");
     }
 
     async fn code(&mut self) -> String {
@@ -102,8 +98,7 @@ impl Hosts {
     /// Joins `host` like [`Hosts::invite`], but interrupts its setup after the cluster has added it.
     /// The server must keep its data, because the cluster counts on its vote.
     pub(super) async fn invite_and_interrupt(&self, by: u8, invite: &str, host: u8) {
-        let hangs = self.path(host, "/run/test/hangs-afterwards");
-        write_file(&hangs, b"systemctl enable --now holdfast\n");
+        self.hang_after_start(host);
         let (mut inviter, invitation) = Terminal::invite(self, by, invite).await;
         let mut joiner = Terminal::join(self, host, &format!("keys{host}"), &invitation).await;
         assert_eq!(inviter.code().await, joiner.code().await);
@@ -111,7 +106,7 @@ impl Hosts {
         inviter.assert_exit(0, "").await;
         joiner.interrupt();
         line_with(&mut joiner.stderr, "interrupted").await;
-        std::fs::remove_file(&hangs).unwrap();
+        self.repair_start(host);
         joiner.assert_exit(1, "so it keeps running").await;
     }
 
@@ -125,14 +120,13 @@ impl Hosts {
         let plain = Terminal::join(self, hosts[0], &name, &invitation).await;
         plain.assert_exit(2, "add --restore").await;
         let name = format!("{name} --restore {backup}");
-        let (fails, start) =
-            (self.path(hosts[0], "/run/test/fails"), "systemctl enable --now holdfast");
-        write_file(&fails, format!("{start}\n").as_bytes());
+        let start = "systemctl enable --now holdfast";
+        self.fail_start(hosts[0]);
         let mut first = Terminal::join(self, hosts[0], &name, &invitation).await;
         let restored = line_with(&mut first.stdout, "node ").await;
         // A server that may have started may have issued receipts, so its setup is not undone.
         first.assert_exit(1, start).await;
-        std::fs::remove_file(&fails).unwrap();
+        self.repair_start(hosts[0]);
         self.ok(hosts[0], start).await;
         let confirm = line_with(&mut inviter.stderr, "  holdfast cluster confirm-restore").await;
         let unseal = confirm.trim().replace("cluster confirm-restore", "root-key unseal --auto");
@@ -172,9 +166,9 @@ pub(super) async fn failed_joins(hosts: &Hosts) {
     let (code, output) = hosts.run(1, &format!("{INVITE} --root-key /srv/other.key")).await;
     assert!(code == 2 && output.contains("the cluster's root key is"), "{output}");
     // The thief also controls the name of the invited host.
-    hosts.ok(1, "sed -i s/77.2/77.3/ /etc/hosts").await;
+    hosts.ok(1, "sed -i s/10.9.0.2/10.9.0.3/ /etc/hosts").await;
     assert_stolen_invitation_is_useless(hosts).await;
-    hosts.ok(1, "sed -i /keys2/s/77.3/77.2/ /etc/hosts").await;
+    hosts.ok(1, "sed -i /keys2/s/10.9.0.3/10.9.0.2/ /etc/hosts").await;
     assert_sealed_cluster_admits_no_host(hosts).await;
     an_unfinished_join_leaves_its_certificate_denied(hosts).await;
     assert_lost_inviter_is_reported(hosts).await;
@@ -187,7 +181,7 @@ async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     let restoring = Terminal::join(hosts, 3, "keys2 --restore /srv", &invitation).await;
     restoring.assert_exit(2, "joining a running cluster").await;
     let mut thief = Terminal::join(hosts, 3, "keys2", &invitation).await;
-    line_with(&mut inviter.stderr, "a machine at 10.231.77.3 ").await;
+    line_with(&mut inviter.stderr, "a machine at 10.9.0.3 ").await;
     assert_eq!(inviter.code().await, thief.code().await);
     inviter.enter("no").await;
     inviter.assert_exit(1, "nothing was handed over").await;
@@ -198,7 +192,7 @@ async fn assert_stolen_invitation_is_useless(hosts: &Hosts) {
     let mut outdated = Terminal::join(hosts, 3, "keys2", &invitation).await;
     line_with(&mut inviter.stderr, "keys2:7401: the TLS handshake failed: received fatal alert")
         .await;
-    outdated.child.kill().await.unwrap();
+    kill(&mut outdated.child).await;
 
     // A script that does not pass the flag confirms nothing.
     let invitation = second;
@@ -213,7 +207,7 @@ async fn assert_lost_inviter_is_reported(hosts: &Hosts) {
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
     inviter.code().await;
-    inviter.child.kill().await.unwrap();
+    kill(&mut inviter.child).await;
     joiner.assert_exit(1, "Run that command again").await;
 }
 
@@ -232,19 +226,15 @@ async fn assert_sealed_cluster_admits_no_host(hosts: &Hosts) {
 }
 
 async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
-    let [hangs, hung] = ["hangs", "hung"].map(|name| hosts.path(2, &format!("/run/test/{name}")));
     for is_killed in [true, false] {
-        write_file(&hangs, b"systemctl daemon-reload\n");
+        hosts.pause_systemd(2);
         let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
         let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
         inviter.code().await;
         inviter.enter("yes").await;
-        let installed = wait_for("the new host has its files", COMMAND_TIMEOUT, || async {
-            hung.exists().then_some(()).ok_or_else(String::new)
-        });
-        installed.await.unwrap();
+        hosts.wait_for_hung_setup(2).await;
         if is_killed {
-            inviter.child.kill().await.unwrap();
+            kill(&mut inviter.child).await;
         } else {
             hosts.admin("root-key seal --reason incident").await;
             inviter.assert_exit(6, "stays denied").await;
@@ -258,18 +248,17 @@ async fn an_unfinished_join_leaves_its_certificate_denied(hosts: &Hosts) {
             let listed = hosts.admin(list).await;
             assert!(listed.contains(&fingerprint), "{listed}");
         }
-        std::fs::remove_file(&hangs).unwrap();
+        hosts.resume_systemd(2);
         line_with(&mut joiner.stderr, "waiting until this server has the state").await;
         joiner.interrupt();
         joiner.assert_exit(1, "the setup was interrupted").await;
         assert_eq!(hosts.installed_items(2), [""; 0]);
-        std::fs::remove_file(&hung).unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invitation_resumes_replaces_a_server_and_never_reuses_an_id() {
-    let hosts = Hosts::up();
+    let hosts = Hosts::with_package().await;
     hosts.ok(1, "holdfast setup server --host keys1 --admin alice").await;
     resume_before_the_server_is_added(&hosts).await;
     assert!(hosts.ok(1, INVITE).await.contains("server 2 (keys2) is a member"));
@@ -303,18 +292,14 @@ async fn voters(hosts: &Hosts) -> Vec<u64> {
 
 /// Kills the inviter after the new host has received its certificate, and runs it again.
 async fn resume_before_the_server_is_added(hosts: &Hosts) {
-    let [hangs, hung] = ["hangs", "hung"].map(|name| hosts.path(2, &format!("/run/test/{name}")));
-    write_file(&hangs, b"systemctl daemon-reload\n");
+    hosts.pause_systemd(2);
     let (mut inviter, invitation) = Terminal::invite(hosts, 1, INVITE).await;
     let mut joiner = Terminal::join(hosts, 2, "keys2", &invitation).await;
     inviter.code().await;
     inviter.enter("yes").await;
-    let installed = wait_for("the new host has its files", COMMAND_TIMEOUT, || async {
-        hung.exists().then_some(()).ok_or_else(String::new)
-    });
-    installed.await.unwrap();
-    inviter.child.kill().await.unwrap();
-    std::fs::remove_file(&hangs).unwrap();
+    hosts.wait_for_hung_setup(2).await;
+    kill(&mut inviter.child).await;
+    hosts.resume_systemd(2);
     let shown = line_with(&mut joiner.stderr, "this server's certificate: ").await;
     for (answer, code) in [("no", 1), ("yes", 0)] {
         let mut inviter = Terminal::start(hosts, 1, INVITE);

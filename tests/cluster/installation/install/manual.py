@@ -1,13 +1,11 @@
-"""Types the commands of the manual on hosts with systemd (../systemd.sh), and counts them.
+"""Types the commands of the manual on the hosts of tests/support/hosts.py, and counts them.
 
-Usage, in a mount and a network namespace of its own: manual.py HOLDFAST HOLDFAST_AGENT DIRECTORY
+Usage, as root: manual.py HOLDFAST HOLDFAST_AGENT
 
-This process is the administrator's machine. These parts are stand-ins:
-- The packages have the shipped units and scripts, but only link to the programs under test. If
-  HOLDFAST_TEST_PACKAGES names a directory with the real .deb files, the hosts install those instead.
+This process is the administrator's machine. These parts are stand-ins, besides those of the hosts:
 - scp reaches a host through nsenter instead of ssh.
 - The fingerprint of the portal is compared here, and the browser accepts any certificate.
-- The laptop's disk is a loop device, and the removable medium is an overlay.
+- The laptop's disk is a loop device.
 """
 
 import contextlib
@@ -17,83 +15,31 @@ import os
 import pty
 import re
 import select
-import signal
 import ssl
 import subprocess
 import sys
 import termios
-import time
 from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[4]
-sys.path.insert(0, str(REPOSITORY / "tests/login"))
-import rig
+sys.path.extend(str(Path(__file__).resolve().parents[3] / name) for name in ("support", "login"))
 from chromium import Chromium
+from cluster import REPOSITORY, TIMEOUT, wait_for
+from hosts import MEDIUM, PATH, PROGRAMS, WORK, Host, hosts, network, sh
 
 MAX_INSTALL_COMMANDS, MAX_RESTORE_COMMANDS = 12, 8
 ADMINISTRATOR = "your machine"
-ADDRESSES = {"keys1": 1, "keys2": 2, "keys3": 3, "keys4": 4, "the laptop": 9}
+ADDRESSES = {"keys1": 1, "keys2": 2, "keys3": 3, "keys4": 4, "laptop": 9}
 PASSPHRASE, CA_PASSPHRASE = "correct horse battery staple", "five random words are enough"
 BACKUPS, FEED = Path("/mnt/backup/holdfast"), "/var/log/holdfast/audit.jsonl"
-PATH = "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"
-PROGRAM, AGENT, WORK = (Path(path).absolute() for path in sys.argv[1:4])
-hosts = {}
 # Seconds without output after which a command counts as hung.
-SILENCE_TIMEOUT = 180
+SILENCE_TIMEOUT = TIMEOUT
 
 
-def sh(script):
-    return rig.run("bash", "-euc", script)
-
-
-class Host:
-    """An empty host with systemd and the package files in the working directory of its commands."""
-
-    def __init__(self, name):
-        number, directory = ADDRESSES[name], WORK / f"host-{time.monotonic_ns()}"
-        directory.mkdir()
-        script = REPOSITORY / "tests/cluster/installation/systemd.sh"
-        self.script = rig.spawn(WORK / "hosts.log", script, PROGRAM, directory, "idle")
-        self.pid = rig.wait_for(f"{name} boots", self.find_init)
-        hosts[name], link = self, f"host{self.pid}"
-        sh(f"ip link add {link} type veth peer name eth0 netns {self.pid}; ip link set {link} master bridge0 up")
-        # Without package lists, apt is quick.
-        self.run(f"""ip address add 10.231.78.{number}/24 dev eth0; ip link set eth0 address 02:00:00:00:00:0{number} up
-            hostname {name.split()[-1]}; cp /mnt/packages/hosts /etc/; cp /mnt/packages/*.deb .; rm -rf /var/lib/apt/lists/*""")
-        (WORK / f"{name}.pid").write_text(str(self.pid))
-
-    def find_init(self):
-        assert self.script.poll() is None, (WORK / "hosts.log").read_text()
-        pid = self.script.pid
-        while Path(f"/proc/{pid}/comm").read_text() != "systemd\n":
-            children = subprocess.run(["pgrep", "--parent", str(pid)], capture_output=True, check=False).stdout.split()
-            if not children:
-                return None
-            pid = int(children[0])
-        return pid if Path(f"/proc/{pid}/root", "run/idle").exists() else None
-
-    def enter(self):
-        return [
-            "nsenter",
-            f"--target={self.pid}",
-            "--all",
-            "--root",
-            "--wd",
-            "env",
-            "-i",
-            "--chdir=/srv",
-            f"PATH={PATH}",
-            "HOME=/srv",
-            "TERM=dumb",
-        ]
-
-    def run(self, script):
-        return rig.run(*self.enter(), "bash", "-euc", script)
-
-    def destroy(self):
-        if self.script.poll() is None:
-            os.kill(self.pid, signal.SIGKILL)
-        self.script.wait()
+def boot(name):
+    """Boots an empty host that has the backup share, and that scp can reach."""
+    host = Host(name, ADDRESSES[name], shared=[BACKUPS.parent])
+    (WORK / f"{name}.pid").write_text(str(host.pid))
+    return host
 
 
 class Terminal:
@@ -101,10 +47,9 @@ class Terminal:
 
     def __init__(self, machine, line):
         self.title, self.shown, self.position = f"[{machine}] $ {line}", "", 0
-        enter = [] if machine == ADMINISTRATOR else hosts[machine].enter()
+        command = ["bash", "-c", line] if machine == ADMINISTRATOR else hosts[machine].command(line)
         self.pid, self.fd = pty.fork()
         if self.pid == 0:
-            command = [*enter, "bash", "-c", line]
             os.execvp(command[0], command)
         if "setup server" in line and "--join" not in line:
             for prompt, text in (
@@ -141,7 +86,7 @@ class Terminal:
 
     def type_secret(self, prompt, text):
         self.expect(prompt)
-        rig.wait_for("the echo is off", lambda: not termios.tcgetattr(self.fd)[3] & termios.ECHO)
+        wait_for("the echo is off", lambda: not termios.tcgetattr(self.fd)[3] & termios.ECHO)
         self.type(text + "\n")
 
     def finish(self):
@@ -154,15 +99,15 @@ class Terminal:
         return self.shown
 
 
-def commands(page, *headings, sources=REPOSITORY):
+def commands(page, *headings):
     """Returns each command in the code blocks of these sections, with the machine that it is for."""
-    sections = re.split(r"^#{2,} (.*)\n", (sources / "docs" / page).read_text(), flags=re.MULTILINE)
+    sections = re.split(r"^#{2,} (.*)\n", (REPOSITORY / "docs" / page).read_text(), flags=re.MULTILINE)
     sections, found = dict(zip(sections[1::2], sections[2::2], strict=True)), []
     for block in re.findall(r"```sh\n(.*?)```", "".join(sections[heading] for heading in headings), re.DOTALL):
         machine = None
         for line in map(str.strip, re.sub(r"\\\n *", "", block).strip().splitlines()):
             if line.startswith("# On "):
-                machine = line.removeprefix("# On ").removesuffix(":")
+                machine = line.removeprefix("# On ").removeprefix("the ").removesuffix(":")
             elif line:
                 line = line.split(" #")[0].strip()
                 assert machine and not re.search(r"[;&|`]|\$\(", line), f"not one command: {line}"
@@ -204,31 +149,11 @@ def follow(steps, disk=""):
     return output + (inviter.finish() if inviter else "")
 
 
-def build_package(sources, program, scripts, file):
-    """Writes NAME_VERSION_all.deb, with the unit and the scripts in `sources`, and a link to the program."""
-    name, version, _ = file.name.split("_")
-    linked = f"/mnt/packages/bin/{version}/{name}"
-    sh(f"""umask 022; mkdir {WORK}/{file.stem}; cd {WORK}/{file.stem}; mkdir -p DEBIAN usr/bin usr/lib/systemd/system
-        install -D /dev/null {linked}; mount --bind {program} {linked}; ln -s {linked} usr/bin/
-        cp {sources}/deploy/systemd/{name}.service usr/lib/systemd/system/; install {sources}/deploy/package/{scripts}/{{post,pre}}* DEBIAN/
-        printf '%s\\n' 'Package: {name}' 'Version: {version}' 'Architecture: all' 'Maintainer: test' 'Description: test' >DEBIAN/control
-        dpkg-deb -Znone --build . {file}""")
-
-
 def prepare():
-    """Creates the network, the shared directories, the packages and the administrator's tools."""
-    names = "".join(f"10.231.78.{number} keys{number}.example.org\n" for number in range(1, 5))
-    sh(f"""cd {WORK}; mount -t tmpfs tmpfs /mnt; mount -t tmpfs tmpfs /media
-        mkdir -p /mnt/packages/bin /mnt/medium/{{lower,upper,work}} /media/safe {BACKUPS} bin home; chmod 1777 {BACKUPS}
-        mount -t overlay overlay -o lowerdir=/mnt/medium/lower,upperdir=/mnt/medium/upper,workdir=/mnt/medium/work /media/safe
-        printf '127.0.0.1 localhost\\n{names}10.231.78.4 keys.example.org\\n' >/mnt/packages/hosts; mount --bind /mnt/packages/hosts /etc/hosts
-        ip link set lo up; ip link add bridge0 address 02:00:00:00:00:64 type bridge
-        ip address add 10.231.78.100/24 dev bridge0; ip link set bridge0 up; ln -s {PROGRAM} bin/holdfast""")
-    for name, program, scripts in ("holdfast", PROGRAM, "server"), ("holdfast-agent", AGENT, "agent"):
-        if packages := os.environ.get("HOLDFAST_TEST_PACKAGES"):
-            sh(f"cp {packages}/{name}_*.deb /mnt/packages/")
-        else:
-            build_package(REPOSITORY, program, scripts, Path(f"/mnt/packages/{name}_1_all.deb"))
+    """Creates the backup share and the administrator's tools."""
+    sh(f"""mount -t tmpfs tmpfs /mnt; mkdir -p {BACKUPS} {WORK}/{{bin,home}}; chmod 1777 {BACKUPS}
+        mount -t tmpfs tmpfs /media; mount --mkdir --bind {MEDIUM} /media/safe""")
+
     scripts = {
         "scp": f'exec /usr/bin/scp -O -S {WORK}/bin/ssh "$@"',
         "ssh": f'host=${{@: -2:1}}; exec nsenter --target=$(cat {WORK}/${{host%%.*}}.pid) --all --root --wd sh -c "${{@: -1}}"',
@@ -240,19 +165,19 @@ def prepare():
         name for name in os.environ if name.startswith(("HOLDFAST_", "XDG_CONFIG_")) or name.lower().endswith("_proxy")
     ]:
         del os.environ[name]
-    os.environ.update(PATH=f"{WORK}/bin:{PATH}", HOME=str(WORK / "home"))
+    os.environ.update(PATH=f"{WORK}/bin:{PROGRAMS}:{PATH}", HOME=str(WORK / "home"))
     os.chdir(WORK / "home")
 
 
 def administer(line, server="keys2"):
     """Runs a command that is not part of the counted procedures."""
-    return sh(f"holdfast {line} --addr {server}.example.org:7401")
+    return sh(f"holdfast {line} --addr {server}.example.org:7401", timeout=SILENCE_TIMEOUT)
 
 
 def check_status_as_root(*names):
     """Checks that root reads the status on each server without options, and can do no more without the CAs."""
     for name in names:
-        status = rig.wait_for(
+        status = wait_for(
             f"the status on {name}",
             lambda name=name: hosts[name].run("if holdfast cluster status -o json >status; then cat status; fi"),
         )
@@ -282,9 +207,9 @@ def read_key(browser, disk):
 
 def create_cluster(disk):
     """Starts the hosts, creates the cluster, and returns a browser that shows the console."""
-    for name in "keys1", "keys2", "keys3", "the laptop":
-        Host(name)
-    hosts["the laptop"].run(f"mknod {disk} b 7 {os.minor(os.stat(disk).st_rdev)}")
+    for name in "keys1", "keys2", "keys3", "laptop":
+        boot(name)
+    hosts["laptop"].run(f"mknod {disk} b 7 {os.minor(os.stat(disk).st_rdev)}")
     steps = commands("install/servers.md", "Create the cluster", "Open the console", "Escrow the first key")
     print(f"== Installation: {len(steps)} commands")
     assert len(steps) <= MAX_INSTALL_COMMANDS
@@ -308,12 +233,12 @@ def install(disk):
 
 def restore(browser, disk):
     administer(f"settings set backup.to {BACKUPS}")
-    rig.wait_for("a scheduled backup", lambda: list(BACKUPS.glob("*.backup")))
+    wait_for("a scheduled backup", lambda: list(BACKUPS.glob("*.backup")))
     for name in "keys1", "keys2", "keys3":
-        hosts.pop(name).destroy()
+        hosts[name].destroy()
     before = set(BACKUPS.glob("*.backup"))
     for name in "keys1", "keys2", "keys3":
-        Host(name)
+        boot(name)
     steps = commands("operate/restore.md", "Restore from a backup")
     print(f"== Restore: {len(steps)} commands")
     assert len(steps) <= MAX_RESTORE_COMMANDS
@@ -330,9 +255,9 @@ def restore(browser, disk):
     feeds = lambda: "".join(hosts[name].run(f"cat {FEED}") for name in ("keys1", "keys2", "keys3"))
     records = lambda: [json.loads(line) for line in feeds().splitlines() if line.endswith("}")]
     admitted = lambda: [record["details"]["node"] for record in records() if record.get("action") == "node-admit"]
-    rig.wait_for("the feed has the admissions since the restore", lambda: status["members"][2]["node_id"] in admitted())
-    rig.wait_for("a scheduled backup of the restored cluster", lambda: set(BACKUPS.glob("*.backup")) - before)
-    hosts["the laptop"].run("holdfast-agent report")
+    wait_for("the feed has the admissions since the restore", lambda: status["members"][2]["node_id"] in admitted())
+    wait_for("a scheduled backup of the restored cluster", lambda: set(BACKUPS.glob("*.backup")) - before)
+    hosts["laptop"].run("holdfast-agent report")
     administer("token create --group laptops --count 1 --out setup.toml")
     sh("holdfast device enrol --addr keys3.example.org:7401 --ca pki/node-ca.pem --token-file setup.toml --out device")
     print("the restored cluster has three unsealed voters, portals, enrolment, a feed and backups\n")
@@ -344,34 +269,12 @@ def add_server():
             -subj /CN=keys.example.org -addext subjectAltName=DNS:keys.example.org
         sed -i s/:7404/:443/ server.toml
         printf '%s\\n' '[portal]' 'cert = "/etc/holdfast/portal.pem"' 'key = "/etc/holdfast/portal.key"' >>server.toml""")
-    Host("keys4")
+    sh("echo 10.9.0.4 keys.example.org >>/etc/hosts")
+    boot("keys4")
     print("== A further server")
     follow(commands("install/servers.md", "Add a server later"))
     check_status_as_root("keys4")
     sh("curl --silent --retry 20 --retry-delay 1 --fail --cacert portal.pem https://keys.example.org/healthz")
-
-
-@contextlib.contextmanager
-def network():
-    """Prepares the network, prints the servers' logs after a failure, and ends all processes."""
-    # The clean-up must not reach the processes of the machine itself.
-    assert "UP" not in sh("ip link show lo"), __doc__
-    prepare()
-    try:
-        yield
-    except BaseException:
-        for name, host in hosts.items():
-            print(f"== Log of {name}", host.run("journalctl --lines 15 --unit 'holdfast*' || :"), sep="\n")
-        raise
-    finally:
-        for host in hosts.values():
-            host.destroy()
-        # The driver, the browser and unfinished commands are the only processes left in this network.
-        own = os.readlink("/proc/self/ns/net")
-        for process in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(OSError):
-                if int(process.name) != os.getpid() and os.readlink(process / "ns/net") == own:
-                    os.kill(int(process.name), signal.SIGKILL)
 
 
 @contextlib.contextmanager
@@ -387,7 +290,8 @@ def laptop_disk():
 
 
 def main():
-    with laptop_disk() as disk, network():
+    with network(*sys.argv[1:]), laptop_disk() as disk:
+        prepare()
         browser = install(disk)
         restore(browser, disk)
         add_server()

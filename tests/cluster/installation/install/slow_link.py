@@ -1,7 +1,6 @@
 """Runs the manual's installation, replacement and restore with many devices over a slow link.
 
-Usage, as root, with absolute paths:
-    unshare --mount --net python3 -B slow_link.py HOLDFAST HOLDFAST_AGENT DIRECTORY DEVICES KEYS_PER_DEVICE RATE QUEUE
+Usage, as root: slow_link.py HOLDFAST HOLDFAST_AGENT DEVICES KEYS_PER_DEVICE RATE QUEUE
 
 RATE is the speed of each host's link in each direction, such as 20mbit, and QUEUE the longest
 delay in its buffer, such as 100ms. The devices are imported into the first server before the others
@@ -18,23 +17,22 @@ import time
 import uuid
 
 import manual
-from manual import BACKUPS, Terminal, admit, commands, follow, hosts, sh
+from manual import BACKUPS, WORK, Terminal, admit, commands, follow, hosts, network, sh
 
-DEVICES, KEYS_PER_DEVICE, RATE, QUEUE = int(sys.argv[4]), int(sys.argv[5]), *sys.argv[6:]
+DEVICES, KEYS_PER_DEVICE, RATE, QUEUE = int(sys.argv[3]), int(sys.argv[4]), *sys.argv[5:]
 SERVERS = "keys1", "keys2", "keys3"
 # An unoptimised build restores about a thousand keys a second, without output.
 manual.SILENCE_TIMEOUT += DEVICES * KEYS_PER_DEVICE // 100
-os.environ["HOLDFAST_TEST_HOST_SECONDS"] = str(900 + DEVICES * KEYS_PER_DEVICE // 10)
 # A background job ignores Ctrl-C, nohup ignores SIGHUP, and the commands would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
 
 def boot(name):
-    host, queue = manual.Host(name), f"root tbf rate {RATE} burst 6k latency {QUEUE}"
+    host, queue = manual.boot(name), f"root tbf rate {RATE} burst 6k latency {QUEUE}"
     # CUBIC, the default of Linux, fills the buffer, so that heartbeats have to wait behind the state.
-    host.run(f"tc qdisc add dev eth0 {queue}; ip route change 10.231.78.0/24 dev eth0 congctl cubic")
-    sh(f"tc qdisc add dev host{host.pid} {queue}")
+    host.run(f"tc qdisc add dev eth0 {queue}; ip route change 10.9.0.0/16 dev eth0 congctl cubic")
+    sh(f"tc qdisc add dev {host.link} {queue}")
 
 
 def members():
@@ -57,12 +55,15 @@ def interrupt(terminal, number):
 
 
 def import_devices():
-    with open("/mnt/packages/keys.csv", "w") as file:
+    with open(WORK / "keys.csv", "w") as file:
         print("Computer,KeyId,RecoveryPassword", file=file)
         for number in range(DEVICES * KEYS_PER_DEVICE):
             key = "-".join(f"{random.randrange(65536) * 11:06}" for _ in range(8))
             print(f"pc-{number // KEYS_PER_DEVICE:07}.corp.example,{uuid.uuid4()},{key}", file=file)
-    hosts["keys1"].run("holdfast user grant alice data-migration; holdfast key import /mnt/packages/keys.csv --yes")
+    hosts["keys1"].run(
+        f"holdfast user grant alice data-migration; holdfast key import {WORK}/keys.csv --yes",
+        timeout=manual.SILENCE_TIMEOUT,
+    )
 
 
 def create():
@@ -81,7 +82,7 @@ def install():
 
 def replace():
     """Replaces keys3 under its own name. Both SSH sessions are lost, and the new server restarts."""
-    hosts.pop("keys3").destroy()
+    hosts["keys3"].destroy()
     boot("keys3")
     invite, package, join = commands("operate/replace-server.md", "Replace a server by invitation")
     follow([package])
@@ -107,7 +108,7 @@ def back_up():
 def restore():
     """Restores the cluster. The invitation is interrupted after the restore and during a catch-up."""
     for name in SERVERS:
-        hosts.pop(name).destroy()
+        hosts[name].destroy()
         boot(name)
     steps = commands("operate/restore.md", "Restore from a backup")
     follow([step for step in steps if step[1].startswith("apt ")])
@@ -135,7 +136,8 @@ def restore():
     inviter.finish()
 
 
-with manual.network():
+with network(*sys.argv[1:3]):
+    manual.prepare()
     for phase in create, install, replace, back_up, restore:
         begun = time.monotonic()
         phase()
