@@ -20,6 +20,9 @@ REASON = ["--reason", "test"]
 DENIED = 5
 REFUSED = 6
 PENDING = 8
+# Seconds between two keys of a load, unless a step waits for them. Without a pause, the load would take
+# most of the CPU time, and the final disclosure of all its keys would take minutes.
+LOAD_INTERVAL = 1
 # These settings are of every kind that is stored or audited in a way of its own.
 SETTINGS = {
     "device.retire_after_days": "400",
@@ -80,12 +83,14 @@ class Load(threading.Thread):
         super().__init__(daemon=True)
         self.program, self.keys, self.error = program, {}, None
         self.enabled, self.busy = threading.Event(), threading.Lock()
+        self.awaited = threading.Event()
 
     def run(self):
         try:
             while True:
                 directory, volume = f"devices/{uuid.uuid4()}", uuid.uuid4()
                 for version in range(10):
+                    self.awaited.wait(LOAD_INTERVAL)
                     self.enabled.wait()
                     with self.busy:
                         if version == 0:
@@ -216,7 +221,12 @@ class Site:
 
     def wait_for_load(self):
         targets = {load: len(load.keys) + 2 for load in self.loads}
+        for load in self.loads:
+            load.awaited.set()
+
         self.wait("the load", lambda: all(len(load.keys) >= n for load, n in targets.items()))
+        for load in self.loads:
+            load.awaited.clear()
 
     @contextlib.contextmanager
     def paused(self):
