@@ -28,13 +28,13 @@ async fn one_disclosure_opens_every_volume_of_the_boot_in_the_order_of_crypttab(
     let script = r#"mount -t overlay overlay -o "lowerdir=$0:/etc" /etc && exec "$@""#;
     let mut report = Command::new("unshare");
     report.args(["--mount", "sh", "-c", script]).arg(&etc);
-    report.args([env!("CARGO_BIN_EXE_holdfast-agent"), "report", "--config"]).arg(&machine.config);
+    report.args([crate::programs::agent(), "report", "--config"]).arg(&machine.config);
     assert_success(&report.output().unwrap());
 
     let cluster = &machine.world.cluster;
     let helen = cluster.operator(&"helen".parse().unwrap()).unwrap();
     let disclose = |format: &str| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+        let mut command = Command::new(crate::programs::holdfast());
         command
             .env("HOLDFAST_ADDR", cluster.endpoints())
             .env("HOLDFAST_CACERT", cluster.client_ca());

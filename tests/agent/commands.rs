@@ -47,7 +47,7 @@ impl Machine {
 
     /// Runs a command, asserts its exit code, and returns its JSON output.
     pub(crate) fn run(&self, args: &[&str], input: &[u8], code: i32) -> Value {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-agent"));
+        let mut command = Command::new(crate::programs::agent());
         command.arg("--config").arg(&self.config).args(["-o", "json"]).args(args);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();

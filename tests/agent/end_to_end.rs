@@ -181,7 +181,7 @@ impl TestEnvironment {
             wal_segment_bytes = 4194304
             state_store_cache_bytes = 16777216
         };
-        let binary = env!("CARGO_BIN_EXE_holdfast").into();
+        let binary = crate::programs::holdfast().into();
         let options = LocalOptions { binary, dir: dir.path().to_owned(), extra };
         let mut cluster = LocalCluster::prepare(options).unwrap();
         cluster.start().await.unwrap();

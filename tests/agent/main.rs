@@ -36,6 +36,9 @@ mod local_secrets;
 mod passphrases;
 mod pause;
 #[cfg(feature = "server")]
+#[path = "../support/programs.rs"]
+mod programs;
+#[cfg(feature = "server")]
 mod prompts;
 mod protectors;
 #[path = "../cluster/support/require.rs"]

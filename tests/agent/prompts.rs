@@ -20,7 +20,6 @@ use crate::fixture::{
 use crate::require;
 use crate::stock_layouts::install_script;
 
-const AGENT: &str = env!("CARGO_BIN_EXE_holdfast-agent");
 const LOGINCTL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/agent/fake-loginctl.sh");
 pub(crate) const USER: u32 = 4711;
 /// The user id of a person whose session has no seat (see `fake-loginctl.sh`).
@@ -60,7 +59,17 @@ pub(crate) async fn start_service(machine: &Machine) -> tokio::process::Child {
     let script = r#"set -e; mount --bind "$0" /bin/loginctl
         [ ! -d "$1" ] || mount -t overlay -o "lowerdir=$1:/etc" overlay /etc; shift; exec "$@""#;
     let etc = machine.path("machine/etc");
-    service.args(["--mount", "sh", "-c", script, LOGINCTL, &etc, AGENT, "run", "--config"]);
+    service.args([
+        "--mount",
+        "sh",
+        "-c",
+        script,
+        LOGINCTL,
+        &etc,
+        crate::programs::agent(),
+        "run",
+        "--config",
+    ]);
     service.arg(&machine.config).args(["--report-jitter-s", "0"]);
     let service = service.kill_on_drop(true).spawn().unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
@@ -97,7 +106,7 @@ impl Laptop {
     pub(crate) fn run_as(&self, uid: u32, command: &str, answers: &[&[u8]], code: i32) -> String {
         let mut user = Command::new("sh");
         user.args(["-c", RUN_AS_SCRIPT]).arg(self.slice.join(format!("session-{uid}.scope")));
-        user.args([&uid.to_string(), AGENT]);
+        user.args([&uid.to_string(), crate::programs::agent()]);
         user.args(command.split(' ')).args(["--socket", &self.machine.path("machine/agent.sock")]);
         user.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = user.current_dir("/").spawn().unwrap();

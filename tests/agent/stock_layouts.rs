@@ -429,7 +429,7 @@ async fn status_check_fails_for_an_open_volume_outside_crypttab_and_for_untracea
         let script = format!(r#"mount --bind "$0" /sys && exec "$1" --config "$2" -o json {args}"#);
         let mut agent = Command::new("unshare");
         agent.args(["--mount", "sh", "-c", &script]).arg(&sys);
-        agent.arg(env!("CARGO_BIN_EXE_holdfast-agent")).arg(&machine.config);
+        agent.arg(crate::programs::agent()).arg(&machine.config);
         agent.env("HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES", "true").output().unwrap()
     };
     run("report");

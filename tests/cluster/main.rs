@@ -24,6 +24,8 @@ mod devices;
 mod disclosure;
 mod installation;
 mod logins;
+#[path = "../support/programs.rs"]
+mod programs;
 mod root_key;
 #[path = "../agent/soft_tpm.rs"]
 #[expect(dead_code, reason = "only the agent's tests pause the TPM")]

@@ -30,7 +30,7 @@ impl Shell {
     /// Runs a line of a shell, and asserts its exit code and a part of its output.
     #[track_caller]
     fn expect(&self, code: i32, text: &str, line: &str) {
-        let programs = Path::new(env!("CARGO_BIN_EXE_holdfast")).parent().unwrap();
+        let programs = Path::new(crate::programs::holdfast()).parent().unwrap();
         let mut command = Command::new("setsid");
         command.args(["--wait", "sh", "-ec", line]).current_dir(self.0.path()).env_clear();
         command.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()));

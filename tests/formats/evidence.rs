@@ -29,7 +29,7 @@ impl Files {
         let dir = tempfile::tempdir().unwrap();
         let path = |name: &str| dir.path().join(name);
         let run = |args: &[&str]| {
-            let output = Command::new(env!("CARGO_BIN_EXE_holdfast")).args(args).output().unwrap();
+            let output = Command::new(crate::programs::holdfast()).args(args).output().unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         };
         let (pki, out) = (path("pki").display().to_string(), dir.path().display().to_string());

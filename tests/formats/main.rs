@@ -13,6 +13,8 @@
 mod ca_keys;
 mod evidence;
 mod msi;
+#[path = "../support/programs.rs"]
+mod programs;
 #[path = "../cluster/support/require.rs"]
 mod require;
 
@@ -24,7 +26,7 @@ use std::process::Command;
 fn other_libraries_read_operator_keys() {
     let dir = tempfile::tempdir().unwrap();
     let run = |args: &[&str]| {
-        let mut holdfast = Command::new(env!("CARGO_BIN_EXE_holdfast"));
+        let mut holdfast = Command::new(programs::holdfast());
         let output = holdfast.current_dir(dir.path()).args(args).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
@@ -42,7 +44,7 @@ fn other_libraries_read_operator_keys() {
 }
 
 #[test]
-fn release_checks_resume_and_hide_no_failure() {
+fn release_checks_hide_no_failure() {
     require::tools(&["python3", "git", "pgrep"]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/release/test_run.py");
     let ran = Command::new("python3").arg(script).output().unwrap();
@@ -51,13 +53,26 @@ fn release_checks_resume_and_hide_no_failure() {
 
 #[test]
 fn files_of_every_release_are_still_usable() {
+    require::tools(&["clevis"]);
     check_archives("releases.py", "releases");
 }
 
 #[test]
-fn backups_evidence_and_agents_of_0_1_0_work_and_its_other_calls_are_refused() {
+fn converted_records_keep_their_restrictions_and_their_agents() {
     require::tools(&["curl", "openssl"]);
-    check_archives("upgrade.py", "upgrade");
+    check_archives("converted.py", "converted");
+}
+
+#[test]
+fn mixed_cluster_keeps_one_state_while_a_rule_changes() {
+    require::root();
+    require::tools(&["cryptsetup", "systemd-creds"]);
+    let earlier = Path::new(programs::holdfast()).parent().unwrap();
+    let later = Path::new(programs::HOLDFAST_WITH_HOOKS).parent().unwrap();
+
+    let mut script = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/formats/mixed.py"));
+    script.arg(earlier).arg("--programs").arg(later).arg("--test-version");
+    assert!(script.status().unwrap().success());
 }
 
 /// Runs a script's check on each archive in a directory.
@@ -66,7 +81,7 @@ fn check_archives(script: &str, directory: &str) {
     require::faketime();
     require::tools(&["cryptsetup", "systemd-creds", "xz"]);
     let formats = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats");
-    let programs = Path::new(env!("CARGO_BIN_EXE_holdfast")).parent().unwrap();
+    let programs = Path::new(programs::holdfast()).parent().unwrap();
     for archive in std::fs::read_dir(formats.join(directory)).unwrap() {
         let mut script = Command::new(formats.join(script));
         let ran = script.arg("check").arg(programs).arg(archive.unwrap().path()).output().unwrap();

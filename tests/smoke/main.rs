@@ -21,6 +21,8 @@ mod evidence;
 mod failover;
 mod fence;
 mod policy;
+#[path = "../support/programs.rs"]
+mod programs;
 mod reports;
 
 #[path = "../cluster/support"]

@@ -35,7 +35,7 @@ impl Machine {
 async fn certificate_from_a_clock_that_was_ahead_is_replaced_once_it_is_corrected() {
     require_encryption();
     require::faketime();
-    let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
+    let fleet = Fleet::begin(Harness::not_started_with_time_hook()).await;
     let machine = machine_of(fleet, "[report]\njitter_s = 0\n").await;
     let set_clocks =
         |offset| (1..=3).for_each(|node| machine.fleet.harness.set_clock(node, offset));
@@ -52,7 +52,7 @@ async fn certificate_from_a_clock_that_was_ahead_is_replaced_once_it_is_correcte
 async fn laptop_renews_after_an_absence_and_rotates_its_disclosed_key() {
     require_encryption();
     require::faketime();
-    let fleet = Fleet::begin(Harness::not_started_with_clocks()).await;
+    let fleet = Fleet::begin(Harness::not_started_with_time_hook()).await;
     let machine = machine_of(fleet, "[report]\njitter_s = 0\n").await;
     machine.enrol().await;
     let disk = machine.disk.to_str().unwrap();

@@ -9,11 +9,11 @@ use crate::support::machine::{PASSPHRASE, cpu_ticks, machine, stop};
 /// Maximum resident memory of the agent, in KiB (15 MB).
 const MAX_RESIDENT_KIB: u64 = 15_000_000 / 1024;
 
-/// Returns the resident memory of the agent process, in KiB. For a release candidate, all resident
+/// Returns the resident memory of the agent process, in KiB. For a packaged agent, all resident
 /// memory counts. A debug build is several times larger, so only its anonymous (not file-backed)
 /// memory counts.
 fn resident_kib(agent: &Child) -> u64 {
-    let is_released = std::env::var_os("HOLDFAST_TEST_AGENT").is_some();
+    let is_released = crate::programs::packaged("holdfast-agent").is_some();
     let name = if is_released { "VmRSS:" } else { "RssAnon:" };
     let status = std::fs::read_to_string(format!("/proc/{}/status", agent.id().unwrap())).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();

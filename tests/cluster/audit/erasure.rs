@@ -11,7 +11,7 @@ use crate::support::harness::{
 #[tokio::test(flavor = "multi_thread")]
 async fn an_erased_user_leaves_the_audit_log_and_the_evidence_still_verifies() {
     crate::support::require::faketime();
-    let (mut harness, dir) = (Harness::not_started_with_clocks(), temporary_dir());
+    let (mut harness, dir) = (Harness::not_started_with_time_hook(), temporary_dir());
     harness.begin().await;
     let (admin, auditor) = (harness.administrator.clone(), harness.auditor.clone());
     let file = |name: &str| dir.path().join(name).display().to_string();

@@ -26,7 +26,7 @@ async fn count_day(harness: &Harness, hours: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_is_deleted_after_thirty_days_and_old_audit_records_are_archived() {
     require::faketime();
-    let (dir, mut harness) = (temporary_dir(), Harness::not_started_with_clocks());
+    let (dir, mut harness) = (temporary_dir(), Harness::not_started_with_time_hook());
     harness.begin().await;
     let (admin, device) = (harness.administrator.clone(), harness.device.to_string());
     let escrow = new_escrow(harness.device);

@@ -67,7 +67,7 @@ pub(super) fn long_due() -> String {
 
 async fn start_with_clocks() -> Harness {
     crate::support::require::faketime();
-    let mut harness = Harness::not_started_with_clocks();
+    let mut harness = Harness::not_started_with_time_hook();
     harness.begin().await;
     harness
 }

@@ -47,7 +47,6 @@ struct Decade {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "it takes several minutes: see docs/develop/releases.md"]
 async fn cluster_and_agent_work_for_ten_years_and_every_backup_can_be_restored() {
     require_encryption();
     require::faketime();
@@ -81,7 +80,7 @@ async fn cluster_and_agent_work_for_ten_years_and_every_backup_can_be_restored()
 
 impl Decade {
     async fn begin() -> Self {
-        let harness = Harness::not_started_with_clocks();
+        let harness = Harness::not_started_with_time_hook();
         issue_all(&harness, harness.cluster.pki(), SystemClock.now());
         let fleet = Fleet::begin(harness).await;
         let machine = machine_of(fleet, "[report]\njitter_s = 0\n").await;

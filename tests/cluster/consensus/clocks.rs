@@ -143,7 +143,7 @@ impl Site {
     /// Starts the servers with clocks that are `offset_s` ahead of the real time.
     async fn begin(offset_s: i64) -> Self {
         require::faketime();
-        let harness = Harness::not_started_with_clocks();
+        let harness = Harness::not_started_with_time_hook();
         (1..=3).for_each(|node| harness.set_clock(node, &format!("{offset_s:+}")));
         let fleet = Fleet::begin(harness).await;
         let harness = &fleet.harness;

@@ -1,38 +1,20 @@
 //! Tests of a rolling upgrade to a binary that supports the next state version.
-//!
-//! That binary is this test binary itself: [`a_server_that_knows_the_next_version`] runs the server
-//! from the same source, configured to support one more version.
 
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;
-use holdfast_server::config::ConfigSources;
-use holdfast_server::{ServerArgs, run};
 use holdfast_state::StateVersion;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::programs::HOLDFAST_WITH_HOOKS;
 use crate::support::harness::{CommandOutput, Harness, WAIT_TIMEOUT, write_file};
 use crate::support::load::Load;
-
-/// Environment variable with the configuration path of the server that this test binary should run.
-const CONFIG: &str = "NEXT_VERSION_CONFIG";
-
-#[test]
-#[ignore = "a server, which the other test starts"]
-fn a_server_that_knows_the_next_version() {
-    let Some(config) = std::env::var_os(CONFIG) else { return };
-    let sources = ConfigSources { config: Some(config.into()), ..ConfigSources::default() };
-    let args = ServerArgs { sources, exit_with_stdin: true };
-    holdfast_core::process::exit(run(args, StateVersion::NEWEST.next()))
-}
 
 /// Prepares three servers, each of which starts as the next version if its directory contains a
 /// file named `next`.
 fn prepared() -> Harness {
-    let own = std::env::current_exe().unwrap();
-    let test = "consensus::upgrade::a_server_that_knows_the_next_version";
-    let next = format!("exec '{}' --ignored --exact {test} --nocapture", own.display());
-    Harness::not_started_with(&format!("export {CONFIG}=\"$3\"\n[ ! -e \"$own/next\" ] || {next}"))
+    let next = format!("exec env HOLDFAST_TEST_STATE_VERSION=1 '{HOLDFAST_WITH_HOOKS}' \"$@\"");
+    Harness::not_started_with(&format!("[ ! -e \"$own/next\" ] || {next}"))
 }
 
 /// Installs the next version (or the previous one, if `next` is false) on a server, and restarts
@@ -88,7 +70,7 @@ async fn rolling_upgrade_under_load_is_reversible_until_an_administrator_finishe
         load.wait_for_writes(20).await;
     }
     let mixed = status(&harness).await;
-    let (old, next) = (StateVersion::NEWEST.get(), StateVersion::NEWEST.next().get());
+    let (old, next) = (StateVersion::NEWEST.get(), StateVersion::TEST.get());
     let known = mixed["members"].as_array().unwrap().iter().map(|m| &m["newest_state_version"]);
     assert_eq!(known.collect::<Vec<_>>(), [old, next, next]);
     assert_blocked(&harness, 1, "Install the new program").await;

@@ -73,7 +73,7 @@ async fn eve_takes_over(first_days: [(u64, [u32; 2]); 4], announcement: &str) {
     let mut server = Command::new(require::python_with("aiosmtpd"));
     server.arg(script).arg(port.to_string()).arg(dir.path()).kill_on_drop(true);
     let _server = server.spawn().unwrap();
-    let mut harness = Harness::not_started_with_clocks();
+    let mut harness = Harness::not_started_with_time_hook();
     harness.begin().await;
     let mail = "from = 'holdfast@example.org'\naddresses.CORP = '{name}@corp.example'";
     harness.set_settings(&format!("[mail]\nserver = 'smtp://127.0.0.1:{port}'\n{mail}")).await;

@@ -8,7 +8,7 @@ use crate::support::require;
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_root_key_and_never_time_replaces_the_second_administrator() {
     require::faketime();
-    let mut harness = Harness::not_started_with_clocks();
+    let mut harness = Harness::not_started_with_time_hook();
     harness.begin().await;
     let (admin, device) = (harness.administrator.clone(), harness.device.to_string());
     let ruth = harness.cluster.operator(&operator("ruth")).unwrap();

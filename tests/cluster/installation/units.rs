@@ -32,7 +32,7 @@ fn analyze(args: &[&str], unit: &Path) {
 fn server_unit_is_valid_and_has_an_exposure_score_of_at_most_2() {
     require::tool(ANALYZE);
     let dir = tempfile::tempdir().unwrap();
-    let tested = env!("CARGO_BIN_EXE_holdfast");
+    let tested = crate::programs::holdfast();
     let unit = unit(dir.path(), "holdfast.service", "/usr/bin/holdfast", tested);
     analyze(&["verify", "--man=no"], &unit);
     analyze(&["security", "--offline=true", "--no-pager", "--threshold=20"], &unit);
@@ -42,7 +42,7 @@ fn server_unit_is_valid_and_has_an_exposure_score_of_at_most_2() {
 fn sync_unit_is_valid_and_has_an_exposure_score_of_at_most_2() {
     require::tool(ANALYZE);
     let dir = tempfile::tempdir().unwrap();
-    let tested = env!("CARGO_BIN_EXE_holdfast");
+    let tested = crate::programs::holdfast();
     let template = unit(dir.path(), "holdfast-sync@.service", "/usr/bin/holdfast", tested);
     let unit = dir.path().join("holdfast-sync@corp.service");
     std::fs::rename(template, &unit).unwrap();
@@ -54,7 +54,7 @@ fn sync_unit_is_valid_and_has_an_exposure_score_of_at_most_2() {
 fn agent_unit_is_valid_and_has_an_exposure_score_of_at_most_4() {
     require::tool(ANALYZE);
     let dir = tempfile::tempdir().unwrap();
-    let tested = env!("CARGO_BIN_EXE_holdfast-agent");
+    let tested = crate::programs::agent();
     let unit = unit(dir.path(), "holdfast-agent.service", "/usr/bin/holdfast-agent", tested);
     analyze(&["verify", "--man=no"], &unit);
     analyze(&["security", "--offline=true", "--no-pager", "--threshold=40"], &unit);

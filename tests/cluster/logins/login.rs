@@ -25,7 +25,6 @@ fn people_log_in_at_a_provider_with_default_settings_and_opaque_access_tokens() 
 
 #[test]
 fn outside_clients_use_the_api_with_a_service_account() {
-    // `tests/install-tools long` installs the clients.
     let mut run = Command::new(require::file("api/bin/python"));
     let output = run.arg(Path::new(ROOT).join("tests/login/api")).arg(binary()).output().unwrap();
     let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));

@@ -96,7 +96,7 @@ pub(crate) fn prepared(dir: &TempDir) -> LocalCluster {
 }
 
 pub(crate) fn binary() -> PathBuf {
-    PathBuf::from(env!("CARGO_BIN_EXE_holdfast"))
+    PathBuf::from(crate::programs::holdfast())
 }
 
 pub(crate) fn operator(name: &str) -> OperatorName {
@@ -158,9 +158,29 @@ impl Harness {
     /// Prepares, without starting them, three servers whose clocks are set with
     /// [`Harness::set_clock`].
     pub(crate) fn not_started_with_clocks() -> Self {
-        let harness = Self::not_started_with(&format!(
-            "export LD_PRELOAD='{FAKETIME}' FAKETIME_TIMESTAMP_FILE=\"$own/clock\" FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1 FAKETIME_SKIPPED_FILE=\"$own/../skipped\""
-        ));
+        Self::prepare_with_clocks(crate::programs::holdfast())
+    }
+
+    /// Prepares servers like [`Harness::not_started_with_clocks`] that also obey
+    /// [`Harness::set_elapsed`]. The packaged program lacks that hook, so they are debug builds.
+    pub(crate) fn not_started_with_time_hook() -> Self {
+        let harness = Self::prepare_with_clocks(crate::programs::HOLDFAST_WITH_HOOKS);
+        set_clock(&harness.elapsed_file(), "0");
+        harness
+    }
+
+    fn elapsed_file(&self) -> PathBuf {
+        self.cluster.dir().join("nodes/skipped")
+    }
+
+    fn prepare_with_clocks(server: &str) -> Self {
+        let environment = format!(
+            "export LD_PRELOAD='{FAKETIME}' FAKETIME_TIMESTAMP_FILE=\"$own/clock\" \
+             FAKETIME_NO_CACHE=1 FAKETIME_DONT_FAKE_MONOTONIC=1 \
+             FAKETIME_SKIPPED_FILE=\"$own/../skipped\""
+        );
+        let harness = Self::prepare_in_shell(server, &environment);
+
         for node in 1..=3 {
             harness.set_clock(node, "+0");
         }
@@ -170,12 +190,14 @@ impl Harness {
     /// Prepares three servers that run the shell commands `first` before each start. In those
     /// commands, `$own` is the server's own directory and `$3` is its configuration file.
     pub(crate) fn not_started_with(first: &str) -> Self {
+        Self::prepare_in_shell(crate::programs::holdfast(), first)
+    }
+
+    fn prepare_in_shell(server: &str, first: &str) -> Self {
         let dir = temporary_dir();
         let program = dir.path().join("holdfast-in-a-shell");
-        let script = format!(
-            "#!/bin/sh\nown=\"$(dirname \"$3\")\"\n{first}\nexec '{}' \"$@\"\n",
-            binary().display()
-        );
+        let script =
+            format!("#!/bin/sh\nown=\"$(dirname \"$3\")\"\n{first}\nexec '{server}' \"$@\"\n");
         write_file(&program, script.as_bytes());
         std::fs::set_permissions(&program, std::fs::Permissions::from_mode(0o755)).unwrap();
         Self::prepare_in(dir, program, toml::Table::new(), |_| Vec::new())
@@ -195,7 +217,8 @@ impl Harness {
 
     /// Adds `seconds` in total to the elapsed time that the running servers measure.
     pub(crate) fn set_elapsed(&self, seconds: u64) {
-        set_clock(&self.cluster.dir().join("nodes/skipped"), &seconds.to_string());
+        assert!(self.elapsed_file().exists(), "use Harness::not_started_with_time_hook");
+        set_clock(&self.elapsed_file(), &seconds.to_string());
     }
 
     /// Changes the configuration of all servers. The change takes effect at their next start.
@@ -396,7 +419,7 @@ impl Harness {
             .env("HOLDFAST_CACERT", self.cluster.client_ca())
             .env("HOLDFAST_CERT", &who.certificate)
             .env("HOLDFAST_KEY", &who.private_key)
-            .env("HOLDFAST_TIMEOUT", "10")
+            .env("HOLDFAST_TIMEOUT", "30")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())

@@ -24,11 +24,8 @@ pub(crate) const PASSPHRASE: &str = "correct horse battery staple";
 const MIB: u64 = 1024 * 1024;
 const QUICK_CRYPTSETUP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/quick-cryptsetup.sh");
 
-/// Returns the path of the agent from this build, or of the agent that `HOLDFAST_TEST_AGENT`
-/// specifies, such as a release candidate.
 pub(crate) fn agent_binary() -> PathBuf {
-    let other = std::env::var_os("HOLDFAST_TEST_AGENT");
-    other.map_or_else(|| PathBuf::from(env!("CARGO_BIN_EXE_holdfast-agent")), PathBuf::from)
+    PathBuf::from(crate::programs::agent())
 }
 
 /// A device with an unencrypted disk.

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-const REMEDY: &str = "run `tests/run system` as root, which installs all prerequisites";
+const REMEDY: &str = "run `tests/run` as root, which installs all prerequisites";
 
 /// Asserts that the test runs as root.
 #[track_caller]

@@ -64,7 +64,7 @@ impl Laptop {
              [oidc]\nissuer = '{}'\naudience = '{AUDIENCE}'\nca_file = {:?}",
             provider.issuer, provider.ca_file
         );
-        let harness = Harness::not_started_with_clocks();
+        let harness = Harness::not_started_with_time_hook();
         let fleet = Fleet::begin(harness).await;
         fleet.harness.set_settings(&settings).await;
         fleet.admin(&["user", "grant", "group/desk", "help-desk"]).await.assert_code(0);

@@ -288,7 +288,6 @@ impl FailoverFixture {
 /// Other tests that share the CPU and the disk can stall a second server. The cluster then has no
 /// quorum, which is a different fault from the one under test, so this test must run alone.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "must run alone; tests/run runs it after the other tests"]
 async fn browser_gets_the_key_whichever_way_one_server_fails() {
     let tools = ["chromedriver", "haproxy", "nginx", "nft", "curl", "mkfs.ext4", "fsfreeze"];
     require::root();
