@@ -1,4 +1,4 @@
-# Runs the tests that CI omits, and searches the dependencies for published vulnerabilities.
+# Runs the whole system tier, and searches the dependencies for published vulnerabilities.
 # THIS WORKFLOW HAS NEVER RUN. Only actionlint and zizmor have checked it.
 name: Weekly
 
@@ -11,7 +11,7 @@ permissions:
   contents: read
 
 jobs:
-  long:
+  system:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
@@ -19,7 +19,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/debian
-      - run: .ci/debian bash -c '. .ci/environment && tests/run long'
+      - run: .ci/debian bash -c '. .ci/environment && tests/run'
 
   advisories:
     runs-on: ubuntu-24.04

@@ -8,11 +8,13 @@ import unittest
 from pathlib import Path
 
 CHECKS = """
-build = Check("build", 1, "echo build >> target/ran; touch target/program", makes="target/program")
-CHECKS = [
+build = Check("build", 1, "echo build >> target/ran; test ! -e target/fail-build")
+GATE = [
     build,
-    Check("part-1", 1, "echo part-1 >> target/ran; test ! -e target/fail", reads="docs", needs=(build,)),
+    Check("part-1", 1, "echo part-1 >> target/ran; test ! -e target/fail", needs=(build,)),
     Check("part-2", 1, "echo part-2 >> target/ran", needs=(build,)),
+]
+SOAK = [
     Check("silent", 1, "true", evidence="1 passed"),
     Check("slow", 0.001, "sleep 600"),
     Check("dirty", 1, "touch new"),
@@ -28,14 +30,11 @@ class RunTest(unittest.TestCase):
         (scripts / "checks.py").write_text((scripts / "checks.py").read_text() + CHECKS)
         shutil.copy(Path(__file__).parents[2] / "Cargo.toml", self.root)
         self.command = [sys.executable, "-B", scripts / "run"]
-        self.first = self.commit("git init -q; mkdir docs target; echo target > .gitignore")
+        self.sh("git init -q; mkdir target; echo target > .gitignore; git add .")
+        self.sh("git -c user.name=test -c user.email=test@example.org commit -qm test")
 
     def sh(self, script):
         return subprocess.check_output(["sh", "-ec", script], cwd=self.root, text=True).strip()
-
-    def commit(self, change):
-        commit = "git add .; git -c user.name=test -c user.email=test@example.org commit -qm test"
-        return self.sh(f"{change}; {commit}; git rev-parse --short=8 HEAD")
 
     def check(self, arguments, code, ran=""):
         self.sh(": > target/ran")
@@ -45,18 +44,20 @@ class RunTest(unittest.TestCase):
         self.assertEqual((done.returncode, self.sh("xargs < target/ran")), (code, ran), done)
         return done.stdout + done.stderr
 
-    def test_result_is_kept_until_an_input_changes(self):
-        self.check("part", 0, "build part-1 part-2")
-        second = self.commit("touch docs/page.md")
-        self.assertRegex(self.check("part", 0, "part-1"), rf"part-1` . {second} . Passed.*\n.*{self.first} . Passed")
-        self.commit("mkdir unknown; touch unknown/page.md")
-        self.assertIn("`part-2` | | **Not run**", self.check("--status part", 1))
+    def test_every_run_repeats_its_checks_and_their_builds(self):
+        self.check("gate", 0, "build part-1 part-2")
+        self.check("part-2", 0, "build part-2")
 
-    def test_retry_hides_no_failure_and_rebuilds_missing_programs(self):
+    def test_failed_build_stops_the_checks_that_need_it(self):
+        self.sh("touch target/fail-build")
+        self.assertRegex(self.check("gate", 1, "build"), r"`part-2`.*Not run")
+
+    def test_retry_hides_no_failure(self):
         self.sh("touch target/fail")
-        self.check("part", 1, "build part-1 part-2")
-        self.sh("rm target/fail target/program")
-        self.assertRegex(self.check("part", 0, "build part-1"), r"`part-1`.*Failed.*\n.*`part-1`.*Passed")
+        self.check("gate", 1, "build part-1 part-2")
+        self.sh("rm target/fail")
+        self.check("part-1", 0, "build part-1")
+        self.assertRegex(self.sh("grep part-1 target/release-checks/results.md"), r"Failed.*\n.*Passed")
 
     def test_missing_evidence_timeout_and_changed_tree_do_not_pass(self):
         self.check("unknown", 2)
@@ -69,7 +70,7 @@ class RunTest(unittest.TestCase):
             daemon = self.sh("timeout 60 cat target/fifo")
             self.assertIn("Another run", self.check("build", 1))
             process.terminate()
-            self.assertRegex(process.communicate(timeout=120)[0], r"(?s)0 of 7 .*`daemon`.*Interrupted")
+            self.assertRegex(process.communicate(timeout=120)[0], r"(?s)0 of 2 .*`daemon`.*Interrupted")
         self.assertFalse(Path("/proc", daemon).exists())
 
 
