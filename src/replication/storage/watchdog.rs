@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Maximum time that the engine may spend on one page of records. It normally needs a thousandth of
 /// this. In an endless loop it allocates about 50 MB per second until memory runs out.
@@ -27,6 +27,25 @@ impl Progress {
     }
 }
 
+/// A count of the polls without progress. Unlike elapsed time, it does not grow while the whole
+/// process is suspended.
+#[derive(Default)]
+struct StallDetector {
+    ticks: u64,
+    idle_polls: u32,
+}
+
+impl StallDetector {
+    /// Records the progress at one poll, and returns true if the work has stalled.
+    fn poll(&mut self, ticks: u64) -> bool {
+        let is_idle = ticks > 0 && ticks == self.ticks;
+        self.idle_polls = if is_idle { self.idle_polls + 1 } else { 0 };
+        self.ticks = ticks;
+
+        self.idle_polls >= POLLS_PER_TIMEOUT
+    }
+}
+
 /// Runs `work` on a dedicated thread, and returns `None` if it panics or makes no progress for
 /// `stall_timeout`. A thread cannot be killed, so a stalled one keeps running and the process
 /// should exit.
@@ -42,17 +61,14 @@ pub(super) fn run_with_watchdog<T: Send + 'static>(
         // to exit.
         drop(done.send(work(&worker_progress)));
     })?;
-    let (mut seen, mut since) = (0, Instant::now());
+    let mut detector = StallDetector::default();
     loop {
         match result.recv_timeout(stall_timeout / POLLS_PER_TIMEOUT) {
             Ok(value) => return Ok(Some(value)),
             Err(RecvTimeoutError::Disconnected) => return Ok(None),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        let ticks = progress.ticks();
-        if ticks != seen {
-            (seen, since) = (ticks, Instant::now());
-        } else if ticks > 0 && since.elapsed() >= stall_timeout {
+        if detector.poll(progress.ticks()) {
             return Ok(None);
         }
     }
@@ -62,37 +78,29 @@ pub(super) fn run_with_watchdog<T: Send + 'static>(
 mod tests {
     use super::*;
 
-    const TEST_TIMEOUT: Duration = Duration::from_millis(200);
-
     #[test]
-    fn stalled_work_times_out_and_slow_work_does_not() {
-        let stuck = run_with_watchdog(TEST_TIMEOUT, |progress| {
+    fn stalled_work_times_out() {
+        let stuck = run_with_watchdog(Duration::from_millis(20), |progress| {
             progress.tick();
             loop {
                 std::thread::park();
             }
         });
         assert_eq!(stuck.unwrap(), None::<()>);
+    }
 
-        let (from, to) = (Instant::now(), TEST_TIMEOUT * 3);
-        let slow = run_with_watchdog(TEST_TIMEOUT, move |progress| {
-            while from.elapsed() < to {
-                progress.tick();
-                std::thread::park_timeout(TEST_TIMEOUT / 20);
-            }
-            1
-        });
-        assert_eq!(slow.unwrap(), Some(1));
+    #[test]
+    fn slow_work_does_not_time_out_until_it_stalls() {
+        let mut detector = StallDetector::default();
+        for ticks in 1..=3 {
+            assert!((0..POLLS_PER_TIMEOUT).all(|_| !detector.poll(ticks)));
+        }
+        assert!(detector.poll(3));
     }
 
     #[test]
     fn timeout_does_not_apply_before_the_first_tick() {
-        let opening = run_with_watchdog(TEST_TIMEOUT, |_| {
-            let from = Instant::now();
-            while from.elapsed() < TEST_TIMEOUT * 2 {
-                std::thread::park_timeout(TEST_TIMEOUT);
-            }
-        });
-        assert_eq!(opening.unwrap(), Some(()));
+        let mut detector = StallDetector::default();
+        assert!((0..2 * POLLS_PER_TIMEOUT).all(|_| !detector.poll(0)));
     }
 }
