@@ -296,6 +296,7 @@ fn describe(error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use holdfast_core::testing::time::WAIT_TIMEOUT;
     use tokio::io::AsyncWriteExt as _;
     use tokio::net::TcpListener;
 
@@ -316,8 +317,11 @@ mod tests {
     #[tokio::test]
     async fn request_fails_at_its_timeout_if_the_proxy_hangs_refuses_or_never_ends_its_response() {
         let tls = provider_config(&TestProvider::start(&[]).await.roots()).unwrap();
-        let (connect_timeout, request_timeout) = (Duration::from_secs(1), Duration::from_secs(2));
-        let options = FetchOptions { connect_timeout, request_timeout, keep_alive: false };
+        let options = FetchOptions {
+            connect_timeout: WAIT_TIMEOUT,
+            request_timeout: WAIT_TIMEOUT * 2,
+            keep_alive: false,
+        };
         let cases =
             [("", ""), ("HTTP/1.1 503 Unavailable\r\n\r\n", ""), ("HTTP/1.1 200 OK\r\nX: ", "x")];
         for (start, repeated) in cases {
@@ -329,25 +333,28 @@ mod tests {
             let proxy = tokio::spawn(async move {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 accepted.send(()).unwrap();
+                // The clock skips the waits only after the connection has been established.
+                tokio::time::pause();
                 let mut next = start;
                 while stream.write_all(next.as_bytes()).await.is_ok() {
                     next = repeated;
-                    tokio::time::sleep(Duration::from_millis(100)).await;
+                    tokio::time::sleep(WAIT_TIMEOUT / 10).await;
                 }
             });
             let request = fetcher.get("https://idp.example/keys", 1);
-            let ended = tokio::time::timeout(Duration::from_secs(60), request).await;
+            let ended = tokio::time::timeout(WAIT_TIMEOUT * 3, request).await;
             let error = ended.unwrap().unwrap_err();
             assert!(matches!(error, FetchError::Connect(_) | FetchError::Timeout(_)), "{error}");
             assert_eq!(has_accepted.try_recv(), Ok(()), "the request bypassed the proxy: {error}");
             proxy.abort();
+            tokio::time::resume();
         }
     }
 
     #[tokio::test]
     async fn connection_error_names_the_address_but_not_the_query() {
         let provider = TestProvider::start(&[]).await;
-        let fetcher = Fetcher::new(&provider.roots(), Duration::from_secs(20)).unwrap();
+        let fetcher = provider.fetcher();
         let error = fetcher.get("https://127.0.0.1:1/in?token=secret", 1).await.unwrap_err();
         let message = with_causes(&error);
         assert!(message.starts_with("no connection: 127.0.0.1:1: "), "{message}");

@@ -291,6 +291,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use holdfast_core::testing::time::{WAIT_TIMEOUT, skip};
     use holdfast_proto::v1;
     use holdfast_proto::v1::escrow_service_client::EscrowServiceClient;
     use tokio::net::TcpListener;
@@ -309,7 +310,7 @@ mod tests {
     }
 
     const TIMEOUTS: CallTimeouts =
-        CallTimeouts { deadline: Duration::from_secs(15), attempt: Duration::from_secs(5) };
+        CallTimeouts { deadline: WAIT_TIMEOUT.saturating_mul(2), attempt: WAIT_TIMEOUT };
 
     #[tokio::test(start_paused = true)]
     async fn deadline_error_carries_the_longest_requested_retry_delay() {
@@ -458,17 +459,22 @@ mod tests {
         let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
         let silent = [bind().await, bind().await];
         let pool = pool(&silent.each_ref().map(|server| server.local_addr().unwrap().port()));
-        let timeouts =
-            CallTimeouts { deadline: Duration::from_secs(1), attempt: Duration::from_millis(400) };
         let attempt = |channel, request| async move {
             EscrowServiceClient::new(channel).get_escrow_key(request).await
         };
         let message = v1::GetEscrowKeyRequest {};
-        let failed = pool.call(timeouts, &message, true, attempt).await.unwrap_err();
+        let expire_attempts = async {
+            let mut connections = Vec::new();
+            for server in &silent {
+                let accepted = tokio::time::timeout(WAIT_TIMEOUT, server.accept()).await;
+                connections.push(accepted.expect("the server is tried").unwrap());
+                skip(TIMEOUTS.attempt).await;
+            }
+            connections
+        };
+
+        let call = pool.call(TIMEOUTS, &message, true, attempt);
+        let failed = tokio::join!(call, expire_attempts).0.unwrap_err();
         assert_eq!(failed.kind(), ErrorKind::Unavailable, "{failed}");
-        for server in silent {
-            let asked = tokio::time::timeout(Duration::from_secs(5), server.accept()).await;
-            assert!(asked.is_ok(), "{failed}");
-        }
     }
 }

@@ -1,5 +1,5 @@
 //! Test support: malformed input for the property tests of every decoder that is reachable from the
-//! network, and the generation of reference pages.
+//! network, the number of random cases, control of time, and the generation of reference pages.
 
 #![allow(
     clippy::unwrap_used,
@@ -10,11 +10,34 @@
 )]
 
 pub mod reference;
+pub mod time;
 
 use proptest::prelude::*;
 
 /// Number of test cases for each message of each decoder.
-pub const CASES: u32 = 2000;
+const DECODER_CASES: u32 = 2000;
+
+/// Returns true if `HOLDFAST_TEST_THOROUGH=1` requests all seeds and cases, as in CI.
+pub fn is_thorough() -> bool {
+    std::env::var_os("HOLDFAST_TEST_THOROUGH").is_some_and(|value| value == "1")
+}
+
+/// Returns the number of cases to run: `all` in a thorough run, and otherwise an eighth.
+pub fn cases(all: u32) -> u32 {
+    if is_thorough() { all } else { all.div_ceil(8) }
+}
+
+/// Returns all items in a thorough run, and otherwise every seventh, beginning with the first. An
+/// even step could miss every second operation of a script, such as all its syncs.
+pub fn sample<T>(all: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    all.into_iter().step_by(if is_thorough() { 1 } else { 7 })
+}
+
+/// Returns the configuration of a property test that has `all` cases in a thorough run.
+/// `PROPTEST_CASES` overrides the number.
+pub fn property_config(all: u32) -> ProptestConfig {
+    ProptestConfig { cases: cases(all), failure_persistence: None, ..ProptestConfig::default() }
+}
 
 /// A mutation of a well-formed message.
 #[derive(Debug, Clone)]
@@ -77,12 +100,10 @@ pub fn hostile(valid: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
 /// cases are accepted, because the decoder would otherwise barely have been exercised.
 pub fn survives(valid: Vec<Vec<u8>>, decode: impl Fn(&[u8]) -> bool) {
     let taken = std::cell::Cell::new(0_u32);
-    let config =
-        ProptestConfig { cases: CASES, failure_persistence: None, ..ProptestConfig::default() };
-    proptest!(config, |(bytes in hostile(valid))| {
+    proptest!(property_config(DECODER_CASES), |(bytes in hostile(valid))| {
         if decode(&bytes) {
             taken.set(taken.get() + 1);
         }
     });
-    assert!(taken.get() > CASES / 100, "only {} cases were taken", taken.get());
+    assert!(taken.get() > cases(DECODER_CASES) / 100, "only {} cases were taken", taken.get());
 }

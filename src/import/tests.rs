@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
 use holdfast_core::domain::{ProtectorId, ProtectorKind, VolumeKind};
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -462,6 +463,8 @@ fn survives(text: &str) {
 }
 
 proptest! {
+    #![proptest_config(property_config(256))]
+
     #[test]
     fn arbitrary_ldif_never_panics_or_leaks_a_key(text in pieces(&["dn: ", "dn:: ", "\n", "\n ", "\n\n", ":", ":<", "#", "CN=2026-01-01T00:00:00{", ID, "}", "\\", "\\0ADEL:", ",DC=a", "result: ", "4", "pagedresults: cookie=", "msFVE-RecoveryPassword: ", KEY, "msFVE-RecoveryGuid:: "])) {
         survives(&format!("dn: x{text}"));

@@ -340,9 +340,10 @@ mod tests {
     fn memory_stays_bounded_when_a_device_reports_new_data_each_time() {
         let (mut table, mut peak_bytes) = (Rows::default(), 0);
         table.put(row(1), "pc-1", DeviceAttributes::default());
+        let padding = "0".repeat(3995);
         for n in 0..20_000 {
             let model = Text::name("model", format!("{n:0250}")).unwrap();
-            let text = format!("pc-2\n{n:04000}");
+            let text = format!("pc-2\n{padding}{n:05}");
             table.put(row(2), &text, DeviceAttributes { model, ..DeviceAttributes::default() });
             table.compact();
             table.update_name_order();

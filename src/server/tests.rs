@@ -28,6 +28,7 @@ use holdfast_core::crypto::testing::{
 };
 use holdfast_core::domain::{Actor, NodeId};
 use holdfast_core::telemetry::LogFormat;
+use holdfast_core::testing::time::{WAIT_TIMEOUT, skip, with_manual_clock};
 use holdfast_core::tls::{Connector, Identity, client_config};
 use holdfast_proto::v1;
 use holdfast_proto::v1::admin_service_client::AdminServiceClient;
@@ -74,7 +75,6 @@ const SERVICES: [&str; 18] = [
     "holdfast.v1.RootKeyService",
     "holdfast.v1.SettingsService",
 ];
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running server, with the CAs that issue its callers' certificates.
 struct TestServer {
@@ -126,7 +126,7 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
             heartbeat_ms: 50,
             election_min_ms: 200,
             election_max_ms: 350,
-            propose_ms: 5000,
+            propose_ms: 60_000,
         },
         storage: StorageConfig {
             wal_segment_bytes: 0,
@@ -142,7 +142,7 @@ fn config(bench: &Bench, max_requests: usize) -> Config {
             max_connections_per_address: 16,
             max_requests,
             records_per_device: 200,
-            handshake_ms: 5000,
+            handshake_ms: 60_000,
             drain_ms: 300,
         },
         audit: AuditConfig {
@@ -208,7 +208,7 @@ impl TestServer {
         let identity = identity(made);
         let config = client_config(&self.bench.ca.authority(), Some(&identity)).unwrap();
         let uri = format!("http://localhost:{}", self.port);
-        let connector = Connector::new(config, SECOND * 5);
+        let connector = Connector::new(config, WAIT_TIMEOUT);
         // Use a small flow control window, so that a long response is held back by its reader.
         let endpoint =
             holdfast_client::rpc::endpoint(uri).unwrap().initial_stream_window_size(64 * 1024);

@@ -32,6 +32,7 @@ use holdfast_core::domain::{
     VolumeKind,
 };
 use holdfast_core::fs::sim::SimFs;
+use holdfast_core::testing::time::WAIT_TIMEOUT;
 use holdfast_replication::raft::staged::TestHooks;
 pub use holdfast_replication::raft::staged::{Log, ResultTamperer};
 use holdfast_replication::raft::{
@@ -42,6 +43,14 @@ use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::*;
+
+/// Deadlines that a slow machine does not reach. A test of their expiry pauses the clock.
+pub const DEADLINES: Deadlines = Deadlines {
+    propose: WAIT_TIMEOUT,
+    read: WAIT_TIMEOUT,
+    apply: WAIT_TIMEOUT,
+    membership: WAIT_TIMEOUT,
+};
 
 /// Counts decryptions and forwards them to the real keyring.
 pub struct Spy {
@@ -251,9 +260,7 @@ impl Bench {
             Node::start_simulated(disk.clone(), options(knows), clock.clone(), Arc::new(NoPeers));
         let node = started.await.unwrap();
         node.staged();
-        let soon = Duration::from_millis(200);
-        let deadlines = Deadlines { propose: soon, apply: soon, ..Deadlines::default() };
-        let context = Context::new(node.clone(), clock.clone(), CLUSTER, NodeId::new(1), deadlines);
+        let context = Context::new(node.clone(), clock.clone(), CLUSTER, NodeId::new(1), DEADLINES);
         let context = Arc::new(context);
         let sealing = Arc::new(Sealing::new(CLUSTER, key_file, dir.path().join("data")));
         let issued = ca.issue(&CertificateSpec::node(1));

@@ -6,6 +6,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
 use std::process::Command;
 
+use holdfast_core::testing::sample;
 use serde_json::Value;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -120,7 +121,7 @@ fn documented_commands_and_the_tests_of_each_crate_share_all_third_party_units()
         }
     }
     let workspace = compiled("test --workspace", "registry+");
-    for command in commands {
+    for command in sample(commands) {
         assert_shares_units(&command, "registry+", &workspace);
     }
 }

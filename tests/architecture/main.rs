@@ -216,10 +216,11 @@ fn no_other_feature_enables_injected_bugs() {
 #[test]
 #[cfg(not(feature = "inject-bugs"))]
 fn default_build_contains_no_injected_bugs() {
-    let program = std::fs::read(env!("CARGO_BIN_EXE_holdfast")).unwrap();
+    let program = env!("CARGO_BIN_EXE_holdfast");
     for word in ["HOLDFAST_INJECT_BUG", "INJECTED BUGS: this build"] {
-        let found = program.windows(word.len()).any(|window| window == word.as_bytes());
-        assert!(!found, "the program has {word:?} in it");
+        // Unoptimised Rust takes many seconds to search a program of this size.
+        let search = std::process::Command::new("grep").args(["-qF", word, program]).status();
+        assert_eq!(search.unwrap().code(), Some(1), "the program has {word:?} in it");
     }
 }
 

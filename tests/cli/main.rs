@@ -42,6 +42,21 @@ fn run_expecting(args: &[&str], code: i32) -> (String, String) {
     (out, err)
 }
 
+/// Runs a command of [`Files::unreachable`] until its deadline, and returns an error output that
+/// mentions `step`. The clock of another process cannot be paused, so the command gets a long
+/// deadline if the machine is too slow to reach that step within the short one.
+fn error_after_reaching(step: &str, args: &[&str]) -> String {
+    let (_, err) = run_expecting(args, 3);
+    if err.contains(step) {
+        return err;
+    }
+
+    let command = args.strip_suffix(&["--timeout", "1"]).unwrap();
+    let (_, err) = run_expecting(&[command, &["--timeout", "30"]].concat(), 3);
+    assert!(err.contains(step), "{err}");
+    err
+}
+
 /// A PKI with an operator certificate, for commands that need these files but reach no server.
 struct Files(tempfile::TempDir);
 
@@ -141,8 +156,8 @@ fn a_request_that_was_never_sent_is_not_reported_as_possibly_applied() {
         let args: Vec<_> =
             args.map(|arg| if arg == "127.0.0.1:1" { address.clone() } else { arg }).collect();
         let args: Vec<_> = args.iter().map(String::as_str).collect();
-        let (_, err) = run_expecting(&args, 3);
-        assert!(err.contains(&address) && err.contains("the TLS handshake"), "{err}");
+        let err = error_after_reaching("the TLS handshake", &args);
+        assert!(err.contains(&address), "{err}");
         assert!(!err.contains("carried out anyway"), "{err}");
     }
 }
@@ -189,7 +204,7 @@ fn last_error_of_each_server_is_reported_once() {
     let args = files.unreachable(&["key", "find", "1854c11f"]).join(" ");
     let args = args.replace("127.0.0.1:1 ", "127.0.0.1:1,localhost:2 ");
     let args: Vec<_> = args.split(' ').collect();
-    let (_, err) = run_expecting(&args, 3);
+    let err = error_after_reaching("localhost:2", &args);
     assert!(err.contains("no server completed the request within"), "{err}");
     for server in ["127.0.0.1:1", "localhost:2"] {
         assert_eq!(err.matches(server).count(), 1, "{err}");

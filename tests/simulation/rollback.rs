@@ -10,6 +10,7 @@ use futures::FutureExt as _;
 use holdfast_core::faults::FaultKind;
 use holdfast_core::fs::Fs;
 use holdfast_core::fs::sim::{SimFs, Survivors};
+use holdfast_core::testing::sample;
 use holdfast_replication::raft::{Node, RaftError};
 use holdfast_replication::storage::wal::{Wal, WalOptions};
 use holdfast_state::{Position, StateMeta, query};
@@ -187,7 +188,7 @@ impl Rollback {
 
 #[test]
 fn copies_wait_for_all_voters_and_continue_from_the_newest_log() {
-    for (seed, round_trip) in [(0, 2), (1, 2), (2, 300)] {
+    for (seed, round_trip) in sample([(0, 2), (1, 2), (2, 300)]) {
         let mut cluster = Rollback::new(seed, 0);
         let [oldest, older, newest] = cluster.order;
         cluster.set_round_trip(round_trip);
@@ -203,7 +204,7 @@ fn copies_wait_for_all_voters_and_continue_from_the_newest_log() {
 
 #[test]
 fn two_copies_and_an_intact_leader_or_follower_need_the_command() {
-    for (seed, round_trip) in [(0, 2), (1, 300)] {
+    for (seed, round_trip) in sample([(0, 2), (1, 300)]) {
         let mut cluster = Rollback::new(seed, 1);
         let [oldest, older, intact] = cluster.order;
         cluster.set_round_trip(round_trip);
@@ -219,7 +220,7 @@ fn two_copies_and_an_intact_leader_or_follower_need_the_command() {
 
 #[test]
 fn missing_server_rejoins_if_it_is_older_and_keeps_its_log_if_it_is_newer() {
-    for (is_newer, is_purged) in [(false, false), (true, false), (true, true)] {
+    for (is_newer, is_purged) in sample([(false, false), (true, false), (true, true)]) {
         let mut cluster = Rollback::new(1, 0);
         let [a, b, c] = cluster.order;
         let [other, source, missing] = if is_newer { [a, b, c] } else { [b, c, a] };
@@ -289,7 +290,8 @@ fn copy_whose_rollback_has_won_no_election_stops_campaigning() {
 #[test]
 fn power_cut_at_any_stage_of_a_rollback_skips_no_safeguard() {
     // The stages: the entry is appended, a leader is elected, and one copy has caught up.
-    for (stage, victims) in [0, 1, 2].into_iter().flat_map(|stage| [(stage, 1), (stage, 3)]) {
+    for (stage, victims) in sample([0, 1, 2].into_iter().flat_map(|stage| [(stage, 1), (stage, 3)]))
+    {
         let mut cluster = Rollback::new(stage, 0);
         let [oldest, _, newest] = cluster.order;
         cluster.source_end = cluster.log_end(newest);

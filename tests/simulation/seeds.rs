@@ -6,6 +6,8 @@ use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use holdfast_core::testing::{is_thorough, sample};
+
 use super::nemesis::FaultProfile;
 use super::run::run;
 
@@ -15,9 +17,11 @@ const SEEDS: &str = "HOLDFAST_SIM_SEEDS";
 const FAULTS: &str = "HOLDFAST_SIM_FAULTS";
 const JOBS: &str = "HOLDFAST_SIM_JOBS";
 const ECHO: &str = "HOLDFAST_SIM_ECHO";
-/// The seeds that `cargo test` runs by default, each taking about 4 s of CPU time unoptimised. They
-/// are enough to hit every coverage counter.
-const DEFAULT_SEEDS: std::ops::Range<u64> = 100..124;
+/// The seeds of a thorough run, each taking about 4 s of CPU time unoptimised. They are enough to
+/// hit every coverage counter.
+const THOROUGH_SEEDS: std::ops::Range<u64> = 100..124;
+/// The seeds of any other run, in addition to those that the other tests name.
+const QUICK_SEEDS: std::ops::Range<u64> = 100..101;
 /// Default number of seeds that run in parallel.
 const DEFAULT_JOBS: usize = 2;
 
@@ -118,7 +122,9 @@ fn the_same_seed_gives_the_same_run() {
     };
     let first = hash(run_child(1));
     assert_eq!(first, hash(run_child(1)));
-    assert_ne!(first, hash(run_child(2)));
+    if is_thorough() {
+        assert_ne!(first, hash(run_child(2)));
+    }
 }
 
 #[test]
@@ -138,47 +144,29 @@ fn snapshot_is_resent_after_its_connection_dies_silently() {
 }
 
 #[test]
-fn invariants_hold_under_probing_clients() {
-    let (line, passed) = run_child_with_faults(5, "probes");
-    assert!(passed, "{line}");
-}
+fn invariants_hold_under_the_other_fault_profiles() {
+    let runs = [
+        ("votes", 5),
+        ("probes", 5),
+        ("upgrades", 5),
+        ("elections", 5),
+        // One server is 300 ms away.
+        ("sites", 0),
+        // Three sites are 120 ms apart.
+        ("sites", 11),
+        ("distance", 5),
+    ];
 
-#[test]
-fn vote_survives_an_immediate_power_cut() {
-    let (line, passed) = run_child_with_faults(5, "votes");
-    assert!(passed, "{line}");
-}
-
-#[test]
-fn mixed_versions_converge_during_upgrade_and_rollback() {
-    let (line, passed) = run_child_with_faults(5, "upgrades");
-    assert!(passed, "{line}");
-}
-
-#[test]
-fn isolated_leaders_are_repeatedly_replaced_promptly() {
-    let (line, passed) = run_child_with_faults(5, "elections");
-    assert!(passed, "{line}");
-}
-
-/// Seed 0 has one server 300 ms away, and seed 11 has three sites that are 120 ms apart.
-#[test]
-fn any_one_of_three_distant_servers_may_fail() {
-    for seed in [0, 11] {
-        let (line, passed) = run_child_with_faults(seed, "sites");
-        assert!(passed, "{line}");
+    for (faults, seed) in sample(runs) {
+        let (line, passed) = run_child_with_faults(seed, faults);
+        assert!(passed, "{faults}: {line}");
     }
 }
 
 #[test]
-fn invariants_hold_under_all_faults_across_sites() {
-    let (line, passed) = run_child_with_faults(5, "distance");
-    assert!(passed, "{line}");
-}
-
-#[test]
 fn invariants_hold_under_many_seeds() {
-    let seeds = variable(SEEDS).map_or(DEFAULT_SEEDS, |text| range(&text));
+    let default_seeds = if is_thorough() { THOROUGH_SEEDS } else { QUICK_SEEDS };
+    let seeds = variable(SEEDS).map_or(default_seeds, |text| range(&text));
     let jobs = variable(JOBS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_JOBS);
     let began = Instant::now();
     let seen = Mutex::new(BTreeMap::<String, u64>::new());
@@ -212,5 +200,5 @@ fn invariants_hold_under_many_seeds() {
     );
     let never: Vec<_> =
         seen.into_inner().unwrap().into_iter().filter(|(_, times)| *times == 0).collect();
-    assert!(seeds != DEFAULT_SEEDS || never.is_empty(), "no seed had any of this: {never:?}");
+    assert!(seeds != THOROUGH_SEEDS || never.is_empty(), "no seed had any of this: {never:?}");
 }

@@ -8,12 +8,15 @@ use holdfast_core::domain::{ApprovalId, ProtectorId, RecoveryKey, Role};
 use holdfast_devtools::local_cluster::wait_for;
 use secrecy::ExposeSecret as _;
 
-use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator};
+use crate::support::harness::{
+    Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, operator, stable_leader_settings,
+};
 
 /// Starts a cluster whose help desk may disclose one key per hour. Also returns an escrowed key and
 /// the credentials of a second administrator.
 async fn start_with_quota() -> (Harness, ProtectorId, RecoveryKey, IssuedPaths) {
-    let harness = Harness::start().await;
+    // An election would repeat a disclosure, and the tests count the audit records.
+    let harness = Harness::start_with(stable_leader_settings()).await;
     let second = harness.cluster.operator(&operator("ruth")).unwrap();
     harness.cluster.grant(&operator("ruth"), &[Role::Administrator]).await.unwrap();
     let (escrow, key) = (new_escrow(harness.device), new_key());

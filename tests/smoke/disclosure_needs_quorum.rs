@@ -7,7 +7,9 @@ use holdfast_devtools::local_cluster::http_get;
 use holdfast_proto::v1;
 use prost::Message as _;
 
-use crate::support::harness::{Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key};
+use crate::support::harness::{
+    Harness, WAIT_TIMEOUT, disclosure, new_escrow, new_key, stable_leader_settings,
+};
 
 fn request(protector: ProtectorId) -> v1::DiscloseKeyRequest {
     v1::DiscloseKeyRequest {
@@ -50,7 +52,8 @@ async fn server_without_quorum_discloses_nothing_until_the_record_commits() {
     let address = harness.cluster.node(left).unwrap().ports().client_address();
     let helen =
         harness.short_deadline_client(&address, &harness.cluster.client_ca(), &harness.help_desk);
-    helen.disclose(&disclosure(escrow.protector)).await.unwrap();
+    let patient = harness.client_of_node(left, &harness.help_desk);
+    patient.disclose(&disclosure(escrow.protector)).await.unwrap();
     let opened = opened_since_start(&harness, left).await;
 
     for other in (1..=3).filter(|id| *id != left) {
@@ -94,7 +97,8 @@ async fn server_without_quorum_discloses_nothing_until_the_record_commits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_disclosure_is_answered_again_with_its_own_audit_record() {
-    let harness = Harness::start().await;
+    // An election would add a repetition.
+    let harness = Harness::start_with(stable_leader_settings()).await;
     let (escrow, key) = (new_escrow(harness.device), new_key());
     harness.client(&harness.agent).escrow(&escrow, &key, None).await.unwrap();
     let message = request(escrow.protector);

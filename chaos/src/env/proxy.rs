@@ -260,7 +260,7 @@ mod tests {
     async fn held_data_arrives_after_the_link_heals() {
         let (proxy, address, _server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        assert!(echoes(&mut stream, 5000).await.unwrap());
+        assert!(echoes(&mut stream, 60_000).await.unwrap());
         for cut in [(1, 2), (2, 1)] {
             proxy.set(only(cut, Rule { hold: true, ..Rule::default() }));
             assert!(!echoes(&mut stream, 100).await.unwrap(), "{cut:?}");
@@ -270,7 +270,7 @@ mod tests {
             stream.read_exact(&mut held).await.unwrap();
         }
         proxy.set(only((1, 3), Rule { hold: true, ..Rule::default() }));
-        assert!(echoes(&mut stream, 5000).await.unwrap(), "another link is cut");
+        assert!(echoes(&mut stream, 60_000).await.unwrap(), "another link is cut");
     }
 
     #[tokio::test]
@@ -279,7 +279,7 @@ mod tests {
         let mut stream = TcpStream::connect(&address).await.unwrap();
         proxy.set(only((1, 2), Rule { delay: (80, 10), ..Rule::default() }));
         let before = std::time::Instant::now();
-        assert!(echoes(&mut stream, 5000).await.unwrap());
+        assert!(echoes(&mut stream, 60_000).await.unwrap());
         assert!(before.elapsed() >= Duration::from_millis(80));
         proxy.set(only((1, 2), Rule { reset: true, ..Rule::default() }));
         let mut byte = [0];
@@ -291,7 +291,7 @@ mod tests {
     async fn port_closes_when_its_backend_stops() {
         let (_proxy, address, server) = proxied().await;
         let mut stream = TcpStream::connect(&address).await.unwrap();
-        assert!(echoes(&mut stream, 5000).await.unwrap());
+        assert!(echoes(&mut stream, 60_000).await.unwrap());
         server.abort();
         assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0, "the connection ends");
         let attempt = TcpStream::connect(&address).await;

@@ -3,12 +3,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use holdfast_core::domain::{Fingerprint, Timestamp};
 use holdfast_core::faults::FaultReporter;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, watch};
+use tokio::time::Instant;
 
 use super::jwt::{TokenRejection, TokenRules, ValidatedToken};
 use super::provider::{Metadata, ProviderError, Signer};

@@ -13,13 +13,13 @@ pub mod profiles;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use holdfast_core::crypto::certificate_pem;
 use holdfast_core::crypto::testing::{CertificateSpec, TestCa, now};
+use holdfast_core::testing::time::WAIT_TIMEOUT;
 use http::{Request, Response};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -240,7 +240,7 @@ impl TestProvider {
     }
 
     pub fn fetcher(&self) -> Fetcher {
-        Fetcher::new(&self.roots(), Duration::from_millis(500)).unwrap()
+        Fetcher::new(&self.roots(), WAIT_TIMEOUT).unwrap()
     }
 
     pub fn tokens(&self, times: KeyRefreshTimes) -> Arc<TokenVerifier> {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use holdfast_core::crypto::Secret;
 use holdfast_core::crypto::testing::{CertificateSpec, TestCa};
+use holdfast_core::testing::time::{WAIT_TIMEOUT, skip};
 use holdfast_core::tls::{
     Identity, IncomingOptions, anonymous_port_config, client_config, incoming,
 };
@@ -23,7 +24,7 @@ use super::*;
 use crate::call::{CallTimeouts, Pool};
 
 const TIMEOUTS: CallTimeouts =
-    CallTimeouts { deadline: Duration::from_secs(15), attempt: Duration::from_secs(1) };
+    CallTimeouts { deadline: WAIT_TIMEOUT.saturating_mul(2), attempt: WAIT_TIMEOUT };
 
 /// A fake server's behaviour for every call.
 #[derive(Clone, Copy)]
@@ -42,7 +43,11 @@ impl EscrowService for Api {
         match self {
             Self::Responds => Ok(Response::new(v1::GetEscrowKeyResponse::default())),
             Self::Unavailable => Err(Status::unavailable("ask another one")),
-            Self::Hangs => std::future::pending().await,
+            Self::Hangs => {
+                // The timeout cancels this call, which must not leave the clock paused.
+                tokio::spawn(skip(TIMEOUTS.attempt));
+                std::future::pending().await
+            }
         }
     }
 
@@ -119,7 +124,7 @@ impl CountingProxy {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        let reached = tokio::time::timeout(Duration::from_secs(10), reached).await;
+        let reached = tokio::time::timeout(WAIT_TIMEOUT, reached).await;
         assert!(
             reached.is_ok(),
             "{} connections, not {connections}",

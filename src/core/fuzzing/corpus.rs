@@ -78,9 +78,9 @@ pub fn check_seeds(targets: &[Target], seeds: &[Seed]) {
     }
 }
 
-/// Runs each target on 100 slightly damaged seeds.
+/// Runs each target on slightly damaged seeds.
 pub fn check_damaged_seeds(targets: &[Target], seeds: &[Seed]) {
-    let config = ProptestConfig { cases: 100, failure_persistence: None, ..Default::default() };
+    let config = crate::testing::property_config(100);
     for (target, run) in targets {
         let valid = seeds.iter().filter(|(of, ..)| of == target);
         let valid = valid.map(|(_, _, bytes)| bytes.clone()).collect();

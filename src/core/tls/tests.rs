@@ -3,7 +3,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::StreamExt as _;
 use rustls::{ClientConfig, HandshakeKind, RootCertStore, ServerConfig};
@@ -18,10 +18,9 @@ use crate::causes::with_causes;
 use crate::crypto::testing::{CLUSTER, CertificateSpec, DEVICE, TestCa, TestCertificate, operator};
 use crate::crypto::{CertificateError, Secret};
 use crate::domain::{Actor, NodeId};
+use crate::testing::time::{WAIT_TIMEOUT, skip, with_manual_clock};
 
 mod edge;
-
-const TEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn identity(issued: &TestCertificate) -> Identity {
     Identity::new(vec![issued.certificate.clone()], Secret::new(issued.private_key.clone()))
@@ -78,14 +77,14 @@ async fn port(config: Arc<ServerConfig>, options: IncomingOptions) -> Port {
 
 impl Port {
     async fn next(&mut self) -> Conn {
-        tokio::time::timeout(TEST_TIMEOUT, self.incoming.next()).await.unwrap().unwrap().unwrap()
+        tokio::time::timeout(WAIT_TIMEOUT, self.incoming.next()).await.unwrap().unwrap().unwrap()
     }
 
     async fn until(&self, what: impl Fn(ConnectionCounts) -> bool) {
-        let deadline = Instant::now() + TEST_TIMEOUT;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         while !what(self.counters.counts()) {
             assert!(Instant::now() < deadline, "{:?}", self.counters.counts());
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            tokio::task::yield_now().await;
         }
     }
 }
@@ -94,10 +93,10 @@ impl Port {
 /// client's side of the handshake is complete.
 async fn refused(port: &mut Port, config: Arc<ClientConfig>) {
     let before = port.counters.counts();
-    let connector = Connector::new(config, TEST_TIMEOUT);
+    let connector = Connector::new(config, WAIT_TIMEOUT);
     if let Ok(mut stream) = connector.connect("127.0.0.1", port.address.port()).await {
         let mut byte = [0];
-        let read = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut byte)).await.unwrap();
+        let read = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut byte)).await.unwrap();
         assert!(!matches!(read, Ok(1)));
     }
     port.until(|now| now.handshake_failed == before.handshake_failed + 1).await;
@@ -109,15 +108,19 @@ async fn rejected_client_that_already_sent_data_reads_the_alert() {
     let cas = Cas::new();
     let port = port(cas.client_port(), IncomingOptions::default()).await;
     let stranger = TestCa::new("agent").issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
-    let connector = Connector::new(cas.dial_as(&stranger), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&stranger), WAIT_TIMEOUT);
     let mut stream = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
-    port.until(|now| now.handshake_failed == 1).await;
-    // A closed socket would answer the first write with a reset, and the second would fail.
-    for chunk in ["PRI * HTTP/2.0", "SM"] {
-        stream.write_all(chunk.as_bytes()).await.unwrap();
-        stream.flush().await.unwrap();
-    }
-    let read = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.unwrap();
+    // The server keeps a rejected connection open only briefly.
+    with_manual_clock(async {
+        port.until(|now| now.handshake_failed == 1).await;
+        // A closed socket would answer the first write with a reset, and the second would fail.
+        for chunk in ["PRI * HTTP/2.0", "SM"] {
+            stream.write_all(chunk.as_bytes()).await.unwrap();
+            stream.flush().await.unwrap();
+        }
+    })
+    .await;
+    let read = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0])).await.unwrap();
     let alert = read.unwrap_err();
     assert!(alert.to_string().contains("alert"), "{alert}");
 }
@@ -128,7 +131,7 @@ async fn client_port_accepts_agents_and_operators_and_exposes_their_chains() {
     let mut port = port(cas.client_port(), IncomingOptions::default()).await;
     let person = cas.operator.issue(&CertificateSpec::actor(&operator("alice")));
     for issued in [cas.agent(), person] {
-        let connector = Connector::new(cas.dial_as(&issued), TEST_TIMEOUT);
+        let connector = Connector::new(cas.dial_as(&issued), WAIT_TIMEOUT);
         let dialled = connector.connect("localhost", port.address.port()).await.unwrap();
         let (_, connection) = dialled.get_ref();
         assert_eq!(connection.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
@@ -157,7 +160,7 @@ async fn client_port_accepts_the_servers_own_key_and_no_other_of_the_node_ca() {
     let (agent, operator) = (cas.agent.authority(), cas.operator.authority());
     let config = client_port_config(&agent, &operator, &identity(&own)).unwrap();
     let mut port = port(config, IncomingOptions::default()).await;
-    let connector = Connector::new(cas.dial_as(&own), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&own), WAIT_TIMEOUT);
     let _dialled = connector.connect("localhost", port.address.port()).await.unwrap();
     assert_eq!(port.next().await.connect_info().chain(), [own.certificate.to_vec()]);
     refused(&mut port, cas.dial_as(&same_id)).await;
@@ -177,10 +180,10 @@ async fn optional_client_certificate_may_be_missing_but_not_invalid() {
     let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
     let number = port.address.port();
     let _dialled =
-        Connector::new(anonymous_config, TEST_TIMEOUT).connect("localhost", number).await.unwrap();
+        Connector::new(anonymous_config, WAIT_TIMEOUT).connect("localhost", number).await.unwrap();
     assert!(port.next().await.connect_info().chain().is_empty());
     let agent = cas.agent();
-    let connector = Connector::new(cas.dial_as(&agent), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&agent), WAIT_TIMEOUT);
     let _dialled = connector.connect("localhost", number).await.unwrap();
     assert_eq!(port.next().await.connect_info().chain(), [agent.certificate.to_vec()]);
     let foreign = TestCa::new("agent").issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
@@ -193,27 +196,30 @@ async fn optional_client_certificate_may_be_missing_but_not_invalid() {
 #[tokio::test]
 async fn anonymous_connections_have_their_own_limit_and_expire() {
     let cas = Cas::new();
-    let anonymous = AnonymousLimits {
-        max_connections: 1,
-        max_per_address: 1,
-        max_age: Some(Duration::from_secs(1)),
-    };
+    let anonymous =
+        AnonymousLimits { max_connections: 1, max_per_address: 1, max_age: Some(WAIT_TIMEOUT) };
     let options = IncomingOptions { anonymous, ..Default::default() };
     let mut port = port(cas.client_port(), options).await;
     let anonymous_config = client_config(&cas.node.authority(), None).unwrap();
-    let stranger = Connector::new(anonymous_config, TEST_TIMEOUT);
+    let stranger = Connector::new(anonymous_config, WAIT_TIMEOUT);
     let number = port.address.port();
-    let _dialled = stranger.connect("localhost", number).await.unwrap();
-    let mut first = port.next().await;
-    // A second anonymous connection is closed after its handshake, which a TLS 1.3 client may not
-    // notice immediately.
-    let second = stranger.connect("localhost", number).await;
-    port.until(|now| now.refused == 1).await;
-    drop(second);
-    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
+    // A connection that has reached the eviction age would give way to the second one.
+    let (_dialled, mut first) = with_manual_clock(async {
+        let dialled = stranger.connect("localhost", number).await.unwrap();
+        let first = port.next().await;
+        // A second anonymous connection is closed after its handshake, which a TLS 1.3 client may
+        // not notice immediately.
+        let second = stranger.connect("localhost", number).await;
+        port.until(|now| now.refused == 1).await;
+        drop(second);
+        (dialled, first)
+    })
+    .await;
+    let connector = Connector::new(cas.dial_as(&cas.agent()), WAIT_TIMEOUT);
     let mut named = connector.connect("localhost", number).await.unwrap();
     let mut conn = port.next().await;
-    let ended = tokio::time::timeout(TEST_TIMEOUT, first.read(&mut [0])).await.unwrap();
+    skip(WAIT_TIMEOUT).await;
+    let ended = tokio::time::timeout(WAIT_TIMEOUT, first.read(&mut [0])).await.unwrap();
     assert_eq!(ended.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     drop(first);
     let _again = stranger.connect("localhost", number).await.unwrap();
@@ -234,7 +240,7 @@ async fn peer_port_accepts_only_nodes() {
     }
     refused(&mut port, client_config(&cas.node.authority(), None).unwrap()).await;
     let connector =
-        Connector::new(cas.dial_as(&cas.node.issue(&CertificateSpec::node(2))), TEST_TIMEOUT);
+        Connector::new(cas.dial_as(&cas.node.issue(&CertificateSpec::node(2))), WAIT_TIMEOUT);
     let _dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
     port.next().await;
 }
@@ -266,7 +272,7 @@ async fn peer_client_accepts_only_the_expected_node() {
         let config = peer_client_config(&ca, &own, cluster, NodeId::new(expected)).unwrap();
         let port = port.address.port();
         // The dialled name is ignored.
-        async move { Connector::new(config, TEST_TIMEOUT).connect("127.0.0.1", port).await }
+        async move { Connector::new(config, WAIT_TIMEOUT).connect("127.0.0.1", port).await }
     };
     let error = dial(CLUSTER, 3, &cas.node).await.unwrap_err().to_string();
     assert!(error.contains("node/2") && error.contains("node/3"), "{error}");
@@ -285,7 +291,7 @@ async fn a_client_refuses_a_server_of_another_ca_or_another_name() {
     let agent = identity(&cas.agent());
     let foreign = client_config(&TestCa::new("node").authority(), Some(&agent)).unwrap();
     let dial = |config, host: &'static str| {
-        let connector = Connector::new(config, TEST_TIMEOUT);
+        let connector = Connector::new(config, WAIT_TIMEOUT);
         async move { connector.connect(host, port.address.port()).await }
     };
     assert!(dial(foreign, "127.0.0.1").await.is_err());
@@ -297,19 +303,19 @@ async fn a_client_refuses_a_server_of_another_ca_or_another_name() {
 #[tokio::test]
 async fn stalled_handshake_times_out_without_blocking_others() {
     let cas = Cas::new();
-    let options =
-        IncomingOptions { handshake_timeout: Duration::from_secs(1), ..Default::default() };
+    let options = IncomingOptions { handshake_timeout: WAIT_TIMEOUT, ..Default::default() };
     let mut port = port(cas.client_port(), options).await;
     let mut silent = Vec::new();
     for _ in 0..20 {
         silent.push(TcpStream::connect(port.address).await.unwrap());
     }
-    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), WAIT_TIMEOUT);
     let _dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
     port.next().await;
+    skip(WAIT_TIMEOUT).await;
     port.until(|now| now.handshake_timed_out == 20).await;
     for stream in &mut silent {
-        let closed = tokio::time::timeout(TEST_TIMEOUT, stream.read(&mut [0])).await.unwrap();
+        let closed = tokio::time::timeout(WAIT_TIMEOUT, stream.read(&mut [0])).await.unwrap();
         assert!(!matches!(closed, Ok(1)));
     }
 }
@@ -319,7 +325,7 @@ async fn connections_over_the_limit_are_closed_until_a_slot_is_free() {
     let cas = Cas::new();
     let options = IncomingOptions { max_connections: 1, ..Default::default() };
     let mut port = port(cas.client_port(), options).await;
-    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), WAIT_TIMEOUT);
     let number = port.address.port();
     let first = connector.connect("127.0.0.1", number).await.unwrap();
     let conn = port.next().await;
@@ -337,7 +343,7 @@ async fn garbage_is_counted_and_the_port_keeps_accepting() {
     let mut stranger = TcpStream::connect(port.address).await.unwrap();
     stranger.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     port.until(|now| now.handshake_failed == 1).await;
-    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), WAIT_TIMEOUT);
     let _dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
     port.next().await;
 }
@@ -347,7 +353,7 @@ async fn resumed_connection_still_exposes_the_client_certificate() {
     let cas = Cas::new();
     let mut port = port(cas.client_port(), IncomingOptions::default()).await;
     let issued = cas.agent();
-    let connector = Connector::new(cas.dial_as(&issued), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&issued), WAIT_TIMEOUT);
     for expected in [HandshakeKind::Full, HandshakeKind::Resumed] {
         let mut dialled = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
         let mut conn = port.next().await;
@@ -366,7 +372,7 @@ async fn tonic_serves_the_incoming_connections_and_dials_by_the_connector() {
     let (_, service) = tonic_health::server::health_reporter();
     let server = tonic::transport::Server::builder().add_service(service);
     let server = tokio::spawn(server.serve_with_incoming(incoming));
-    let connector = Connector::new(cas.dial_as(&cas.agent()), TEST_TIMEOUT);
+    let connector = Connector::new(cas.dial_as(&cas.agent()), WAIT_TIMEOUT);
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}")).unwrap();
     let channel = endpoint.connect_with_connector(connector).await.unwrap();
     let mut client = tonic_health::pb::health_client::HealthClient::new(channel);

@@ -204,7 +204,7 @@ mod tests {
     #[tokio::test]
     async fn each_success_and_failure_is_counted_once() {
         let workers = vec![Slow(0), Slow(0), Slow(0)];
-        let measured = run(workers, 2, Duration::from_secs(5)).await.unwrap();
+        let measured = run(workers, 2, Duration::from_secs(60)).await.unwrap();
         assert_eq!(measured.latency.len(), 6);
         assert_eq!(measured.errors.get("integrity"), Some(&3));
     }

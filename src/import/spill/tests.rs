@@ -1,6 +1,7 @@
 use std::fs::File;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -16,7 +17,7 @@ fn written() -> (SpillList<String>, File) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(10))]
+    #![proptest_config(property_config(10))]
 
     #[test]
     fn records_come_back_as_from_a_stable_sort(

@@ -1,5 +1,7 @@
 //! The memory of an import does not depend on the size of its input.
 
+use holdfast_core::testing::sample;
+
 use super::*;
 
 /// A format or a finding, with the first line of its file and the text of each record.
@@ -55,7 +57,7 @@ fn memory_does_not_grow_with_the_number_of_records() {
             format!("msFVE-RecoveryGuid: {}\nmsFVE-RecoveryPassword: {}\n", id(n), key(n))
         }),
     ];
-    for case in cases {
+    for case in sample(cases) {
         let (small, large) = (peak_bytes(case, RECORDS), peak_bytes(case, 5 * RECORDS));
         let is_bounded =
             small.iter().zip(large).all(|(small, large)| large <= small + MAX_GROWTH_BYTES);

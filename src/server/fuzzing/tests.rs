@@ -19,7 +19,7 @@ use super::*;
 const MAX_MEMORY_BYTES: u64 = 256 << 20;
 /// Time limit for one input, allowing for a machine that is busy with other tests and an
 /// unoptimised build.
-const INPUT_TIMEOUT: Duration = Duration::from_secs(10);
+const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time limit for replaying all inputs.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(300);
 

@@ -136,7 +136,7 @@ impl UnlockEndpoint {
     }
 
     /// Accepts connections until the future is dropped. Their tasks end with the runtime.
-    pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
+    pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener) {
         let (rate, most) = (Throttle::new(ACCEPT_RATE), self.limits.connections);
         let [inside, outside] = [most, most.div_ceil(OUTSIDE_DIVISOR)]
             .map(|total| EvictableSlots::new(total, per_address(total)));

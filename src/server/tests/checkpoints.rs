@@ -21,7 +21,7 @@ fn read(running: &TestServer) -> Result<Vec<u64>, EvidenceError> {
 /// Waits until the newest checkpoint covers the newest record. Returns the sequence numbers of all
 /// checkpoints.
 async fn wait_until_current(running: &TestServer) -> Vec<u64> {
-    let deadline = Instant::now() + SECOND * 20;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let meta = StateMeta::load(running.bench.node.state_store()).unwrap();
         let found = read(running).unwrap_or_default();
@@ -48,7 +48,7 @@ async fn failing(running: &TestServer, value: u8) {
 /// Waits until the metric has this value.
 pub(super) async fn metric(running: &TestServer, name: &str, value: u8) {
     let line = format!("holdfast_{name} {value}.0\n");
-    let deadline = Instant::now() + SECOND * 20;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let (_, page) = running.get("/metrics").await;
         if page.contains(&line) {

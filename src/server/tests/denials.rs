@@ -1,5 +1,6 @@
 //! Tests of calls that are open when their caller is added to the deny-list.
 
+use futures::StreamExt as _;
 use holdfast_core::domain::{Fingerprint, Role};
 use holdfast_proto::v1::audit_service_client::AuditServiceClient;
 use holdfast_state::{Command, CommandBody, RefusalCount, StateMeta};
@@ -20,9 +21,10 @@ pub(super) async fn deny(running: &TestServer, subject: &str) {
     assert!(admin.deny_certificate(request).await.unwrap().into_inner().changed);
 }
 
-async fn fill(bench: &Bench) {
+/// Fills the audit log up to `records` records.
+pub(super) async fn fill(bench: &Bench, records: u64) {
     let meta = StateMeta::load(bench.context.consensus().state_store()).unwrap();
-    for n in meta.audit.sequence..RECORDS {
+    let propose = |n: u64| async move {
         let details = holdfast_state::testing::note(&n.to_string());
         let command = Command {
             salt: Default::default(),
@@ -35,7 +37,10 @@ async fn fill(bench: &Bench) {
             body: CommandBody::AuditRead { details },
         };
         bench.node.propose(command).await.unwrap();
-    }
+    };
+
+    // Concurrent commands share their writes to the log.
+    futures::stream::iter(meta.audit.sequence..records).for_each_concurrent(100, propose).await;
 }
 
 async fn watch(channel: Channel) -> tonic::Streaming<HealthCheckResponse> {
@@ -43,6 +48,15 @@ async fn watch(channel: Channel) -> tonic::Streaming<HealthCheckResponse> {
     let mut watching = HealthClient::new(channel).watch(request).await.unwrap().into_inner();
     watching.message().await.unwrap().unwrap();
     watching
+}
+
+/// Returns the error with which the server ends a stream within a second of its own clock.
+pub(super) async fn end_of(stream: &mut tonic::Streaming<HealthCheckResponse>) -> tonic::Status {
+    with_manual_clock(async {
+        tokio::time::advance(SECOND).await;
+        stream.message().await.unwrap_err()
+    })
+    .await
 }
 
 #[track_caller]
@@ -55,7 +69,7 @@ fn assert_denied(status: &tonic::Status) {
 async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
     let running = TestServer::start(100).await;
     running.bench.grant(60, "arthur", Role::Auditor).await;
-    fill(&running.bench).await;
+    fill(&running.bench, RECORDS).await;
     let channel = running.connect(&running.operators, &operator("arthur")).await;
     let mut idle = watch(channel.clone()).await;
     let mut other = watch(running.alice().await).await;
@@ -65,10 +79,7 @@ async fn long_listing_and_idle_stream_end_when_their_caller_is_denied() {
     let mut read = listing.message().await.unwrap().unwrap().records.len();
 
     deny(&running, "operator/arthur").await;
-    let began = Instant::now();
-    let ended = tokio::time::timeout(SECOND, idle.message()).await;
-    assert_denied(&ended.expect("the server ends the idle stream").unwrap_err());
-    assert!(began.elapsed() < SECOND, "{:?}", began.elapsed());
+    assert_denied(&end_of(&mut idle).await);
     let ended = loop {
         match listing.message().await {
             Ok(Some(message)) => read += message.records.len(),
@@ -131,8 +142,7 @@ async fn open_stream_and_next_call_fail_when_their_ca_is_replaced() {
     let (node, agents) = (running.bench.ca.authority(), running.agents.authority());
     let others = Authorities::new(node, agents, new.authority()).unwrap();
     running.authorities.replace(&others).unwrap();
-    let ended = tokio::time::timeout(SECOND, idle.message()).await;
-    let ended = ended.expect("the server ends the idle stream").unwrap_err();
+    let ended = end_of(&mut idle).await;
     assert_eq!(ended.code(), Code::Unauthenticated, "{ended:?}");
     let mut audit = AuditServiceClient::new(channel);
     let refused = audit.get_head(v1::GetHeadRequest { stale: true }).await.unwrap_err();

@@ -20,7 +20,7 @@ impl TestServer {
     ) -> Result<Channel, tonic::transport::Error> {
         let config = client_config(&self.bench.ca.authority(), None).unwrap();
         let endpoint = holdfast_client::rpc::endpoint(format!("http://localhost:{port}")).unwrap();
-        endpoint.connect_with_connector(Connector::new(config, SECOND * 5)).await
+        endpoint.connect_with_connector(Connector::new(config, WAIT_TIMEOUT)).await
     }
 
     async fn certificates(&self) -> CertificateServiceClient<Channel> {

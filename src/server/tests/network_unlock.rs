@@ -86,12 +86,20 @@ async fn start(bench: Bench, change: impl FnOnce(&mut Config)) -> (TestServer, u
     (running, port)
 }
 
-/// Opens only the port, with other limits than a server has.
-async fn open(bench: &Bench, limits: UnlockLimits) -> (UnlockPort, u16) {
+/// Returns an endpoint with other limits than a server has.
+fn endpoint(bench: &Bench, limits: UnlockLimits) -> UnlockEndpoint {
     let settings = query::settings(bench.node.state_store(), &SettingGroup::ALL).unwrap();
     let (context, scope) = (bench.context.clone(), NetworkUnlockScope::of(&settings));
-    let endpoint = UnlockEndpoint::new(context, bench.sealing.clone(), scope, Vec::new(), limits);
-    (UnlockPort::open(&config(bench, 8), endpoint).await.unwrap(), published(bench).await)
+    UnlockEndpoint::new(context, bench.sealing.clone(), scope, Vec::new(), limits)
+}
+
+/// Serves an endpoint under the test's clock, and returns the port. An [`UnlockPort`] has a runtime
+/// of its own, whose clock cannot be moved.
+async fn serve(endpoint: &Arc<UnlockEndpoint>) -> u16 {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(Arc::clone(endpoint).serve(listener));
+    port
 }
 
 async fn seal(bench: &Bench) {
@@ -263,13 +271,21 @@ async fn request_is_held_while_sealed_and_outlasts_a_change_of_the_networks() {
 #[tokio::test]
 async fn head_body_and_held_request_time_out() {
     let (bench, key) = bound().await;
-    let limits = UnlockLimits { connections: 8, step_timeout: SECOND, hold_timeout: SECOND };
-    let (_open, port) = open(&bench, limits).await;
+    let limits =
+        UnlockLimits { connections: 8, step_timeout: WAIT_TIMEOUT, hold_timeout: WAIT_TIMEOUT };
+    let endpoint = Arc::new(endpoint(&bench, limits));
+    let port = serve(&endpoint).await;
     seal(&bench).await;
     let text = post(key, TANG_GENERATOR);
-    let (head, body, held) =
-        tokio::join!(ask(1, port, "POST /"), ask(1, port, text.trim_end()), ask(1, port, &text));
-    assert_eq!([head.0, body.0, held.0], [0, 400, 503]);
+    let head = send(1, port, "POST /").await;
+    let body = send(1, port, text.trim_end()).await;
+    let held = send(1, port, &text).await;
+    until("it is held", async || (endpoint.held.get() == 1).then_some(())).await;
+
+    skip(WAIT_TIMEOUT).await;
+    for (stream, status) in [(head, 0), (body, 400), (held, 503)] {
+        assert_eq!(response(stream).await.0, status);
+    }
 }
 
 #[tokio::test]
@@ -277,7 +293,8 @@ async fn held_requests_are_limited_and_idle_connections_lock_nobody_out() {
     let (bench, key) = bound().await;
     let long = WAIT_TIMEOUT * 10;
     let limits = UnlockLimits { connections: 4, step_timeout: long, hold_timeout: long };
-    let (open, port) = open(&bench, limits).await;
+    let open = UnlockPort::open(&config(&bench, 8), endpoint(&bench, limits)).await.unwrap();
+    let port = published(&bench).await;
     seal(&bench).await;
     let (text, mut idle, mut held) = (post(key, TANG_GENERATOR), Vec::new(), Vec::new());
     for host in [5, 5, 6, 6, OUTSIDE, OUTSIDE + 1, OUTSIDE + 2] {
@@ -301,12 +318,22 @@ async fn held_requests_are_limited_and_idle_connections_lock_nobody_out() {
 #[tokio::test]
 async fn one_binding_has_at_most_eight_held_requests() {
     let (bench, key) = bound().await;
-    let limits =
-        UnlockLimits { connections: 64, step_timeout: SECOND, hold_timeout: WAIT_TIMEOUT * 10 };
-    let (open, port) = open(&bench, limits).await;
+    let limits = UnlockLimits {
+        connections: 64,
+        step_timeout: WAIT_TIMEOUT,
+        hold_timeout: WAIT_TIMEOUT * 10,
+    };
+    let endpoint = Arc::new(endpoint(&bench, limits));
+    let port = serve(&endpoint).await;
     seal(&bench).await;
     let text = post(key, TANG_GENERATOR);
     let _held = futures::future::join_all((1..=8).map(|host| send(host, port, &text))).await;
-    until("they are held", async || (open.endpoint.held.get() == 8).then_some(())).await;
-    assert_eq!(ask(9, port, &text).await.0, 503);
+    until("they are held", async || (endpoint.held.get() == 8).then_some(())).await;
+
+    let ninth = send(9, port, &text).await;
+    // Connections are served in order, so the ninth request is waiting when a later one has ended.
+    assert_eq!(ask(10, port, &post(key, "{}")).await.0, 400);
+    skip(limits.step_timeout).await;
+    assert_eq!(response(ninth).await.0, 503);
+    assert_eq!(endpoint.held.get(), 8);
 }

@@ -265,7 +265,7 @@ async fn denied_user_is_refused_with_a_token_and_open_calls_end() {
     };
     let subject = format!("oidc/{}#alice", provider.shown.issuer);
     admin.deny_certificate(deny(subject)).await.unwrap();
-    let ended = tokio::time::timeout(SECOND, open.message()).await.unwrap().unwrap_err();
+    let ended = super::denials::end_of(&mut open).await;
     assert_eq!(reason(&ended), "CERTIFICATE_DENIED");
     let refused = (Code::PermissionDenied, "CERTIFICATE_DENIED".to_owned());
     assert_eq!(refusal(&channel, &token).await, refused);
@@ -275,7 +275,7 @@ async fn denied_user_is_refused_with_a_token_and_open_calls_end() {
     let stolen = running.connect(&running.operators, &operator("carl")).await;
     let mut open = watch(&stolen, &bob).await;
     admin.deny_certificate(deny("operator/carl".to_owned())).await.unwrap();
-    let ended = tokio::time::timeout(SECOND, open.message()).await.unwrap().unwrap_err();
+    let ended = super::denials::end_of(&mut open).await;
     assert_eq!(reason(&ended), "CERTIFICATE_DENIED");
     assert_eq!(refusal(&stolen, &bob).await, refused);
 }
@@ -306,12 +306,16 @@ async fn provider_outage_does_not_affect_callers_with_certificates() {
             tokio::spawn(async move { refusal(&channel, &token).await })
         })
         .collect();
-    let began = Instant::now();
-    list_reasons(&running.alice().await, None).await.unwrap();
-    // Callers whose signing key is cached are not affected either.
-    list_reasons(&channel, Some(&known)).await.unwrap();
+
+    // No timeout expires while the clock is stopped, so a call that waited for the provider would hang.
+    holdfast_core::testing::time::with_manual_clock(async {
+        list_reasons(&running.alice().await, None).await.unwrap();
+        // Callers whose signing key is cached are not affected either.
+        list_reasons(&channel, Some(&known)).await.unwrap();
+    })
+    .await;
+
     for refused in waiting {
         assert_eq!(refused.await.unwrap().1, "OIDC_KEY_UNKNOWN");
     }
-    assert!(began.elapsed() < SECOND * 5, "{:?}", began.elapsed());
 }

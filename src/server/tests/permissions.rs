@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use holdfast_core::domain::{AuditAction, DeviceId, Role};
@@ -353,10 +354,13 @@ fn passed_authorisation(status: &Status) -> bool {
 /// Builds a request that sets only the device id, if it has that field. An unauthorised caller is
 /// refused before any other field is validated.
 pub(super) fn request_of(rpc: &str) -> Bytes {
-    let descriptors = public_descriptors().unwrap();
+    static DESCRIPTORS: LazyLock<prost_types::FileDescriptorSet> =
+        LazyLock::new(|| public_descriptors().unwrap());
+
     let (_, method) = rpc.split_once('/').unwrap();
-    let mut messages = descriptors.file.iter().flat_map(|file| &file.message_type);
-    let message = messages.find(|message| message.name() == format!("{method}Request")).unwrap();
+    let mut messages = DESCRIPTORS.file.iter().flat_map(|file| &file.message_type);
+    let name = format!("{method}Request");
+    let message = messages.find(|message| message.name() == name).unwrap();
     let device = message.field.iter().find(|field| field.name() == "device_id");
     let mut bytes = Vec::new();
     if let Some(field) = device {

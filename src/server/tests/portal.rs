@@ -135,7 +135,7 @@ impl Portal {
             }
             None => config.with_no_client_auth(),
         };
-        let connector = Connector::new(Arc::new(config), SECOND * 5);
+        let connector = Connector::new(Arc::new(config), WAIT_TIMEOUT);
         Browser { connector, port: self.port, cookies: BTreeMap::new() }
     }
 

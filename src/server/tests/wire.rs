@@ -80,7 +80,7 @@ async fn a_connection_may_have_100_open_streams_and_the_101st_is_refused() {
     let running = TestServer::start(2000).await;
     let made = running.agents.issue(&CertificateSpec::actor(&Actor::Agent(DEVICE)));
     let config = client_config(&running.bench.ca.authority(), Some(&identity(made))).unwrap();
-    let connector = Connector::new(config, SECOND * 5);
+    let connector = Connector::new(config, WAIT_TIMEOUT);
     let mut stream = connector.connect("localhost", running.port).await.unwrap();
     stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await.unwrap();
     send(&mut stream, (SETTINGS, 0, 0, Vec::new())).await;
@@ -161,24 +161,8 @@ async fn grants_are_paged_without_duplicates_at_most_a_thousand_per_page() {
 async fn an_audit_listing_streams_messages_of_at_most_a_thousand_records() {
     use holdfast_proto::v1::audit_service_client::AuditServiceClient;
     let running = TestServer::start(100).await;
-    let bench = &running.bench;
-    let so_far = bench.context.consensus().state_store();
-    let so_far = holdfast_state::StateMeta::load(so_far).unwrap().audit.sequence;
     let total = 2001;
-    for n in so_far..total {
-        let details = holdfast_state::testing::note(&n.to_string());
-        let command = holdfast_state::Command {
-            salt: Default::default(),
-            address: None,
-            actor: operator("alice"),
-            certificate: None,
-            claims: Default::default(),
-            request_id: holdfast_core::domain::RequestId::new(uuid::Uuid::new_v4()),
-            time: bench.context.now(),
-            body: holdfast_state::CommandBody::AuditRead { details },
-        };
-        bench.node.propose(command).await.unwrap();
-    }
+    super::denials::fill(&running.bench, total).await;
     let mut audit = AuditServiceClient::new(running.alice().await);
     let request = v1::ListRecordsRequest { last_sequence: total, ..Default::default() };
     let mut stream = audit.list_records(request).await.unwrap().into_inner();

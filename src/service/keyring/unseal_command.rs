@@ -206,6 +206,7 @@ fn quote(stderr: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use holdfast_core::crypto::ROOT_KEY_PREFIX;
+    use holdfast_core::testing::time::{WAIT_TIMEOUT, with_manual_clock};
 
     use super::*;
 
@@ -249,7 +250,15 @@ mod tests {
         let file = dir.path().join("pid");
         let mut command = shell(&format!("sleep 600 & echo $! > {}; wait", file.display()));
         command.timeout = Duration::from_secs(2);
-        let error = command.run().await.unwrap_err().to_string();
+        let expire = async {
+            while !std::fs::read(&file).is_ok_and(|pid| pid.ends_with(b"\n")) {
+                tokio::task::yield_now().await;
+            }
+            tokio::time::advance(Duration::from_secs(3)).await;
+        };
+
+        let (result, ()) = with_manual_clock(futures::future::join(command.run(), expire)).await;
+        let error = result.unwrap_err().to_string();
         assert!(error.contains("did not finish within 2 seconds"), "{error}");
         wait_until_killed(&file).await;
     }
@@ -283,6 +292,6 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), killed).await.unwrap();
+        tokio::time::timeout(WAIT_TIMEOUT, killed).await.unwrap();
     }
 }

@@ -31,6 +31,7 @@ async fn concurrent_check_ins_share_log_entries_even_if_the_first_is_cancelled()
     for n in 0..=u8::try_from(limits::MAX_CHECK_INS).unwrap() {
         devices.push(report(&bench, n).await);
     }
+    tokio::time::pause();
     let before = bench.staged().proposed.lock().len();
     assert!(check_in(&bench, devices[0]).now_or_never().is_none());
     let others = devices[1..].iter().map(|device| check_in(&bench, *device));
@@ -65,6 +66,7 @@ async fn a_check_in_that_is_not_committed_fails() {
 #[tokio::test]
 async fn check_ins_count_against_the_rate_limit_of_reports() {
     let bench = Bench::ready().await;
+    tokio::time::pause();
     let device = report(&bench, 1).await;
     for _ in 1..limits::DEFAULT_RECORDS_PER_DEVICE {
         assert!(check_in(&bench, device).now_or_never().is_none(), "the check-in waits");

@@ -12,6 +12,7 @@ use holdfast_core::crypto::{
 use holdfast_core::domain::{
     Actor, Epoch, KeyVersion, ProtectorId, ProtectorKind, SuiteChoice, VolumeId, sealed_digest,
 };
+use holdfast_core::testing::property_config;
 use holdfast_state::{
     Command, CommandBody, Escrow, Keyring, Rejection, Reseal, ResealedKey, Rotate, SealedKey, query,
 };
@@ -234,11 +235,7 @@ fn steps() -> impl Strategy<Value = Vec<(KeyringOperation, ConcurrentChanges)>> 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 48,
-        failure_persistence: None,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(property_config(48))]
 
     #[test]
     fn rotation_reseal_and_rekey_never_lose_a_concurrent_escrow(

@@ -98,6 +98,7 @@ async fn a_device_gets_the_certificate_that_is_recorded() {
 #[tokio::test]
 async fn uncommitted_certificate_is_not_returned() {
     let fixture = EnrolmentFixture::ready().await;
+    tokio::time::pause();
     for log in [Log::NoLeader, Log::Stalls] {
         *fixture.bench.staged().log.lock() = log;
         let error = fixture.enrol(40).await.unwrap_err();

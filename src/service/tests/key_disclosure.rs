@@ -92,6 +92,7 @@ async fn uncommitted_disclosure_decrypts_nothing() {
     bench.escrow(luks2_key().as_bytes()).await;
     let (recovery, spy) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
+    tokio::time::pause();
     for log in [Log::NoLeader, Log::Stalls, Log::CommitsElsewhere] {
         *bench.staged().log.lock() = log;
         let error = why(recovery.disclose(&permit, request(20), with_package()).await);

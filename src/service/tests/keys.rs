@@ -68,6 +68,7 @@ async fn an_escrow_that_stalls_has_an_unknown_outcome_after_its_deadline() {
     let escrow = bench.sealed(b"x");
     let permit = bench.permit(&agent(), Operation::EscrowRecoveryKey).unwrap();
     *bench.staged().log.lock() = Log::Stalls;
+    tokio::time::pause();
     let unknown = bench.escrow.escrow(&permit, request(10), escrow).await;
     assert!(matches!(unknown, Err(ServiceError::Raft(RaftError::OutcomeUnknown))));
 }

@@ -10,14 +10,13 @@ use holdfast_core::crypto::{PrivateKey, RootKey, RootKeyTransfer, system_rng};
 use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, Incarnation, NodeId, RequestId, Text,
 };
+use holdfast_core::testing::time::with_paused_clock;
 use holdfast_replication::raft::transport::peer::Sender;
 use holdfast_replication::raft::{GivenRootKey, RaftError};
 use holdfast_state::{Applied, Command, CommandBody, Position, Rejection, StateMeta, query};
 
 use crate::testing::*;
-use crate::{
-    Context, Deadlines, PeerUnsealOutcome, PeerUnsealing, Sealing, ServiceError, refresh_sealing,
-};
+use crate::{Context, PeerUnsealOutcome, PeerUnsealing, Sealing, ServiceError, refresh_sealing};
 
 const TWO: NodeId = NodeId::new(2);
 
@@ -50,7 +49,7 @@ fn giver(bench: &Bench, gives: bool) -> PeerUnsealing {
 /// Returns the second node after a restart. It shares the first node's state.
 async fn asker(bench: &Bench) -> (PeerUnsealing, Arc<Sealing>) {
     let (node, clock) = (bench.node.clone(), Arc::new(SystemClock));
-    let context = Arc::new(Context::new(node, clock, CLUSTER, TWO, Deadlines::default()));
+    let context = Arc::new(Context::new(node, clock, CLUSTER, TWO, DEADLINES));
     let sealing = Sealing::new(CLUSTER, None, "/data".into()).asking_peers(true);
     let sealing = Arc::new(sealing);
     refresh_sealing(&context, &sealing).await.unwrap();
@@ -190,7 +189,7 @@ async fn root_key_is_not_sent_without_a_committed_audit_record() {
     ] {
         let bench = bench().await;
         *bench.staged().log.lock() = log;
-        let error = refused(&bench, true).await;
+        let error = with_paused_clock(refused(&bench, true)).await;
         assert!(matches!(&error, ServiceError::Raft(found) if *found == raft), "{log:?}: {error}");
     }
 }

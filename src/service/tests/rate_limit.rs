@@ -88,7 +88,7 @@ async fn cancelled_and_timed_out_calls_are_still_charged() {
     let bench = Bench::ready().await;
     tokio::time::pause();
     *bench.staged().log.lock() = Log::Stalls;
-    for n in 0..DEFAULT_RECORDS_PER_DEVICE {
+    let call = async |n| {
         if n % 2 == 0 {
             let error = report(&bench, request(50)).await.unwrap_err();
             assert!(matches!(error, ServiceError::Raft(_)), "{error:?}");
@@ -96,7 +96,9 @@ async fn cancelled_and_timed_out_calls_are_still_charged() {
             let cancel_after = std::time::Duration::from_millis(1);
             tokio::time::timeout(cancel_after, report(&bench, request(50))).await.unwrap_err();
         }
-    }
+    };
+    // One after the other, the timeouts would take so long that the budget refills.
+    futures::future::join_all((0..DEFAULT_RECORDS_PER_DEVICE).map(call)).await;
     let error = report(&bench, request(50)).await.unwrap_err();
     assert!(matches!(error, ServiceError::TooManyRecords { .. }), "{error:?}");
 }

@@ -256,7 +256,10 @@ async fn wrongly_bound_key_is_reported_by_the_self_test_until_it_is_superseded()
             bench.context.counters().replaced_keys_failed(),
             test.replaced_failed.len() as u64
         );
-        seen |= is_wrong(&test.replaced_failed);
+        seen = is_wrong(&test.replaced_failed);
+        if seen {
+            break;
+        }
     }
     assert!(seen, "old copies of the disk may want it: it is counted apart");
 }

@@ -6,6 +6,7 @@ use holdfast_auth::Operation;
 use holdfast_core::crypto::testing::CLUSTER;
 use holdfast_core::crypto::{RootKey, Share, system_rng};
 use holdfast_core::domain::{AuditAction, ClusterId, Epoch, Role, SuiteChoice, Text};
+use holdfast_core::testing::time::with_paused_clock;
 use holdfast_replication::raft::RaftError;
 use holdfast_state::{CommandBody, Rejection, query};
 
@@ -353,7 +354,7 @@ async fn node_that_missed_a_seal_reads_no_root_key_without_a_quorum() {
     let permit = bench.permit(&alice(), Operation::SealCluster).unwrap();
     *bench.staged().log.lock() = Log::CommitsElsewhere;
     let reason = Text::name("reason", "incident").unwrap();
-    bench.root_key.seal(&permit, request(20), reason).await.unwrap_err();
+    with_paused_clock(bench.root_key.seal(&permit, request(20), reason)).await.unwrap_err();
     let missed = bench.staged().proposed.lock().pop().unwrap();
     bench.staged().missed_writes.lock().push(missed);
     *bench.staged().log.lock() = Log::NoLeader;

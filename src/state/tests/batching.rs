@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use holdfast_core::domain::*;
+use holdfast_core::testing::cases;
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use proptest::strategy::ValueTree as _;
@@ -179,7 +180,7 @@ fn check(others: impl Strategy<Value = (Actor, CommandBody)>, contact_percent: u
     let any = prop_oneof![contact_percent => any_contact(), 100 - contact_percent => others];
     let batch = (prop::collection::vec(any, 8), select(vec![0_u64, 0, 1, 7, 30]));
     let (batches, mut runner) = (prop::collection::vec(batch, 10), TestRunner::deterministic());
-    for _ in 0..10 {
+    for _ in 0..cases(10) {
         let mut single = Rig::ready();
         single.enact(edit("device.retire_after_days=30 retention.retired_device_days=30"));
         single.accept(operator(ROOT), CommandBody::CreateGroup(group_name("vip")));

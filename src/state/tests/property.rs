@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use holdfast_core::domain::*;
+use holdfast_core::testing::{cases, property_config};
 use proptest::prelude::*;
 
 use super::access::oidc::person;
@@ -379,13 +380,8 @@ fn check(steps: &[(Step, i64)], ready: bool, cuts: &[usize], restore_at: prop::s
     }
 }
 
-// `tests/run system` repeats this test with more sequences than proptest's default of 256.
 proptest! {
-    #![proptest_config(ProptestConfig {
-        failure_persistence: None,
-        max_shrink_iters: 20_000,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(ProptestConfig { max_shrink_iters: 20_000, ..property_config(256) })]
 
     #[test]
     fn the_machine_agrees_with_the_model_and_replicas_with_each_other(
@@ -422,10 +418,12 @@ fn the_machine_agrees_with_the_model_on_disclosures_of_several_keys() {
 #[test]
 fn random_sequences_reach_every_answer_and_nearly_every_refusal() {
     use prop::strategy::ValueTree as _;
+    const ALL_SEQUENCES: u32 = 700;
     let mut runner = prop::test_runner::TestRunner::deterministic();
     let steps = prop::collection::vec((step(), tick()), 50..60);
-    let mut answers: BTreeMap<&str, usize> = BTreeMap::new();
-    for _ in 0..700 {
+    let mut answers: BTreeMap<&str, u32> = BTreeMap::new();
+    let sequences = cases(ALL_SEQUENCES);
+    for _ in 0..sequences {
         let steps = steps.new_tree(&mut runner).unwrap().current();
         let (_, _, outcomes) = run_model(&steps, true);
         for outcome in outcomes {
@@ -475,6 +473,7 @@ fn random_sequences_reach_every_answer_and_nearly_every_refusal() {
         ("ESCROWED_BY_DEVICE", 5),
     ] {
         let found = answers.get(name).copied().unwrap_or_default();
+        let least = least * sequences / ALL_SEQUENCES;
         assert!(found >= least, "{name}: {found} of {least} in {answers:?}");
     }
 }

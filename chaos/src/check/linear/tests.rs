@@ -8,6 +8,7 @@ use super::super::testing::{
 use super::super::verdict::Status;
 use super::*;
 use crate::history::{Call, Position, Reply};
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 fn checked(builder: &HistoryBuilder) -> CheckResult {
@@ -245,7 +246,7 @@ fn mutated(mut ops: Vec<Op>, which: usize, how: u8) -> Vec<Op> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(property_config(600))]
 
     #[test]
     fn history_of_a_correct_register_is_always_accepted(

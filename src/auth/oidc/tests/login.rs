@@ -18,7 +18,7 @@ impl LoginBench {
     async fn start(key: TestKey) -> Self {
         let provider = TestProvider::start(&[&key]).await;
         provider.advertise("scopes_supported", json!(["openid", "groups", "offline_access"]));
-        let fetcher = Fetcher::new(&provider.roots(), std::time::Duration::from_secs(20)).unwrap();
+        let fetcher = provider.fetcher();
         let rules = rules(&provider.issuer);
         let metadata = Metadata::discover(&fetcher, &rules.issuer).await.unwrap();
         let client = LoginClient {

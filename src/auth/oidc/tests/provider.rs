@@ -1,13 +1,12 @@
 //! Tests of key rotation and provider outages.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use holdfast_core::faults::{FaultKind, FaultReporter, Faults};
+use holdfast_core::testing::time::{WAIT_TIMEOUT, skip, with_paused_clock};
+use tokio::time::Instant;
 
 use super::*;
-use crate::fetch::Fetcher;
-
-const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn reporter() -> FaultReporter {
     Faults::default().reporter(FaultKind::LoginProvider)
@@ -20,15 +19,15 @@ fn millis(n: u64) -> Duration {
 /// Returns refresh times that are longer than any test waits, for tests that are not about timing.
 fn long_times() -> KeyRefreshTimes {
     KeyRefreshTimes {
-        refresh: 9 * TEST_TIMEOUT,
-        max_age: 9 * TEST_TIMEOUT,
-        min_interval: TEST_TIMEOUT,
-        wait_timeout: millis(500),
+        refresh: 9 * WAIT_TIMEOUT,
+        max_age: 9 * WAIT_TIMEOUT,
+        min_interval: WAIT_TIMEOUT,
+        wait_timeout: WAIT_TIMEOUT,
     }
 }
 
 async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + TEST_TIMEOUT;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !done().await {
         assert!(Instant::now() < deadline, "{what}");
         tokio::time::sleep(millis(10)).await;
@@ -48,7 +47,7 @@ async fn the_keys_come_from_the_provider_and_the_first_call_waits_for_them() {
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let caller = tokens.caller(&token, None, now()).await.unwrap();
     assert_eq!(groups_of(&caller), ["auditor"]);
-    assert!(tokens.keys_age().unwrap() < TEST_TIMEOUT);
+    assert!(tokens.keys_age().unwrap() < WAIT_TIMEOUT);
     refresher.abort();
 }
 
@@ -88,12 +87,7 @@ async fn unknown_key_triggers_a_refresh_that_is_rate_limited() {
 async fn cached_keys_outlast_an_outage_until_their_maximum_age() {
     let key = TestKey::ed("k1");
     let provider = TestProvider::start(&[&key]).await;
-    let times = KeyRefreshTimes {
-        refresh: millis(50),
-        max_age: millis(4000),
-        min_interval: millis(50),
-        wait_timeout: millis(100),
-    };
+    let times = KeyRefreshTimes { refresh: millis(50), min_interval: millis(50), ..long_times() };
     let tokens = provider.tokens(times);
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let token = key.token(&provider.claims("alice", &["auditor"]));
@@ -102,13 +96,8 @@ async fn cached_keys_outlast_an_outage_until_their_maximum_age() {
     let failures = tokens.failures();
     until("a failed question", async || tokens.failures() > failures).await;
     assert!(tokens.caller(&token, None, now()).await.is_ok(), "the keys are young enough");
-    until("too old keys", async || {
-        matches!(
-            tokens.caller(&token, None, now()).await,
-            Err(TokenRejection { error: TokenError::NoKeys, .. })
-        )
-    })
-    .await;
+    skip(times.max_age).await;
+    assert_eq!(refusal(&tokens, &token).await, TokenError::NoKeys);
     provider.set(Behaviour::Normal);
     until("new keys", async || tokens.caller(&token, None, now()).await.is_ok()).await;
     refresher.abort();
@@ -119,17 +108,19 @@ async fn hung_provider_delays_only_unknown_keys_and_only_briefly() {
     let key = TestKey::ed("k1");
     let provider = TestProvider::start(&[&key]).await;
     // The call's own timeout ends the wait; a request to the provider may take far longer.
-    let fetcher = Fetcher::new(&provider.roots(), TEST_TIMEOUT).unwrap();
     let times =
         KeyRefreshTimes { min_interval: millis(1), wait_timeout: millis(100), ..long_times() };
-    let tokens = std::sync::Arc::new(TokenVerifier::new(rules(&provider.issuer), fetcher, times));
+    let tokens = provider.tokens(times);
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     until("the first keys", async || tokens.keys_age().is_some()).await;
     provider.set(Behaviour::Hangs);
     let invented = TestKey::ed("invented").token(&provider.claims("alice", &["auditor"]));
-    let began = Instant::now();
-    assert_eq!(refusal(&tokens, &invented).await, TokenError::UnknownKey);
-    assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+    with_paused_clock(async {
+        let began = Instant::now();
+        assert_eq!(refusal(&tokens, &invented).await, TokenError::UnknownKey);
+        assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
+    })
+    .await;
     let good = key.token(&provider.claims("alice", &["auditor"]));
     assert!(tokens.caller(&good, None, now()).await.is_ok());
     refresher.abort();
@@ -143,13 +134,23 @@ async fn discovery_fails_for_a_faulty_or_untrusted_provider() {
     for (behaviour, word) in [
         (Behaviour::OversizedResponse, "more than"),
         (Behaviour::Fails, "500"),
-        (Behaviour::Hangs, "within"),
         (Behaviour::WrongIssuer, "its issuer is"),
     ] {
         provider.set(behaviour);
         let error = Metadata::discover(&provider.fetcher(), &issuer).await.unwrap_err();
         assert!(error.to_string().contains(word), "{error}");
     }
+
+    provider.set(Behaviour::Hangs);
+    let requests_before = provider.metadata_requests();
+    let expire = async {
+        until("the request", async || provider.metadata_requests() > requests_before).await;
+        skip(WAIT_TIMEOUT).await;
+    };
+    let fetcher = provider.fetcher();
+    let error = tokio::join!(Metadata::discover(&fetcher, &issuer), expire).0.unwrap_err();
+    assert!(error.to_string().contains("within"), "{error}");
+
     provider.set(Behaviour::Normal);
     let other = TestProvider::start(&[&key]).await;
     let error = Metadata::discover(&other.fetcher(), &issuer).await.unwrap_err();

@@ -9,6 +9,7 @@ use holdfast_core::domain::{
     Detail, ErasedParts, KeyVersion, PersonalPart, ProtectorId, Reason, RequestId, Salt, Text,
     User, VolumeId,
 };
+use holdfast_core::testing::sample;
 use serde_json::{Value, json};
 
 use super::super::*;
@@ -184,7 +185,7 @@ fn a_deleted_a_reordered_and_an_inserted_record_are_named() {
 #[test]
 fn an_export_cut_off_at_any_byte_is_refused() {
     let text = export(&chain(3, "INC-7"));
-    for length in 0..text.len() {
+    for length in sample(0..text.len()) {
         let cut = verify_export(&text.as_bytes()[..length], &[]);
         assert!(cut.is_err(), "{length} of {} bytes", text.len());
     }
@@ -200,7 +201,7 @@ fn no_byte_of_a_record_can_be_changed() {
     let text = export(&chain(2, "INC-7"));
     let first = text.find('\n').unwrap() + 1;
     let end = text[first..].rfind("{\"line\":\"end\"").unwrap() + first;
-    for at in first..end {
+    for at in sample(first..end) {
         for with in [1, 2, 0x20, 0x80] {
             let mut bytes = text.clone().into_bytes();
             bytes[at] ^= with;
@@ -343,7 +344,7 @@ fn export_interrupted_at_any_byte_resumes_to_the_same_file() {
     let chain = chain(3, "INC-7");
     let text = export(&chain);
     let header = text.find('\n').unwrap() + 1;
-    for length in header..=text.len() {
+    for length in sample((header..=text.len()).rev()) {
         let left = resumable(&text.as_bytes()[..length]).unwrap();
         let mut kept = text.as_bytes()[..usize::try_from(left.length).unwrap()].to_vec();
         if left.complete {

@@ -10,6 +10,12 @@ use super::{SECTOR, Survivors};
 
 type Sector = [u8; SECTOR];
 
+/// Resizes `bytes` like [`Vec::resize`], which writes one byte at a time in an unoptimised build.
+fn resize_with_zeros(bytes: &mut Vec<u8>, len: usize) {
+    bytes.truncate(len);
+    bytes.extend_from_slice(&vec![0; len - bytes.len()]);
+}
+
 #[derive(Debug, Clone, Default)]
 pub(super) struct FileNode {
     /// The simulated file's current content as readers see it, including unsynced writes.
@@ -67,7 +73,7 @@ impl FileNode {
     }
 
     pub(super) fn resize(&mut self, len: usize) {
-        self.live.resize(len, 0);
+        resize_with_zeros(&mut self.live, len);
         self.lengths.push(len);
     }
 
@@ -107,7 +113,7 @@ impl FileNode {
         mut choose: impl FnMut(&Vec<Sector>) -> Option<Sector>,
     ) -> Vec<u8> {
         if let Some(len) = length {
-            content.resize(*len, 0);
+            resize_with_zeros(&mut content, *len);
         }
         for (sector, versions) in dirty {
             let Some(version) = choose(versions) else { continue };

@@ -88,14 +88,14 @@ async fn limit_per_address_applies_to_the_clients_of_a_proxy() {
 #[tokio::test]
 async fn silent_connections_that_fill_the_port_are_evicted() {
     let cas = Cas::new();
-    let handshake_timeout = TEST_TIMEOUT * 9;
+    let handshake_timeout = WAIT_TIMEOUT * 9;
     let options = IncomingOptions { max_connections: 2, handshake_timeout, ..Default::default() };
     let mut port = port(cas.client_port(), options).await;
     let mut oldest = connect_from([127, 0, 0, 2], &port).await;
     let _second = connect_from([127, 0, 0, 2], &port).await;
     let _dialled = dial((&cas, &port), [127, 0, 0, 1], b"", 1).await.unwrap();
     port.next().await;
-    let closed = tokio::time::timeout(TEST_TIMEOUT, oldest.read(&mut [0])).await.unwrap();
+    let closed = tokio::time::timeout(WAIT_TIMEOUT, oldest.read(&mut [0])).await.unwrap();
     assert!(!matches!(closed, Ok(1)));
 }
 

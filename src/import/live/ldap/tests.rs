@@ -1,3 +1,4 @@
+use holdfast_core::testing::time::{WAIT_TIMEOUT, with_paused_clock};
 use rustls_pki_types::PrivatePkcs8KeyDer;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -26,6 +27,9 @@ fn entry(dn: &str, attribute: &str, value: &str) -> Vec<u8> {
     ber(0x64, &[&text(dn), &ber(0x30, &[&attribute])])
 }
 
+/// A part of an answer at which the server hangs. It pauses the clock, so that timeouts expire.
+const HANG: Vec<u8> = Vec::new();
+
 /// Runs a fake LDAP server. It accepts any bind if `login` is empty, and otherwise rejects the bind
 /// with `login` as the diagnostic message. It responds to each search of the domain with `answer`.
 async fn serve(listener: TcpListener, acceptor: TlsAcceptor, login: &str, answer: Vec<Vec<u8>>) {
@@ -48,6 +52,10 @@ async fn serve(listener: TcpListener, acceptor: TlsAcceptor, login: &str, answer
             _ => return,
         };
         for answer in answers {
+            if answer == HANG {
+                tokio::time::pause();
+                return std::future::pending().await;
+            }
             stream.write_all(&ber(0x30, &[id, &answer])).await.unwrap();
         }
     }
@@ -82,7 +90,7 @@ fn directory(address: &str) -> LdapConfig {
         password: "secret".to_owned().into(),
         trust: Trust::Pinned(Fingerprint::from_bytes([7; 32])),
         deleted: false,
-        timeout: Duration::from_millis(300),
+        timeout: WAIT_TIMEOUT,
     }
 }
 
@@ -132,8 +140,9 @@ async fn failed_login_reports_the_account_problem() {
 
 #[tokio::test]
 async fn malformed_or_unfinished_response_is_an_error() {
-    let open = vec![entry("CN=PC-1,DC=corp,DC=example", "sAMAccountName", "PC-1$")];
+    let open = vec![entry("CN=PC-1,DC=corp,DC=example", "sAMAccountName", "PC-1$"), HANG];
     let error = import("", open).await.0.unwrap_err();
+    tokio::time::resume();
     assert!(matches!(error, DirectoryError::Timeout(_, "search")), "{error}");
     let error = import("", vec![ber(0x64, &[&text("no attributes")])]).await.0.unwrap_err();
     assert!(matches!(error, DirectoryError::Broken(_, "search")), "{error}");
@@ -158,6 +167,6 @@ async fn nothing_is_sent_to_a_bad_address_or_without_a_password() {
     // A port that accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("ldap://{}", listener.local_addr().unwrap());
-    let error = Session::open(&directory(&silent)).await.err().unwrap();
+    let error = with_paused_clock(Session::open(&directory(&silent))).await.err().unwrap();
     assert!(matches!(error, DirectoryError::Timeout(_, "connection")), "{error}");
 }

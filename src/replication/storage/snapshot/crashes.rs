@@ -4,6 +4,7 @@ use std::path::Path;
 
 use holdfast_core::fs::sim::{SimFs, Survivors};
 use holdfast_core::fs::{FileSystem as _, StdFs};
+use holdfast_core::testing::sample;
 use holdfast_state::MemoryStore;
 
 use super::tests::{at, commit, difference};
@@ -113,7 +114,7 @@ fn i5_published_snapshots_survive_a_power_cut_at_any_operation() {
     script(&whole, &other);
     let points = whole.operations();
     assert!(points > 20, "{points}");
-    for point in 0..points {
+    for point in sample(0..points) {
         let fs = disk();
         fs.power_cut_at(point);
         let published = script(&fs, &other);
@@ -140,7 +141,7 @@ fn i5_a_snapshot_whose_sync_or_write_fails_is_not_published() {
     let other = PeerSnapshot::new();
     let whole = disk();
     script(&whole, &other);
-    for n in 1..whole.syncs() {
+    for n in sample(1..whole.syncs()) {
         let fs = disk();
         fs.fail_sync(n);
         let published = script(&fs, &other);
@@ -148,7 +149,7 @@ fn i5_a_snapshot_whose_sync_or_write_fails_is_not_published() {
         assert_eq!(check_invariants(&fs.crash(Survivors::None), &published), Ok(()), "sync {n}");
         assert_eq!(check_invariants(&fs.restart(), &published), Ok(()), "sync {n}");
     }
-    for n in 1..=whole.operations() {
+    for n in sample(1..=whole.operations()) {
         let fs = disk();
         fs.fail_write(n);
         let published = script(&fs, &other);

@@ -274,6 +274,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use bytes::Bytes;
+    use holdfast_core::testing::property_config;
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -305,7 +306,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
+        #![proptest_config(property_config(16))]
 
         #[test]
         fn key_index_behaves_like_a_btree_map(acts in vec((vec(0..2_u8, 0..14), 0..4), 0..1500), alike in 0..9_usize) {

@@ -7,6 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use holdfast_core::testing::property_config;
+use holdfast_core::testing::time::WAIT_TIMEOUT;
 use holdfast_state::{Digest, MemoryStore};
 use proptest::prelude::*;
 
@@ -140,7 +142,7 @@ fn plain_key(table: Table, n: u16) -> Vec<u8> {
 const PACKED: [Table; 2] = [Table::Audit, Table::Requests];
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(property_config(12))]
 
     #[test]
     fn i3_state_store_behaves_like_the_memory_store(acts in acts()) {
@@ -258,7 +260,7 @@ fn i3_commits_wait_at_the_memory_limit_and_resume_below_it() {
     assert_eq!(store.get(Table::Keys, b"b").unwrap(), None);
     store.inner.control.lock().held = false;
     store.inner.wake.notify_all();
-    done.recv_timeout(Duration::from_secs(20)).unwrap();
+    done.recv_timeout(WAIT_TIMEOUT).unwrap();
     waiting.join().unwrap();
     assert_eq!(store.get(Table::Keys, b"b").unwrap(), Some("b".into()));
 }

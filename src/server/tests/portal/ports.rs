@@ -92,10 +92,15 @@ async fn a_connection_with_an_unfinished_request_is_closed_at_its_maximum_age() 
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let connections = incoming(listener, watch::channel(tls).1, IncomingOptions::default());
-    let pages = axum::Router::new().route("/", axum::routing::get(std::future::pending::<()>));
+    let max_age = WAIT_TIMEOUT / 2;
+    let hang = move || async move {
+        skip(max_age).await;
+        std::future::pending::<()>().await;
+    };
+    let pages = axum::Router::new().route("/", axum::routing::get(hang));
     let limits = HttpLimits {
         header_timeout: WAIT_TIMEOUT * 2,
-        max_age: Some(SECOND),
+        max_age: Some(max_age),
         grace_period: SECOND,
     };
     let (counters, (_running, drained)) = (Arc::<PortCounters>::default(), watch::channel(false));

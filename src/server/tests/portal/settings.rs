@@ -201,6 +201,7 @@ async fn tests_are_audited_before_they_connect_and_limited_in_number_and_time() 
         let silent = (listener.accept().await.unwrap(), listener.accept().await.unwrap());
         assert_eq!(portal.audited_tests().len(), 2);
         assert_eq!(test("cy").await.status, 429);
+        skip(crate::connection_test::TEST_TIMEOUT).await;
         silent
     };
     let (first, second, _silent) = tokio::join!(test("ann"), test("bob"), third);

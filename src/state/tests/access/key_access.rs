@@ -3,6 +3,7 @@
 
 mod model;
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use model::{Access, BERLIN, BOARD, Model, PARIS, Step};
@@ -42,7 +43,7 @@ fn other_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(property_config(48))]
 
     #[test]
     fn only_an_administrator_widens_the_access_to_an_existing_key(

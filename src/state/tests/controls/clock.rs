@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -364,6 +365,8 @@ fn event() -> impl Strategy<Value = Event> {
 }
 
 proptest! {
+    #![proptest_config(property_config(256))]
+
     #[test]
     fn no_time_source_shortens_a_delay_extends_a_token_or_leaves_the_time_wrong(
         events in prop::collection::vec(event(), 1..60),

@@ -1,6 +1,7 @@
 //! The promise of two-person mode: no commands of one administrator who lacks the root key and the
 //! CA keys, with any tokens and any waiting, yield an existing restricted key.
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -210,7 +211,7 @@ fn succeeds(mut rig: Rig, steps: &[Step]) -> bool {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: ProptestConfig::default().cases / 4, ..ProptestConfig::default() })]
+    #![proptest_config(property_config(64))]
 
     #[test]
     fn one_administrator_never_obtains_an_existing_restricted_key_in_two_person_mode(

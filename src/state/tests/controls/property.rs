@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use holdfast_core::testing::{cases, property_config};
 use proptest::prelude::*;
 
 use super::model::{ControlOperation, DisclosureBasis, KEYS, Model, PEOPLE};
@@ -305,13 +306,9 @@ fn check(steps: &[Step], cuts: &[usize], restore_at: prop::sample::Index) {
     }
 }
 
-// `tests/run system` repeats this test with more sequences than proptest's default of 256.
+// The soak repeats this test with more sequences.
 proptest! {
-    #![proptest_config(ProptestConfig {
-        failure_persistence: None,
-        max_shrink_iters: 20_000,
-        ..ProptestConfig::default()
-    })]
+    #![proptest_config(ProptestConfig { max_shrink_iters: 20_000, ..property_config(256) })]
 
     #[test]
     fn disclosures_never_exceed_quotas_approvals_and_mass_recoveries(
@@ -328,10 +325,12 @@ proptest! {
 #[test]
 fn random_sequences_cover_every_clearance_and_rejection() {
     use prop::strategy::ValueTree as _;
+    const ALL_SEQUENCES: u32 = 300;
     let mut runner = prop::test_runner::TestRunner::deterministic();
     let steps = prop::collection::vec(step(), 60..80);
-    let mut seen: BTreeMap<&str, usize> = BTreeMap::new();
-    for _ in 0..300 {
+    let mut seen: BTreeMap<&str, u32> = BTreeMap::new();
+    let sequences = cases(ALL_SEQUENCES);
+    for _ in 0..sequences {
         let steps = steps.new_tree(&mut runner).unwrap().current();
         let (model, _, expected) = run_model(&steps);
         for one in &model.disclosed {
@@ -363,6 +362,7 @@ fn random_sequences_cover_every_clearance_and_rejection() {
         ("MASS_RECOVERY_ON", 2),
     ] {
         let found = seen.get(what).copied().unwrap_or_default();
+        let least = least * sequences / ALL_SEQUENCES;
         assert!(found >= least, "{what}: {found} of {least} in {seen:?}");
     }
 }

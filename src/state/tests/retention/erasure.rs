@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_core::domain::*;
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use crate::testing::*;
@@ -438,7 +439,7 @@ fn applied(commands: &[(Actor, CommandBody)], size: usize) -> Machine<MemoryStor
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    #![proptest_config(property_config(48))]
 
     /// The reference model is a filter over the log as it was before the erasure.
     #[test]

@@ -1,6 +1,7 @@
 //! Compares the life of one device's deletion with a reference model, under clocks that jump, and
 //! checks that batching changes nothing.
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -92,6 +93,8 @@ impl Model {
 }
 
 proptest! {
+    #![proptest_config(property_config(256))]
+
     #[test]
     fn a_key_is_deleted_only_after_thirty_undisturbed_counted_days(
         operations in prop::collection::vec(operation(), 1..20),

@@ -1,5 +1,6 @@
 //! I1, I6: compares the WAL with a model after a crash at every disk operation.
 
+use holdfast_core::testing::sample;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
@@ -204,7 +205,7 @@ fn i1_i6_every_crash_point_keeps_exactly_the_acknowledged_operations() {
         assert!(!switched, "no segment was ever switched: {newest:?}");
         let points = whole.operations();
         assert!(points > 400, "only {points} crash points");
-        (0..points).for_each(|point| crash_at(&ops, point));
+        sample(0..points).for_each(|point| crash_at(&ops, point));
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -103,7 +104,7 @@ fn rig() -> Rig {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(property_config(64))]
 
     #[test]
     fn restrictions_match_the_model_however_the_log_is_batched(

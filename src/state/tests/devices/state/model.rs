@@ -1,5 +1,6 @@
 //! A property test of the states of one device against a naive reference model.
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -94,6 +95,8 @@ fn operation() -> impl Strategy<Value = Operation> {
 }
 
 proptest! {
+    #![proptest_config(property_config(256))]
+
     /// Each day's operations are applied one by one to one replica, and as a batch to another.
     #[test]
     fn states_follow_the_model_however_the_log_is_batched(

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::testing::property_config;
 use proptest::prelude::*;
 
 use super::*;
@@ -146,9 +147,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 32, failure_persistence: None, ..ProptestConfig::default()
-    })]
+    #![proptest_config(property_config(32))]
 
     #[test]
     fn self_service_follows_the_model(steps in steps()) {
