@@ -166,13 +166,16 @@ impl PendingRestore {
     ) -> Result<Self, RestoreError> {
         // This refusal comes first, because 0.2.0 could not use a directory that this program began.
         let mut start = [0; START_OF_0_1.len()];
-        content.read_exact(&mut start).map_err(RestoreError::Unreadable)?;
+        let start_read = content.read_exact(&mut start);
         if start == START_OF_0_1 {
             return Err(RestoreError::FirstPreview);
         }
 
         let expected = ExpectedIdentity { cluster: target.cluster, node: target.id };
         let data_dir = DataDir::begin_restore(fs.clone(), &target.data_dir, expected)?;
+        // A corrupt backup leaves the directory marked, so that no server starts empty on it.
+        start_read.map_err(RestoreError::Unreadable)?;
+
         let snapshots = Snapshots::open(fs.clone(), &data_dir.snapshots())?;
         // Allow for the state store, and for the snapshot that is built from it.
         let (needed, free) = (size.saturating_mul(3), snapshots.free_bytes()?);
