@@ -1,4 +1,4 @@
-# Runs the lints and the three test tiers.
+# Runs the lints and both test tiers.
 # THIS WORKFLOW HAS NEVER RUN. Only actionlint and zizmor have checked it.
 name: CI
 

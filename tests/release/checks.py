@@ -52,7 +52,7 @@ GATE = [
     Check(
         "readme",
         60,
-        f"{DEBUG_BUILD} {UNPRIVILEGED} sh -exc 'cargo run -- demo; cargo test --workspace'",
+        f"{DEBUG_BUILD} HOLDFAST_TEST_THOROUGH=1 {UNPRIVILEGED} sh -exc 'cargo run -- demo; cargo test --workspace'",
         needs=(debug,),
     ),
     packages,
@@ -77,6 +77,12 @@ GATE = [
 ]
 
 SOAK = [
+    # Nothing else compiles this code until hours into the soak.
+    Check(
+        "types",
+        60,
+        "cargo check --locked --manifest-path fuzz/Cargo.toml; cargo check --locked --features inject-bugs --bins",
+    ),
     # Without network access, the table shows the age of the stored database.
     Check(
         "advisories",
@@ -124,7 +130,14 @@ SOAK = [
     Check(
         "ten-years",
         90,
-        f"{DEBUG_BUILD} {PACKAGED} tests/run --profile soak",
+        f"{DEBUG_BUILD} {PACKAGED} tests/run --profile soak ten_years",
+        evidence=NEXTEST_SUMMARY,
+        needs=(debug, packages),
+    ),
+    Check(
+        "rollout",
+        60,
+        f"{DEBUG_BUILD} {PACKAGED} tests/run --profile soak -- --skip ten_years",
         evidence=NEXTEST_SUMMARY,
         needs=(debug, packages),
     ),
@@ -140,7 +153,7 @@ SOAK = [
     guest("server"),
     guest("service"),
     # This scenario calls the agent's library through a test program, which no package contains.
-    Check("guest-agent", 240, "tests/guest/run agent target/debug/examples", evidence="GUEST PASSED()", needs=(debug,)),
+    Check("guest-agent", 240, f"{DEBUG_BUILD} tests/guest/run agent", evidence="GUEST PASSED()", needs=(debug,)),
     Check("week", 90, "tests/login/week oidc-provider target/programs/holdfast", needs=(packages,)),
     Check("debian-13", 60, "tests/release/elsewhere debian-13", needs=(packages,)),
     Check("reproducible", 180, "tests/release/elsewhere reproducible", needs=(packages,)),

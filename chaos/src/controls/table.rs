@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn documentation_lists_each_injected_bug_and_its_checkers() {
-        let text = include_str!("../../../docs/develop/reliability.md");
+        let text = include_str!("../../../docs/develop/injected-bugs.md");
         for control in CONTROLS {
             let start = format!("| `{}` |", control.bug.name());
             let row = text.lines().find(|line| line.starts_with(&start));

@@ -41,7 +41,6 @@ async fn service_restarts_while_its_dependencies_hang_refuse_or_are_slow() {
 }
 
 #[tokio::test]
-#[ignore = "needs the further packages that rollout.sh lists"]
 async fn rollout_works_with_ansible_installers_and_proxies() {
     require::tools(&["ansible-playbook", "haproxy", "nginx", "tinyproxy"]);
     run_scenario("rollout").await;
