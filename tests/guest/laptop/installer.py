@@ -3,7 +3,6 @@
 import functools
 import http.server
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -61,7 +60,7 @@ def publish(directory, package, setup_file):
     # Only the placeholders that the file's first lines name are replaced.
     preseed = PRESEED.read_text().replace("INITIAL", journey.INSTALLER_PASSPHRASE)
     (directory / "preseed.cfg").write_text(preseed.replace("https://packages.example.org/holdfast", url))
-    mirror = urllib.parse.urlsplit(os.environ.get("GUEST_MIRROR", "http://deb.debian.org/debian"))
+    mirror = urllib.parse.urlsplit(subprocess.check_output(Path(__file__).parents[1] / "mirror", text=True).strip())
     site = (HERE / "site.cfg").read_text().replace("MIRROR_HOST", mirror.netloc.replace("127.0.0.1", "10.0.2.2"))
     (directory / "site.cfg").write_text(site.replace("MIRROR_PATH", mirror.path))
     (directory / "holdfast-setup.toml").write_text(setup_file)

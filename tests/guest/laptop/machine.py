@@ -11,7 +11,7 @@ import uuid
 from typing import ClassVar
 
 # Emulation on a busy host is slow, so only a real hang reaches this timeout.
-TIMEOUT_S = 900
+TIMEOUT_S = 1800
 KERNEL_OPTIONS = (
     "console=ttyS0 quiet net.ifnames=0 systemd.show_status=0 "
     # These features are slow to start under emulation, and the agent does not depend on them.
@@ -189,6 +189,10 @@ class BuiltLaptop(Laptop):
         self.create_disk("-F", "raw", "-b", image / "disk.raw", "vda")
         for disk in (*SPARE_DISKS, "stick"):
             self.create_disk(disk, "320M")
+
+    def install_package(self):
+        """Unpacks the attached archive into /var/tmp, and installs the agent's package from it."""
+        log(self.run("tar -C /var/tmp -xf /dev/vdb; dpkg --install /var/tmp/*.deb"))
 
     def power_on(self, through_grub=False):
         """Starts the kernel directly, or the boot loader on the disk."""

@@ -19,7 +19,7 @@ from servers import Servers
 def install_agent(laptop, servers):
     """Does on a running laptop what the files in deploy/unattended do in an installer."""
     laptop.boot([journey.INSTALLER_PASSPHRASE])
-    log(laptop.run("tar -C /tmp -xf /dev/vdb; dpkg --install /tmp/*.deb | tail -n 2"))
+    laptop.install_package()
     laptop.run(f"install -d -m 0700 $(dirname {journey.INSTALLER_KEY})")
     laptop.write(journey.INSTALLER_KEY, journey.INSTALLER_PASSPHRASE)
     laptop.write("/run/setup.toml", servers.setup_file(laptop.name))
@@ -81,16 +81,19 @@ def passes(laptop, play, *arguments):
 
 
 def play_all(scenario, image, work, servers):
+    [package] = work.glob("*.deb")
+    with tarfile.open(work / "files.tar", "w") as archive:
+        archive.add(package, package.name)
+        for script in ("assertions.sh", "writing.sh"):
+            archive.add(Path(__file__).parents[1] / script, script)
+
     if scenario == "unlock":
-        laptop = BuiltLaptop("laptop-clevis", work / "clevis", image / "clevis", unlock.pack_agent(work))
+        laptop = BuiltLaptop("laptop-clevis", work / "clevis", image / "clevis", work / "files.tar")
         return passes(laptop, unlock.play, servers)
     servers.kill_leader()
-    [package] = work.glob("*.deb")
     if scenario == "installer":
         laptop = installer.InstalledLaptop("laptop-debian", work / "debian")
         return passes(laptop, installer.play, servers, image, package)
-    with tarfile.open(work / "files.tar", "w") as archive:
-        archive.add(package, package.name)
     for layout in os.environ.get("GUEST_LAYOUTS", "lvm btrfs").split():
         laptop = BuiltLaptop(f"laptop-{layout}", work / layout, image / layout, work / "files.tar")
         if not passes(laptop, play_built, servers, scenario, layout):

@@ -1,27 +1,19 @@
-"""Network unlock with Debian's own clevis-initramfs, in four boots."""
+"""The gate's guest, in four boots: network unlock with Debian's own clevis-initramfs, a recovery, and the
+encryption of a mounted volume across a power cut.
+"""
 
-import tarfile
 import time
-from pathlib import Path
 
+import mounted_volume
 from journey import INSTALLER_PASSPHRASE
 from machine import check, log, wait_for
 
-UNIT = Path(__file__).parents[3] / "deploy/systemd/holdfast-agent.service"
 # QEMU forwards connections to this address to the host, where they come from 127.0.0.1.
 HOST_ADDRESS, SOURCE_ADDRESS = "10.0.2.2", "127.0.0.1"
 # Answers within this time share an audit record (UNLOCK_ANSWER_WINDOW_MS).
 ANSWER_WINDOW_S = 30
 # The initramfs shows the prompt even if clevis then answers it.
 PROMPT, UNLOCKED = r"Please unlock disk [^:]*:", "set up successfully"
-
-
-def pack_agent(work):
-    """Returns an archive with the agent and its unit, which is quicker to build than a package."""
-    with tarfile.open(work / "files.tar", "w") as archive:
-        archive.add(work / "programs/holdfast-agent", "usr/bin/holdfast-agent")
-        archive.add(UNIT, f"usr/lib/systemd/system/{UNIT.name}")
-    return work / "files.tar"
 
 
 def enable(servers):
@@ -48,7 +40,8 @@ def check_audit(servers, earlier, binding, outcome):
 def install_agent(laptop, setup_file):
     laptop.boot([INSTALLER_PASSPHRASE])
     laptop.write("/run/setup.toml", setup_file)
-    laptop.run("tar -C / -xf /dev/vdb; mkdir /etc/holdfast")
+    laptop.install_package()
+    laptop.run("mkdir -p /etc/holdfast")
     laptop.write("/etc/holdfast/agent.toml", "network_unlock = true\n")
     log(laptop.run("holdfast-agent enrol /run/setup.toml"))
     log(laptop.run(f"echo {INSTALLER_PASSPHRASE} | holdfast-agent protect --wait /dev/vda2"))
@@ -131,5 +124,8 @@ def play(laptop, servers):
     servers.call("administrator", "device", "mark-found", laptop.name, "--reason", "test")
     second = wait_for_binding(laptop, servers)
     check("the binding is a new one", second != first, True)
-    laptop.shut_down()
+
+    log("a second disk is encrypted while it is in use")
+    key = mounted_volume.encrypt_until_power_cut(laptop, servers)
     boot_unattended(laptop, servers, second)
+    mounted_volume.finish_encryption(laptop, servers, key)
