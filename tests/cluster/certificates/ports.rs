@@ -6,6 +6,7 @@ use std::sync::Arc;
 use holdfast_cli::pki::{CaKind, IssuedPaths, Pki};
 use holdfast_client::ErrorKind;
 use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::compatibility::PROTOCOL_VERSION;
 use holdfast_core::crypto::Authority;
 use holdfast_core::domain::{DeviceId, Timestamp};
 use holdfast_core::tls::{Identity, client_config};
@@ -57,7 +58,7 @@ impl Claims {
         };
         put("holdfast-cluster", &self.cluster);
         put("holdfast-from-node", &self.from.to_string());
-        put("holdfast-protocol", "2");
+        put("holdfast-protocol", &PROTOCOL_VERSION.to_string());
         put("holdfast-from-incarnation", &self.from_incarnation);
         put("holdfast-to-node", &self.to.to_string());
         if let Some(incarnation) = &self.to_incarnation {
