@@ -6,7 +6,7 @@ from machine import check, log, wait_for
 
 # writing.sh uses the same disk.
 DISK = "/dev/vdc"
-KEY_FILE = "/root/data.key"
+KEY_FILE = "/var/lib/scenario/data.key"
 # cryptsetup's exit code for a key that no slot accepts.
 WRONG_KEY = 2
 PRELUDE = """fail() { echo "$*"; exit 1; }; . /var/tmp/assertions.sh; . /var/tmp/writing.sh"""
