@@ -109,13 +109,20 @@ pub(in super::super) fn open_or_create(path: &Path) -> std::io::Result<(File, bo
     let mut options = OpenOptions::new();
     options.read(true).append(true);
     match options.open(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            let file = options.create_new(true).mode(0o640).open(path)?;
-            File::open(parent(path))?.sync_all()?;
-            Ok((file, true))
-        }
-        opened => opened.map(|file| (file, false)),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+        opened => return opened.map(|file| (file, false)),
     }
+
+    // Unlike `create`, `create_new` follows no dangling link.
+    let opened = match options.clone().create_new(true).mode(0o640).open(path) {
+        // Another task, or another server on the same share, has just created the file.
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => {
+            (options.open(path)?, false)
+        }
+        created => (created?, true),
+    };
+    File::open(parent(path))?.sync_all()?;
+    Ok(opened)
 }
 
 /// Returns the tail of a file, long enough for one complete and one torn line, and the file's
@@ -126,4 +133,30 @@ fn read_tail(file: &mut File) -> std::io::Result<(Vec<u8>, u64)> {
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
     Ok((tail, length))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn file_that_two_threads_create_at_once_opens_for_both() {
+        let directory = tempfile::tempdir().unwrap();
+        let barrier = Barrier::new(2);
+        let open_all = || {
+            let open = |number: u32| {
+                barrier.wait();
+                open_or_create(&directory.path().join(number.to_string())).err()
+            };
+            let errors: Vec<_> = (0..200).filter_map(open).collect();
+            assert!(errors.is_empty(), "{errors:?}");
+        };
+
+        std::thread::scope(|scope| {
+            scope.spawn(open_all);
+            open_all();
+        });
+    }
 }
