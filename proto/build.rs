@@ -63,6 +63,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".holdfast.v1.GiveShareRequest",
             ".holdfast.v1.RekeyRootKeyRequest",
             ".holdfast.v1.AppointAdministratorRequest",
+            ".holdfast.v1.ConfirmRestoreRequest",
             ".holdfast.v1.SealedKey",
             ".holdfast.v1.SettingChange",
             ".holdfast.setup.v1.Invitation",

@@ -72,6 +72,12 @@ pub mod v1 {
         }
     }
 
+    impl std::fmt::Debug for ConfirmRestoreRequest {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("ConfirmRestoreRequest([redacted])")
+        }
+    }
+
     impl std::fmt::Debug for SettingChange {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
             write!(f, "SettingChange({}, [redacted])", self.key)

@@ -125,6 +125,7 @@ operations! {
     DeleteGroup: Has(ChangeGroups);
     OrderRotation: Has(OrderRotations);
     ListHostNameMatches: Has(ChangeGroups);
+    ListChangesSinceRestore: Has(ChangeCluster);
     ConfirmRestore: Has(ChangeCluster);
     AcceptClock: Has(ChangeCluster);
     ListGrants: Has(ReadGrants);
@@ -161,6 +162,7 @@ operations! {
     MergeDevice: Has(ManageDevices);
     UnmergeDevice: Has(ManageDevices);
     MarkKeyReplaced: Has(ManageDevices);
+    EndClaim: Has(ManageDevices);
     EndInheritance: Has(ManageDevices);
     RevokeBinding: Has(ManageDevices);
 

@@ -83,11 +83,6 @@ pub enum ClusterCommand {
         /// New server, as ID=HOST or ID=CLIENT_HOST:PORT,PEER_HOST:PORT
         node: NodeArg,
     },
-    /// Confirm a restore, so that the servers can be unsealed
-    ///
-    /// This confirms that you have repeated the changes made since the backup, which `holdfast
-    /// backup verify --audit-file` lists. Until then, no server can be unsealed.
-    ConfirmRestore,
     /// Accept the servers' clocks as correct
     ///
     /// Use this if `holdfast cluster status` reports that the clocks disagree with the counted
@@ -196,12 +191,6 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
             let result =
                 if changed { "the upgrade is finished" } else { "there is nothing to finish" };
             let what = format!("{result}: state version {state_version} is active");
-            context.printer.print(&ChangedView { what, changed })?;
-            return Ok(Exit::Ok);
-        }
-        ClusterCommand::ConfirmRestore => {
-            let changed = client.confirm_restore().await?;
-            let what = "the restored cluster can be unsealed (holdfast root-key unseal, with --auto unless the root key is split)".to_owned();
             context.printer.print(&ChangedView { what, changed })?;
             return Ok(Exit::Ok);
         }

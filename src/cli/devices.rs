@@ -123,6 +123,13 @@ pub enum DeviceCommand {
     ///
     /// Example: `holdfast device end-inheritance 0b9d6a6e-53c1-4f0e-9a57-2c1f7e8d4b30 --device pc-7`
     EndInheritance(inheritance::EndArgs),
+    /// End a device's false claim to keys of another device
+    ///
+    /// The keys lose the claimant's restrictions. `holdfast device show` lists the other holders of a
+    /// device's keys. In two-person mode, this needs a second administrator.
+    ///
+    /// Example: `holdfast device end-claim pc-13 --device pc-7`
+    EndClaim(inheritance::EndClaimArgs),
     #[command(flatten)]
     State(StateCommand),
     #[command(flatten)]
@@ -198,6 +205,7 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
         DeviceCommand::RevokeBinding(args) => binding::revoke(context, args).await,
         DeviceCommand::Merge(args) => merge::run(context, args).await,
         DeviceCommand::Unmerge(args) => merge::unmerge(context, args).await,
+        DeviceCommand::EndClaim(args) => inheritance::end_claim(context, args).await,
         DeviceCommand::EndInheritance(args) => inheritance::end(context, args).await,
         DeviceCommand::State(command) => state::run(context, command).await,
         DeviceCommand::Deletion(command) => retention::run(context, command).await,

@@ -1,5 +1,7 @@
 //! `holdfast device delete`, and the commands that list and cancel scheduled deletions.
 
+mod retired;
+
 use holdfast_client::console::{CommandResult, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::{ChangedView, DeletionView};
 use holdfast_core::domain::limits::DELETION_WAIT_DAYS;
@@ -11,7 +13,7 @@ use crate::devices::named::{self, NamedDevice};
 /// The subcommands of `holdfast device` that concern deletion.
 #[derive(Debug, clap::Subcommand)]
 pub enum DeletionCommand {
-    /// Delete a retired device and all its keys, irreversibly
+    /// Delete retired devices and all their keys, irreversibly
     ///
     /// The keys are deleted after 30 days, unless the deletion is cancelled. In two-person mode,
     /// that time begins when a second administrator approves.
@@ -19,8 +21,10 @@ pub enum DeletionCommand {
     /// Example: `holdfast device delete laptop-0042 --reason shredded`
     Delete {
         /// Device id or host name
-        #[arg(value_parser = named::device)]
-        device: NamedDevice,
+        #[arg(value_parser = named::device, required_unless_present = "retired_days")]
+        device: Option<NamedDevice>,
+        #[command(flatten)]
+        selection: retired::RetiredArgs,
         /// Reason, which is recorded in the audit log
         #[arg(long, value_name = "TEXT")]
         reason: String,
@@ -40,7 +44,10 @@ pub enum DeletionCommand {
 pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
-        DeletionCommand::Delete { device, reason } => {
+        DeletionCommand::Delete { device: None, selection, reason } => {
+            return retired::delete(context, &client, &selection, &reason).await;
+        }
+        DeletionCommand::Delete { device: Some(device), reason, .. } => {
             let device = device.id(&client).await?;
             client.delete_device(device, &reason).await?;
             let what = format!(

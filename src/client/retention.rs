@@ -2,7 +2,8 @@
 
 mod erasure;
 
-use holdfast_core::domain::DeviceId;
+use holdfast_core::domain::{DeviceId, GroupName};
+use holdfast_core::report::Report;
 use holdfast_proto::v1;
 
 use super::error::ClientError;
@@ -10,6 +11,29 @@ use super::pages::{self, PAGE_SIZE};
 use super::{Client, new_request_id};
 
 impl Client {
+    /// Returns the devices that have been retired for at least `days`, ordered by host name.
+    pub async fn retired_devices(
+        &self,
+        days: u32,
+        group: Option<&GroupName>,
+    ) -> Result<Vec<DeviceId>, ClientError> {
+        let message = v1::RunReportRequest {
+            report: Report::Devices.name().to_owned(),
+            retired_days: Some(days),
+            group: group.map(ToString::to_string).unwrap_or_default(),
+            ids_only: true,
+            ..Default::default()
+        };
+        let mut report = self.report(&message).await?;
+        let mut ids = std::mem::take(&mut report.head.device_ids);
+        while let Some(part) = report.next().await? {
+            ids.extend(part.device_ids);
+        }
+
+        let parsed: Result<_, _> = ids.iter().map(|id| DeviceId::from_slice(id)).collect();
+        parsed.map_err(|error| ClientError::BadResponse(error.to_string()))
+    }
+
     /// Proposes to delete a retired device and all its keys.
     ///
     /// # Errors

@@ -74,8 +74,8 @@ pub use recovery_key::{FormatError, GroupFault, RecoveryKey};
 pub use search::{MatchKind, SearchTerm, host_name_matches};
 pub use serial_number::is_firmware_placeholder;
 pub use settings::{
-    SETTINGS, SettingClass, SettingDefinition, SettingEdit, SettingEdits, SettingGroup,
-    SettingKind, Settings, SettingsVersion,
+    REMOVED_SETTING, REMOVED_SETTING_NOTICE, SETTINGS, SettingClass, SettingDefinition,
+    SettingEdit, SettingEdits, SettingGroup, SettingKind, Settings, SettingsVersion,
 };
 pub use shares::{ShareSet, ShareSetId};
 pub use suite::{CipherSuite, KemPublicKey, SuiteChoice};

@@ -176,7 +176,7 @@ impl Show for ResumeView {
         }
         output
             .line(format!("The cluster continues from the log of node {newest}. It stores keys, and discloses none."))
-            .line("Repeat the lost changes (see \"After a restore\" in the manual), run `holdfast cluster confirm-restore`, and unseal the cluster.")
+            .line("Repeat the lost changes (see \"After a restore\" in the manual), run `holdfast cluster confirm-restore` here or with the root key, and unseal the cluster.")
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod backup;
 mod backup_file;
+mod confirm_restore;
 mod connection_file;
 mod custody;
 mod fence;
@@ -193,6 +194,14 @@ enum ClusterCommand {
     ///
     /// Example: `holdfast cluster invite --host keys2.example.org --host keys3.example.org`
     Invite(setup::InviteArgs),
+    /// Confirm a restore with the root key, so that the servers can be unsealed
+    ///
+    /// This confirms that you have repeated the changes made since the backup, which `holdfast
+    /// backup verify --audit-file` lists. The command first shows what users have changed since the
+    /// restore. As root on a server's host, it uses that server's root key, unless the key is split.
+    ///
+    /// Example: `holdfast cluster confirm-restore --key-file pki/encrypted-root.key`
+    ConfirmRestore(confirm_restore::ConfirmArgs),
     /// Stop servers from before a restore, now or when they return
     ///
     /// Run this against the restored cluster. It signs an order for each named server with your
@@ -282,6 +291,9 @@ fn dispatch(context: &Context, command: Command) -> CommandFuture<'_> {
         Command::Backup(BackupCommand::Freeze(command)) => Box::pin(freeze::run(context, command)),
         Command::Cluster(ClusterCommand::Api(command)) => cluster::run(context, command),
         Command::Cluster(ClusterCommand::Invite(args)) => Box::pin(setup::invite(context, args)),
+        Command::Cluster(ClusterCommand::ConfirmRestore(args)) => {
+            Box::pin(confirm_restore::run(context, args))
+        }
         Command::Cluster(ClusterCommand::Fence(args)) => Box::pin(fence::order(context, args)),
         Command::Setup(SetupCommand::Host(command)) => Box::pin(setup::run(context, command)),
         Command::RootKey(command) => Box::pin(root_key::run(context, command)),

@@ -1,7 +1,9 @@
 //! Lists the changes that a restore undoes, from audit records that were stored outside the cluster.
 
 mod bindings;
+mod plan;
 mod remedy;
+mod reversals;
 #[cfg(test)]
 mod tests;
 
@@ -12,14 +14,14 @@ use std::path::PathBuf;
 use holdfast_cli::escrow::receipt::{failed, open};
 use holdfast_client::console::{CliError, TextOutput, dash, time};
 use holdfast_client::evidence::{RecordReader, SavedLine};
-use holdfast_core::domain::{
-    AuditAction, AuditDetails, AuditOutcome, AuditRecord, ClusterId, Detail, DeviceId, Timestamp,
-};
+use holdfast_core::domain::{AuditAction, AuditOutcome, AuditRecord, ClusterId, Detail, Timestamp};
 use holdfast_state::{StateMeta, Store, StoreError, query};
 use serde::Serialize;
 
 use self::bindings::{AttendedBoot, LostBindings, changes_bindings};
+use self::plan::{LostChange, Plan};
 use self::remedy::Remedy;
+use self::reversals::Reversals;
 
 /// The sequence number and hash of an audit record. Several histories use the same numbers.
 type RecordId = (u64, [u8; 32]);
@@ -27,7 +29,7 @@ type RecordId = (u64, [u8; 32]);
 /// The changes that audit files have and a backup lacks, and how complete that list is.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct LostChanges {
-    /// The changes to repeat, oldest first.
+    /// The changes to repeat, in the order in which their commands have to run.
     to_repeat: Vec<LostChange>,
     /// The devices that need an attended boot, unless their running agents bind again first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -42,21 +44,6 @@ pub(crate) struct LostChanges {
     several_histories: bool,
     /// For each file with lines that are not valid records: its name, their number and the first.
     damaged: Vec<String>,
-}
-
-/// One change that has to be repeated.
-#[derive(Debug, Serialize)]
-struct LostChange {
-    sequence: u64,
-    time_ms: u64,
-    actor: String,
-    action: &'static str,
-    device_id: String,
-    details: AuditDetails,
-    /// The command line that repeats the change or makes up for its loss, quoted for a POSIX shell.
-    command: String,
-    /// For each `<PLACEHOLDER>` in the command, what has to be put in its place.
-    missing: Vec<String>,
 }
 
 /// The records of the audit files that a state lacks.
@@ -122,16 +109,13 @@ impl LostChanges {
         // Records of several histories are repeated in the order of their time, not their number.
         let mut changes: Vec<_> = lost.changes.values().collect();
         changes.sort_by_key(|record| (record.time, record.sequence));
+        let mut plan = Plan::new(state, Reversals::of(&changes))?;
         let mut changes = changes.into_iter().peekable();
-        let mut groups: BTreeSet<_> =
-            query::created_groups(state)?.iter().map(ToString::to_string).collect();
-        let mut devices = BTreeSet::new();
         let mut bindings = LostBindings::default();
         let mut version = u64::from(StateMeta::load(state)?.version.get());
         while let Some(record) = changes.next() {
             for binding in bindings.note(state, record)? {
-                let revoke = Remedy::revoke_binding(record, binding);
-                self.to_repeat.push(LostChange::new(record, revoke));
+                plan.push(record, Remedy::revoke_binding(record, binding));
             }
             // Repeating a `finish-upgrade` without effect could finish a later upgrade.
             let raised = record.details.number(Detail::StateVersion);
@@ -140,44 +124,13 @@ impl LostChanges {
             }
             version = raised.unwrap_or(version);
             let Some(mut remedy) = Remedy::of(record) else { continue };
-            if let (AuditAction::Enrol, Some(id)) = (record.action, record.device)
-                && !id.is_assigned()
-                && query::device(state, id)?.is_some()
-            {
-                remedy = Remedy::register_unplaced(record, id);
-            }
-            let cancels =
-                |later: &AuditRecord| cancels_deletion(later) && later.device == record.device;
-            if record.action == AuditAction::DeletionSchedule && changes.clone().any(cancels) {
-                continue;
-            }
             while let Some(next) = changes.next_if(|next| remedy.is_continued_by(next)) {
                 remedy = remedy.setting(next);
             }
-            // The files may lack the creation of a group, and 0.1.0 needed none.
-            let named = [Detail::Group, Detail::Groups, Detail::DualControl];
-            for group in named.into_iter().flat_map(|detail| record.details.all(detail)) {
-                if groups.insert(group.to_string()) && record.action != AuditAction::GroupCreate {
-                    let create = Remedy::create_group(record, group.as_str());
-                    self.to_repeat.push(LostChange::new(record, create));
-                }
-            }
-            // A device of the configured agent CA gets its record without any enrolment.
-            let other =
-                record.details.get(Detail::OtherDevice).and_then(|id| id.parse::<DeviceId>().ok());
-            let creates_record = matches!(
-                record.action,
-                AuditAction::Enrol | AuditAction::DeviceRegister | AuditAction::Escrow
-            );
-            for id in record.device.into_iter().chain(other).filter(|id| devices.insert(*id)) {
-                let is_reserved =
-                    id.is_assigned() || id.is_name_derived() || id == DeviceId::SETUP_CHECK;
-                if !creates_record && !is_reserved && query::device(state, id)?.is_none() {
-                    self.to_repeat.push(LostChange::new(record, Remedy::register(record, id)));
-                }
-            }
-            self.to_repeat.push(LostChange::new(record, remedy));
+            plan.repeat(record, remedy)?;
         }
+
+        self.to_repeat = plan.into_rows();
         self.attended_boots = bindings.attended_boots(state)?;
         Ok(())
     }
@@ -212,7 +165,7 @@ impl LostChanges {
             });
             output = output.table(header, rows).lines(missing).line(
                 "Audit files are not signed. Confirm each change that loosens a control with the person who is named.",
-            );
+            ).line("Run the commands in this order. If one waits for an approval, have it approved before you continue. Only the additions to groups at the end can wait.");
         }
         if !self.attended_boots.is_empty() {
             let rows = self
@@ -252,21 +205,6 @@ impl LostRecords {
             }
         }
         Ok(())
-    }
-}
-
-impl LostChange {
-    fn new(record: &AuditRecord, remedy: Remedy<'_>) -> Self {
-        Self {
-            sequence: record.sequence,
-            time_ms: record.time.as_millis(),
-            actor: record.actor.as_ref().map(ToString::to_string).unwrap_or_default(),
-            action: record.action.as_str(),
-            device_id: record.device.map(|device| device.to_string()).unwrap_or_default(),
-            details: record.details.clone(),
-            command: remedy.to_string(),
-            missing: remedy.missing,
-        }
     }
 }
 

@@ -12,7 +12,8 @@ use holdfast_client::with_causes;
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{BackupKey, RootKey, RootKeyId, system_rng};
 use holdfast_core::domain::{
-    Actor, AuditCode, AuditDetails, Detail, Mode, NodeId, PresentedCertificate, RequestId, Text,
+    Actor, AuditCode, AuditDetails, Detail, Mode, NodeId, PresentedCertificate,
+    REMOVED_SETTING_NOTICE, RequestId, Text,
 };
 use holdfast_core::fs::StdFs;
 use holdfast_core::tls::{Identity, PeerCertificates};
@@ -165,6 +166,8 @@ pub(crate) fn complete(
     let keyring = keyring.ok_or_else(|| CliError::failed("the backup has no keyring"))?;
     let [devices, keys] = [Table::Devices, Table::Keys].map(|table| restoring.record_count(table));
     let devices = count_devices(restoring.state_store(), devices).map_err(failed)?;
+    let had_automatic_deletion =
+        query::has_removed_setting(restoring.state_store()).map_err(failed)?;
     let log_index = meta.position.map_or(0, |last| last.index);
     let manifest = file.header.manifest();
     let details = AuditDetails::of(Detail::Event, AuditCode::Restore)
@@ -209,6 +212,7 @@ pub(crate) fn complete(
         signed_by: Some(file.header.manifest().node_id).filter(|node| *node != 0),
         suite,
         mode: meta.mode,
+        had_automatic_deletion,
         root_key_split: keyring.shares.is_some(),
         devices,
         keys,
@@ -320,6 +324,8 @@ pub(crate) struct RestoredState {
     /// The cipher suite to which new keys are encrypted.
     suite: &'static str,
     mode: Mode,
+    /// Whether the backup has the setting for automatic deletion, which the restore has removed.
+    had_automatic_deletion: bool,
     root_key_split: bool,
     pub(crate) devices: u64,
     pub(crate) keys: u64,
@@ -377,6 +383,7 @@ impl Show for RestoredView {
             .line(format!("The backup, and so the restored cluster, is in {} mode.", state.mode))
             .line(origin)
             .lines(unconfirmed)
+            .lines(state.had_automatic_deletion.then(|| format!("The backup's setting {REMOVED_SETTING_NOTICE}.")))
             .line("All enrolment tokens are revoked. So are the tokens of service accounts. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.")
             .line("A restore does not stop the former servers. If they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" in the manual).");
         let output = self
@@ -398,7 +405,7 @@ impl Show for RestoredView {
             .line("The cluster is sealed: it stores keys, and discloses none. Next:")
             .line(start)
             .line("  2. Repeat what was changed after the backup, above all denials, revoked roles, the mode, dual control and lost marks (see \"After a restore\" in the manual). Then")
-            .line("     confirm that: holdfast cluster confirm-restore")
+            .line("     confirm that with the root key, or as root on this host: holdfast cluster confirm-restore")
             .line(if state.root_key_split {
                 "  3. Unseal with enough shares: holdfast root-key unseal"
             } else {

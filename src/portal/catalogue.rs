@@ -216,10 +216,16 @@ actions! {
         RETIRE "retire" RetireDevice retire dangerous,
             "Retire" / "Retire", [REASON],
             "A retired device leaves the compliance figures until it reports again. Its keys are \
-             kept, unless the retention settings schedule their deletion.",
+             kept.",
             "The retirement is recorded.";
+        DELETE "delete" DeleteDevice delete_device dangerous,
+            "Delete" / "Delete with all keys", [REASON],
+            "After 30 days, a retired device and all its keys are deleted, and nobody can recover \
+             its disks. Until then, any administrator can cancel the deletion. In two-person mode, \
+             the 30 days begin when a second administrator approves.",
+            "The deletion is scheduled. It can be cancelled for 30 days.";
         DELETION_CANCEL "deletion-cancel" CancelDeletion cancel_deletion,
-            "Cancel" / "Cancel the deletion", [],
+            "Cancel deletion" / "Cancel the deletion", [],
             "The device and its keys are kept. It stays retired.",
             "The deletion is cancelled.";
         HOLD "hold" PlaceHold place_hold,

@@ -99,7 +99,7 @@ fn show_mode(page: &mut Page, status: &v1::GetDisclosureStatusResponse) {
     page.heading(title, page.frame.action(switch, []));
     page.text(text);
     if status.two_person_mode && !status.has_two_administrators {
-        let text = "Fewer than two administrators remain, so no change can be approved. See “The two modes” in the manual.";
+        let text = "Fewer than two administrators have a certificate, so no change can be approved without a login. See “Replace a missing administrator” in the manual.";
         page.notice(Tone::Bad, text);
     }
 }

@@ -91,7 +91,12 @@ impl DevicePage {
         let DeviceView { state, hold, .. } = &self.device;
         let merge = if *state == DeviceState::Merged { Action::UNMERGE } else { Action::MERGE };
         let hold = if hold.is_some() { Action::LIFT_HOLD } else { Action::HOLD };
-        [merge, hold].into_iter().filter_map(|action| self.action(action, "", "")).collect()
+        let deletion =
+            if self.deletion.is_some() { Action::DELETION_CANCEL } else { Action::DELETE };
+        let deletion = (*state == DeviceState::Retired).then_some(deletion);
+
+        let actions = [merge, hold].into_iter().chain(deletion);
+        actions.filter_map(|action| self.action(action, "", "")).collect()
     }
 
     /// Returns the link to the signed evidence, if the user may obtain it for this device.

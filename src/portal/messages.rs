@@ -78,7 +78,10 @@ const MESSAGES: &[(&str, &str)] = &[
     ("MERGE_CYCLE", "The other device is merged into this one. Undo that merge first."),
     ("NOTHING_INHERITED", "The device no longer inherits a restriction through this drive."),
     ("NOTHING_TO_ERASE", "No device and no audit record names this user."),
-    ("NOT_APPOINTABLE", "This person is denied, or is an administrator already."),
+    (
+        "NOT_APPOINTABLE",
+        "Name another person's certificate that is neither denied nor an administrator's.",
+    ),
     ("UNKNOWN_SERVICE_ACCOUNT", "The service account has no role, or is denied."),
     ("NOT_GRANTED", "The roles of the person who asked for this do not permit it."),
     ("NOT_LOST", "The device is not marked as lost."),
@@ -117,9 +120,9 @@ const MESSAGES: &[(&str, &str)] = &[
     ),
     (
         "TOO_FEW_ADMINISTRATORS",
-        "Two-person mode needs two administrators. Under People, grant the role to a second \
-         person, and link each certificate to its holder's login. A member of a group counts \
-         after their first login.",
+        "Two-person mode needs two administrators with certificates, who can approve while the \
+         login provider is down. Under People, grant the role to a second person's certificate, \
+         and link it to their login.",
     ),
     (
         "TWO_PERSON_MODE_REQUIRED",

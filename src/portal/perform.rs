@@ -191,6 +191,11 @@ impl Call<'_> {
         Ok(send!(self, SetModeRequest { two_person: false }).changed)
     }
 
+    pub(super) async fn delete_device(&self) -> Result<bool, Failure> {
+        let reason = self.form.text("reason");
+        Ok(send!(self, DeleteDeviceRequest { device_id: self.device_id(), reason }).changed)
+    }
+
     pub(super) async fn cancel_deletion(&self) -> Result<bool, Failure> {
         Ok(send!(self, CancelDeletionRequest { device_id: self.device_id() }).changed)
     }

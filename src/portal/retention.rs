@@ -23,8 +23,7 @@ pub(super) const PATH: &str = "/destruction";
 /// Maximum number of rows on Home.
 const MAX_HOME_ROWS: usize = 5;
 
-/// Lists the waiting changes first, and the deletions that the retention settings have scheduled
-/// last, so that routine deletions hide nothing that a person has ordered.
+/// Lists the waiting changes first, so that the deletion of many devices does not hide them.
 fn table(
     changes: &[v1::PendingChange],
     mut deletions: Vec<v1::ScheduledDeletion>,
@@ -41,15 +40,16 @@ fn table(
     };
     let deletion = |one: &v1::ScheduledDeletion| {
         let by: Vec<_> = one.administrators.iter().map(|one| person_name(one)).collect();
+        let cancel = frame.action(Action::DELETION_CANCEL, [("device", &one.device_id)]);
         let what = format!("Delete the device {} and its keys", one.host_name);
         Row::new([
             Cell::device(&what, &one.device_id),
-            Cell::text(if by.is_empty() { "Retention settings".to_owned() } else { by.join(", ") }),
+            Cell::text(by.join(", ")),
             frame.ago(one.due_at_ms),
         ])
-        .action(frame.action(Action::DELETION_CANCEL, [("device", &one.device_id)]))
+        .action(cancel.map(|link| Link::new("Cancel", link.href)))
     };
-    deletions.sort_by_key(|one| (one.administrators.is_empty(), one.due_at_ms));
+    deletions.sort_by_key(|one| one.due_at_ms);
     let waiting = changes.iter().filter(|one| !one.needs_approval).map(change);
     let rows = waiting.chain(deletions.iter().map(deletion));
     Table::new("List of waiting destruction", ["What", "Ordered by", "Due"], rows)

@@ -22,6 +22,8 @@ pub(crate) struct Row {
     pub(crate) first_seen: Timestamp,
     pub(crate) last_contact: Timestamp,
     pub(crate) last_report: Timestamp,
+    /// When the device was retired. It has no meaning in any other state.
+    pub(crate) retired_at: Timestamp,
     /// The hash of the firmware UUID, which takes half the memory of the UUID.
     pub(crate) firmware: Option<NonZeroU64>,
     /// The index of the device's set of groups in the fleet's list of distinct sets.
@@ -56,6 +58,7 @@ impl Row {
             first_seen: Timestamp::default(),
             last_contact: Timestamp::default(),
             last_report: Timestamp::default(),
+            retired_at: Timestamp::default(),
             firmware: None,
             groups: 0,
             text: 0,
@@ -80,6 +83,7 @@ impl Row {
             first_seen: device.first_seen,
             last_contact: device.last_contact,
             last_report: device.last_report(),
+            retired_at: device.retired.as_ref().map(|mark| mark.at).unwrap_or_default(),
             firmware: device.firmware().map(|uuid| hash_of(uuid.as_bytes())),
             id_conflict: device.has_id_conflict(),
             groups,
@@ -103,6 +107,12 @@ impl Row {
     pub(crate) fn silent_days(&self, now: Timestamp) -> u64 {
         let since = self.last_contact.max(self.first_seen);
         now.as_millis().saturating_sub(since.as_millis()) / DAY_MS
+    }
+
+    /// Returns whether the device is retired, and has been for at least `days`.
+    pub(crate) fn is_retired_for(&self, days: u32, now: Timestamp) -> bool {
+        let elapsed_ms = now.as_millis().saturating_sub(self.retired_at.as_millis());
+        self.state == DeviceState::Retired && elapsed_ms / DAY_MS >= u64::from(days)
     }
 
     pub(crate) const fn sort_key(&self) -> SortKey {

@@ -27,6 +27,8 @@ pub struct Filter {
     pub group: Option<GroupName>,
     /// Only devices that have not checked in for this many days. 0 matches all devices.
     pub silent_days: u32,
+    /// Selects only devices that have been retired for at least this many days; `None` matches all.
+    pub retired_days: Option<u32>,
     /// Selects only devices in this state; `None` matches all that the report lists.
     pub state: Option<DeviceState>,
     /// Selects only devices whose host name, serial number or users contain each of these words.
@@ -112,6 +114,7 @@ impl Filter {
             })
             && self.code.is_none_or(|code| is_active && row.codes.contains(code))
             && (self.silent_days == 0 || row.silent_days(now) >= u64::from(self.silent_days))
+            && self.retired_days.is_none_or(|days| row.is_retired_for(days, now))
             && (self.computer.is_empty() || contains(row.host_name(), &self.computer))
             && (self.user.is_empty() || row.has_user(&self.user, domains))
             && (self.operating_system.is_empty()

@@ -112,21 +112,36 @@ impl Mailer {
     /// distinct address of the users of its keys. The records of its other keys have no mail.
     fn compose(&self, context: &Context, record: &AuditRecord) -> Result<Vec<Mail>, ServiceError> {
         let records = context.records_of_disclosure(record)?;
-        let (mut host_name, mut users) = (Text::default(), Vec::new());
-        for one in &records {
-            let (name, of_key) = context.affected_host_and_users(one)?;
+        let domains = context.mail_domains()?;
+
+        let mut host_name = Text::default();
+        let mut users = Vec::new();
+        let mut notices = Vec::new();
+        for disclosure in &records {
+            let (name, notified) = context.affected_host_and_users(disclosure)?;
             host_name = name;
-            users.extend(
-                of_key.into_iter().filter(|user| !users.contains(user)).collect::<Vec<_>>(),
-            );
+            users.extend(notified.own);
+            for holder in notified.others {
+                let subject = format!(
+                    "A recovery key that may open {} was shown",
+                    computer(&holder.host_name)
+                );
+                let body = holder_body(&subject, disclosure);
+                notices.extend(self.address_to_each(&subject, &body, &holder.users, &domains));
+            }
         }
+
         let computer = computer(&host_name);
         let subject = match records.len() {
             1 => format!("The recovery key of {computer} was shown"),
             count => format!("{count} recovery keys of {computer} were shown"),
         };
         let body = body(&subject, record, &records);
-        Ok(self.address_to_each(&subject, &body, &users, &context.mail_domains()?))
+        let mut mails = self.address_to_each(&subject, &body, &users, &domains);
+
+        let mut recipients: BTreeSet<_> = mails.iter().map(|mail| mail.to.to_string()).collect();
+        mails.extend(notices.into_iter().filter(|mail| recipients.insert(mail.to.to_string())));
+        Ok(mails)
     }
 
     /// Returns a mail with this text for each distinct address of `users`.
@@ -246,6 +261,19 @@ fn body(subject: &str, record: &AuditRecord, all: &[AuditRecord]) -> String {
          The key keeps working until the computer replaces it, which a computer that is marked as \
          lost cannot do.\n",
         holdfast_client::console::time(record.time.as_millis()),
+    )
+}
+
+/// Returns the text for the users of another holder of a disclosed key. A host name is enough to
+/// become a holder, so the text has neither the requester, the reason nor the key's id and computer.
+fn holder_body(subject: &str, record: &AuditRecord) -> String {
+    format!(
+        "{subject}.\n\n\
+         When:         {}\nAudit record: {}\n\n\
+         The key is stored under another record, such as an import or an earlier installation.\n\
+         If you know nothing of this, tell your help desk: your computer may have been stolen.\n",
+        holdfast_client::console::time(record.time.as_millis()),
+        record.sequence,
     )
 }
 

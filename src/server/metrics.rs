@@ -196,7 +196,7 @@ impl Sources {
         )?;
         out.counter(
             "records_refused",
-            "Calls refused because the device or enrolment token exceeded its limit of permanent records",
+            "Calls refused because the device or enrolment token exceeded its limit of records or work",
             self.context.records_refused(),
         )?;
         let until = self.renewal.leaf().not_after.as_millis() / 1000;

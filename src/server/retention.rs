@@ -19,8 +19,8 @@ use archive::ArchiveError;
 
 /// Interval at which the task checks whether a pass is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between two passes over the deletions, the retired devices and the oldest audit
-/// records, in milliseconds. A change of the settings or a counted day starts a pass at once.
+/// Interval between two passes over the deletions and the oldest audit records, in milliseconds.
+/// A change of the settings or a counted day starts a pass at once.
 const PASS_INTERVAL_MS: u64 = 3_600_000;
 /// Delay before a pass that failed is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
@@ -112,7 +112,6 @@ impl Retention {
         }
         *last_pass = None;
         self.context.advance_deletions().await?;
-        self.context.schedule_deletions().await?;
         let blocked = match settings.days("retention.audit_days") {
             Some(days) => {
                 let verified = self.context.consensus().current_meta().verified_days(now, days);

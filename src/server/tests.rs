@@ -4,6 +4,7 @@ mod caller_limits;
 mod checkpoints;
 mod denials;
 mod device_proxy;
+mod device_work;
 mod enrolment;
 mod forwarding;
 mod groups;

@@ -61,6 +61,7 @@ pub struct Context {
     operator_certificates: OperatorCertificates,
     pub(super) record_limiter: RateLimiter,
     pub(super) report_limiter: RateLimiter,
+    pub(super) work_limiter: RateLimiter,
     pub(super) login_failure_limiter: RateLimiter,
     /// The check-ins that wait for the next batch.
     pub(super) check_ins: Mutex<Vec<WaitingCheckIn>>,
@@ -106,6 +107,7 @@ impl Context {
             operator_certificates: OperatorCertificates::default(),
             record_limiter: RateLimiter::for_records(limits::DEFAULT_RECORDS_PER_DEVICE),
             report_limiter: RateLimiter::for_reports(limits::DEFAULT_RECORDS_PER_DEVICE),
+            work_limiter: RateLimiter::for_work(limits::DEFAULT_RECORDS_PER_DEVICE),
             login_failure_limiter: RateLimiter::for_login_failures(),
             check_ins: Mutex::default(),
             fault: watch::Sender::new(None),
@@ -118,11 +120,14 @@ impl Context {
     }
 
     /// Sets the rate limit on the records that a device may store per day, instead of
-    /// [`limits::DEFAULT_RECORDS_PER_DEVICE`]. The limit on compliance reports is derived from it.
+    /// [`limits::DEFAULT_RECORDS_PER_DEVICE`]. The limits on reports and work are derived from it.
     pub fn with_records_per_device(self, per_day: u64) -> Self {
-        let (record_limiter, report_limiter) =
-            (RateLimiter::for_records(per_day), RateLimiter::for_reports(per_day));
-        Self { record_limiter, report_limiter, ..self }
+        Self {
+            record_limiter: RateLimiter::for_records(per_day),
+            report_limiter: RateLimiter::for_reports(per_day),
+            work_limiter: RateLimiter::for_work(per_day),
+            ..self
+        }
     }
 
     pub const fn consensus(&self) -> &Node {
@@ -152,10 +157,11 @@ impl Context {
         self.deadlines
     }
 
-    /// Returns the number of device calls refused by the record and report rate limits since
+    /// Returns the number of device calls refused by the limits on records, reports and work since
     /// startup.
     pub fn records_refused(&self) -> u64 {
-        self.record_limiter.refused().saturating_add(self.report_limiter.refused())
+        let limiters = [&self.record_limiter, &self.report_limiter, &self.work_limiter];
+        limiters.into_iter().map(RateLimiter::refused).sum()
     }
 
     pub const fn counters(&self) -> &Counters {

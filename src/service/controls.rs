@@ -24,7 +24,7 @@ pub struct DisclosureStatus {
     /// not advance while nothing is written.
     pub time: Timestamp,
     pub mode: Mode,
-    /// Whether there are two administrators who can approve each other's changes.
+    /// Whether two administrators have a certificate, and so can act without the login provider.
     pub has_two_administrators: bool,
 }
 

@@ -45,9 +45,9 @@ pub enum ServiceError {
     #[error("a device was deleted while it was being read; try again")]
     DeletedMeanwhile,
     /// The device or enrolment token has exceeded its rate limit for records, or the device its
-    /// limit for reports.
+    /// limit for reports or work.
     #[error(
-        "the limit of records or reports for one device or user is reached (limits.records_per_device); retry in {} s",
+        "the limit of records, reports or work for one device or user is reached (limits.records_per_device); retry in {} s",
         wait.as_secs().saturating_add(1)
     )]
     TooManyRecords {

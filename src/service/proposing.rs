@@ -2,6 +2,7 @@
 
 pub(crate) mod rate_limit;
 mod reservations;
+mod throttle;
 
 use std::net::IpAddr;
 
@@ -119,9 +120,8 @@ impl Context {
             }
             _ => return Ok(Reservations::default()),
         };
-        let is_report = matches!(body, CommandBody::ReportCompliance(_));
         let reservations =
-            Reservations::reserve(source, &self.record_limiter, &self.report_limiter, is_report);
+            Reservations::reserve(source, &self.record_limiter, &self.report_limiter, body);
         reservations.map_err(|wait| {
             self.count_denied(
                 (&proposer.actor, proposer.address),
@@ -167,14 +167,14 @@ impl Context {
         };
         let proposed = self.consensus().propose(command);
         let applied = tokio::time::timeout(self.deadlines().propose, proposed).await;
-        let applied = applied.map_err(|_| RaftError::OutcomeUnknown)?;
+        let applied = applied.unwrap_or(Err(RaftError::OutcomeUnknown));
         // This refusal reaches the audit log once the clock is correct again. Until then, none of
         // this node's proposals are accepted.
         if matches!(applied, Err(RaftError::Refused(Refusal::ClockAhead))) && !is_count {
             self.count_unauthenticated(None, "Clock", "CLOCK_AHEAD");
         }
-        reservations.refund_unused(&applied);
-        let Applied { position, audit, outcome } = applied?;
+        reservations.charge_outcome(&applied);
+        let Applied { position, audit, outcome, .. } = applied?;
         Ok(ProposalResult { position, audit, accepted: outcome? })
     }
 

@@ -101,7 +101,7 @@ impl Context {
             let mut ready = Vec::new();
             for deletion in query::deletions(view, None, limit)? {
                 if deletion.is_due(&meta, now)
-                    || query::cancellation_cause(view, &meta, &deletion)?.is_some()
+                    || query::cancellation_cause(view, &deletion)?.is_some()
                 {
                     ready.push(deletion.device);
                 }
@@ -112,27 +112,6 @@ impl Context {
             while self.propose_step(RetentionStep::AdvanceDeletion(device)).await? {}
         }
         Ok(())
-    }
-
-    /// Schedules the deletion of the devices that have been retired for
-    /// `retention.retired_device_days`, as far as the limit of scheduled deletions allows.
-    pub async fn schedule_deletions(&self) -> Result<(), ServiceError> {
-        let mut from = None;
-        loop {
-            let (now, meta) = (self.now(), self.consensus().current_meta());
-            let (wanted, next) =
-                self.scan(move |view| wanted_deletions(view, &meta, from, now)).await?;
-            for device in wanted {
-                if self.state_meta()?.deletions >= limits::MAX_SCHEDULED_DELETIONS {
-                    return Ok(());
-                }
-                self.propose_step(RetentionStep::ScheduleDeletion(device)).await?;
-            }
-            from = next;
-            if from.is_none() {
-                return Ok(());
-            }
-        }
     }
 
     /// Returns the oldest audit records that may be dropped at `now`, given the destinations that
@@ -160,26 +139,4 @@ impl Context {
         self.wait_applied(answer.position).await?;
         Ok(answer.accepted == Accepted::Done { changed: true })
     }
-}
-
-/// Examines one page of devices, starting at `from`. Returns those whose deletion should be
-/// scheduled, and the start of the next page.
-fn wanted_deletions(
-    view: &impl Store,
-    meta: &StateMeta,
-    from: Option<DeviceId>,
-    now: Timestamp,
-) -> Result<(Vec<DeviceId>, Option<DeviceId>), StoreError> {
-    let mut wanted = Vec::new();
-    let Some(days) = query::setting_days(view, "retention.retired_device_days")? else {
-        return Ok((wanted, None));
-    };
-    let page = query::devices(view, from, limits::MAX_PAGE_ITEMS + 1)?;
-    for device in page.iter().take(limits::MAX_PAGE_ITEMS) {
-        if query::is_deletion_wanted(view, meta.mode, days, device, meta.verified_days(now, days))?
-        {
-            wanted.push(device.id);
-        }
-    }
-    Ok((wanted, page.get(limits::MAX_PAGE_ITEMS).map(|next| next.id)))
 }

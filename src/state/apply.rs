@@ -149,6 +149,7 @@ impl<'a> Batch<'a> {
         self.previous = (self.meta.position.unwrap_or_default(), self.meta.time);
         self.meta.position = Some(position);
         self.auditing = AuditState::default();
+        let previous_sequence = self.meta.audit.sequence;
         let outcome = match entry {
             Entry::Blank => Ok(Accepted::Nothing),
             Entry::Membership { bytes, members } => {
@@ -173,7 +174,9 @@ impl<'a> Batch<'a> {
         if let Some(fault) = self.auditing.fault.take() {
             return Err(fault);
         }
-        Ok(Applied { position, audit: self.meta.audit, outcome })
+
+        let audit_records = self.meta.audit.sequence.saturating_sub(previous_sequence);
+        Ok(Applied { position, audit: self.meta.audit, audit_records, outcome })
     }
 
     /// Applies a command and returns its outcome. A rejection is audited.
@@ -283,7 +286,7 @@ impl<'a> Batch<'a> {
             CommandBody::Restore { state_time, devices, .. } => {
                 self.restore(context, *state_time, *devices)
             }
-            CommandBody::ConfirmRestore => self.confirm_restore(context),
+            CommandBody::ConfirmRestore { root_check } => self.confirm_restore(context, root_check),
             CommandBody::Rollback { devices, .. } => self.roll_back(context, *devices),
             CommandBody::AcceptClock => self.accept_clock(context),
             CommandBody::RecordMailTest(digest) => self.record_mail_test(context, *digest),
@@ -373,6 +376,9 @@ impl<'a> Batch<'a> {
                 self.merge(context, *old, *new, *automatic)
             }
             CommandBody::UnmergeDevice { old } => self.unmerge(context, *old),
+            CommandBody::EndClaim { claimant, device } => {
+                self.end_claim(context, *claimant, *device)
+            }
             CommandBody::EndInheritance { volume, device } => {
                 self.end_inheritance(context, *volume, *device)
             }

@@ -38,6 +38,7 @@ pub(super) use command::decode_entry;
 pub(super) use content::check_content;
 pub(super) use fields::TableValue;
 pub(super) use records::{grant_key, sequence_from};
+pub(super) use retention::has_removed_setting;
 #[cfg(test)]
 pub(super) use values::NUMBERED_VALUES;
 

@@ -190,7 +190,10 @@ pub enum CommandBody {
         devices: u64,
     },
     /// Confirms that the changes undone by the restore have been repeated.
-    ConfirmRestore,
+    ConfirmRestore {
+        /// The check value that the server has derived from the caller's root key.
+        root_check: [u8; 32],
+    },
     /// Accepts the servers' wall clock as correct while it is in doubt.
     AcceptClock,
     /// Records that an administrator has rehearsed the restore of the backup with this name.
@@ -378,6 +381,13 @@ pub enum CommandBody {
     UnmergeDevice {
         /// The record that was merged.
         old: DeviceId,
+    },
+    /// Declares that a device does not have the keys of other devices that it holds at present.
+    EndClaim {
+        /// The device whose restrictions no longer apply to the keys.
+        claimant: DeviceId,
+        /// The device whose keys are claimed; `None` for all other devices.
+        device: Option<DeviceId>,
     },
     /// Ends the inheritance of restrictions from the earlier holders of a volume.
     EndInheritance {

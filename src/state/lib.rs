@@ -45,7 +45,7 @@ pub use command::{BindingKey, KeySlot, NetworkUnlock, UnlockChange};
 pub use command::{DataSubject, EraseUser, Registration, UserRemoval};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
-pub use meta::{ArchivedAudit, DiscardedLog, RestoreStatus, StateMeta};
+pub use meta::{ArchivedAudit, DiscardedLog, LostPeriod, RestoreStatus, StateMeta};
 pub use records::{
     AgentRun, Approval, ApprovalState, BackupFailure, BackupRecord, Decision, DeletedKey, Deletion,
     Denial, Device, DeviceState, DeviceUser, Enrolment, ExemptionRecord, ExemptionState,

@@ -83,6 +83,8 @@ pub struct StateMeta {
     pub mail_tests: BTreeSet<u64>,
     /// The newest rollbacks to disk copies, oldest first.
     pub rollbacks: Vec<DiscardedLog>,
+    /// The periods whose records restores and rollbacks may have lost, ordered by their start.
+    pub lost_periods: Vec<LostPeriod>,
     /// Whether the escrow key still has to be rotated after a rollback.
     pub needs_epoch: bool,
     /// The version of the newest compliance policy; 0 if none has been set.
@@ -124,6 +126,20 @@ impl DiscardedLog {
     }
 }
 
+/// A period whose records a restore or a rollback may have lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LostPeriod {
+    /// The time up to which the restored state had all records; zero if that is unknown.
+    pub from: Timestamp,
+    /// The time of the restore, and later that of its confirmation.
+    pub until: Timestamp,
+}
+
+impl LostPeriod {
+    /// Maximum number of periods that the state keeps apart.
+    pub const MAX_REMEMBERED: usize = 32;
+}
+
 /// The newest audit record that was archived and dropped, which the stored records continue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ArchivedAudit {
@@ -139,6 +155,9 @@ pub struct ArchivedAudit {
 pub struct RestoreStatus {
     /// The log index of the restore command.
     pub index: u64,
+    /// The sequence number of the audit record of the first restore that one confirmation covers.
+    /// It is 0 in the state of a preview.
+    pub first_record: u64,
     /// The time of the last command in the backup. If the backup was of a restored cluster that was
     /// not confirmed yet, this is still the time of that earlier restore's backup.
     pub state_time: Timestamp,
@@ -184,6 +203,29 @@ impl StateMeta {
     /// Returns the last restore if no administrator has confirmed it yet.
     pub fn unconfirmed_restore(&self) -> Option<RestoreStatus> {
         self.restored.filter(|restored| !restored.confirmed)
+    }
+
+    /// Records that the events since `state_time` may be lost. Call this before the
+    /// restore is stored in [`Self::restored`], and before it accepts the clock.
+    pub(super) fn add_lost_period(&mut self, state_time: Timestamp) {
+        let from = match &self.clock {
+            // A preview did not record the periods of its restores.
+            _ if self.restored.is_some() && self.lost_periods.is_empty() => Timestamp::default(),
+            // A clock that was ahead has dated the restored state too late.
+            Some(clock) => state_time.min(clock.trusted_until),
+            None => state_time,
+        };
+        let periods = &mut self.lost_periods;
+        periods.push(LostPeriod { from, until: self.time.max(state_time) });
+        periods.sort_by_key(|period| period.from);
+
+        // Joining the two oldest periods never makes a lost event count as recorded.
+        if periods.len() > LostPeriod::MAX_REMEMBERED
+            && let [oldest, next, ..] = periods.as_mut_slice()
+        {
+            oldest.until = oldest.until.max(next.until);
+            periods.remove(1);
+        }
     }
 
     /// Returns a node id that has never been used.

@@ -26,6 +26,8 @@ use super::codec::{self, CodecError, TableValue};
 use super::records::{Device, KeyRecord, KeyRef, StoredKey, Volume, keys};
 use super::{KeySummary, Record, Store, StoreError, Table};
 
+pub(super) use access::administrators::administrator_certificates;
+pub use access::administrators::{OrphanedTokens, has_two_administrators, orphaned_tokens};
 pub use access::credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
 pub(super) use access::denials::{agent_ca_withdrawn, denied_by};
 pub use access::denials::{denial_of, denials};
@@ -34,7 +36,8 @@ pub(super) use access::grants::{
     granted_from, grants_from, is_still_administrator, last_known_grants,
 };
 pub(super) use access::people::{
-    credentials_from, known_login_from, person_from, provider_digest_from, two_people_refusal,
+    credentials_from, has_two_people, known_login_from, person_from, provider_digest_from,
+    two_people_refusal,
 };
 pub use access::people::{credentials_of, known_login};
 pub use access::person_names::{PersonLookup, look_up_person};
@@ -46,11 +49,12 @@ pub(super) use access::session::{login_attempts_from, session_from};
 pub(super) use audit::forwarded_from;
 pub use audit::{audit_records, audit_span, forwarded};
 pub(super) use cluster::backups::backups_from;
-pub use cluster::backups::{archive_files, backups};
+pub use cluster::backups::{archive_files, backups, changes_since_restore};
 pub(super) use cluster::fence::former_servers_from;
 pub use cluster::fence::{NewerKey, former_servers, keys_after_backup};
 pub use cluster::settings::{
-    feeds, setting_days, setting_history, settings, settings_revision, settings_version,
+    feeds, has_removed_setting, setting_days, setting_history, settings, settings_revision,
+    settings_version,
 };
 pub(crate) use cluster::settings::{
     setting_days_from, setting_from, setting_history_from, settings_from,
@@ -70,10 +74,7 @@ pub(super) use controls::decisions::has_right;
 pub use controls::decisions::{
     Decider, Request, RequestKind, administrators, deciders, numbered_requests, request_of_record,
 };
-pub use controls::mode::has_two_administrators;
-pub(super) use controls::mode::{
-    approval_refusal, has_two_administrators_from, kinds_of, restriction_kinds,
-};
+pub(super) use controls::mode::{approval_refusal, kinds_of, restriction_kinds};
 pub use controls::restrictions::{
     RestrictionSource, RestrictionSources, Restrictions, lost_mark, restriction_sources,
 };
@@ -97,8 +98,8 @@ pub use devices::named_groups::groups_of_rules;
 pub(super) use devices::named_groups::groups_without_self_service;
 pub use devices::names::{NamePurpose, ResolvedName, SimilarRecord, resolve_device};
 pub use devices::users::{
-    PrimaryUserChange, UserSummary, all_users, device_users, primary_user_change,
-    trusted_user_domains, user_domains, users_to_notify,
+    OtherHolder, PrimaryUserChange, UserSummary, UsersToNotify, all_users, device_users,
+    primary_user_change, trusted_user_domains, user_domains, users_to_notify,
 };
 pub(super) use devices::users::{
     TABLES_WITH_USERS, has_user_outside_audit_log, names_user, observed_domains_from,
@@ -119,6 +120,7 @@ pub(super) use enrolment::{
 pub use enrolment::{agent_cas, enrolment, needs_ca_migration, token, tokens};
 use escrow::foreign_keys::foreign_summaries;
 pub(super) use escrow::foreign_keys::{foreign_copies, owning_key, requested_key};
+pub(super) use escrow::holders::{claimed_keys, held_keys, key_holders, keys_with_id};
 pub(super) use escrow::import_differences::differences_from;
 pub use escrow::import_differences::{
     ImportDifference, ImportField, import_differences, is_device_restricted,
@@ -127,8 +129,8 @@ pub use escrow::imports::{MissingImports, keys_of_device, missing_imports, repor
 pub(super) use escrow::imports::{imports_from, summaries_of_imports, syncs_from};
 pub use escrow::ownership::covers_key;
 pub(super) use escrow::ownership::{
-    claims_from, is_in_scope, key_scope, keys_with_id, possible_holders, removed_users_from,
-    summary_of, users_and_removals,
+    claimants, claims_from, is_in_scope, key_scope, removed_users_from, summary_of,
+    users_and_removals,
 };
 pub(super) use keyring::keyring_from;
 pub use keyring::sealed::{is_needed, sealed_key, sealed_keys};
@@ -149,12 +151,9 @@ pub use recovery::self_service::self_service_keys;
 pub(super) use retention::archive::droppable_prefix_from;
 pub use retention::archive::{ArchiveBlocker, DroppablePrefix, droppable_prefix};
 use retention::deletion::missing_record_error;
-pub use retention::deletion::{
-    cancellation_cause, deleted_keys, deletion, deletions, is_deletion_wanted,
-};
+pub use retention::deletion::{cancellation_cause, deleted_keys, deletion, deletions};
 pub(super) use retention::deletion::{
     cancellation_cause_from, deleted_key_from, deletion_blocker, deletion_from, deletions_from,
-    is_deletion_wanted_from,
 };
 pub use retention::erasure::{
     ErasureCount, check_person_is_known, due_erasure, erasures, preview_erasure, with_known_logins,
@@ -234,6 +233,12 @@ pub(super) fn decode_records<T: TableValue>(
 /// Returns a device by id.
 pub fn device(store: &impl Store, id: DeviceId) -> Result<Option<Device>, StoreError> {
     device_from(store, id)
+}
+
+/// Returns the stored size of a device's record with its claims and bindings, in bytes.
+pub fn device_size(store: &impl Store, id: DeviceId) -> Result<usize, StoreError> {
+    let size = |table| Ok(store.get(table, id.as_bytes())?.map_or(0, |value| value.len()));
+    [Table::Devices, Table::DeviceClaims, Table::Bindings].into_iter().map(size).sum()
 }
 
 /// Decodes a device from the key and value of its stored record.

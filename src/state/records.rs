@@ -50,7 +50,6 @@ pub(super) use clones::record_run_key;
 pub use compliance::{ExemptionRecord, ExemptionState, PolicyVersion};
 pub use controls::{Approval, ApprovalState, Decision, MassRecovery, PolicyRecord};
 pub(super) use controls::{QuotaWindow, Tallies, Tally};
-pub(super) use deletion::CancelledDeletion;
 pub use deletion::{DeletedKey, Deletion};
 pub use enrolment::{Enrolment, Token};
 pub use erasure::{Erasure, ErasureStage};
@@ -300,6 +299,18 @@ impl Device {
         &mut self.volumes[at]
     }
 
+    /// Returns the key ids in the last report of each volume, including the gone ones.
+    pub(super) fn listed_key_ids(&self) -> impl Iterator<Item = ProtectorId> {
+        let reports = self.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
+        reports.flat_map(|(report, _)| &report.recovery_keys).copied()
+    }
+
+    /// Returns true if the device has reported a volume, but could not list all its keys.
+    pub(super) fn may_have_unlisted_keys(&self, id: VolumeId) -> bool {
+        let last = self.volume(id).and_then(|volume| volume.compliance.as_ref());
+        last.is_some_and(|(report, _)| !report.recovery_keys_complete)
+    }
+
     /// Returns the volume whose last report lists this recovery password.
     pub(super) fn volume_with(&self, protector: ProtectorId) -> Option<VolumeId> {
         let has = |volume: &&Volume| {
@@ -439,6 +450,12 @@ pub(super) struct KeyRecord {
     pub(super) sealed_for: Option<DeviceId>,
     /// The device that a repeated import has named instead. Read it with [`Self::imported_as`].
     pub(super) corrected_to: Option<DeviceId>,
+    /// The records from which corrections have moved an imported key.
+    pub(super) former_devices: BTreeSet<DeviceId>,
+    /// The host names that an imported key had before corrections.
+    pub(super) former_host_names: Vec<Text>,
+    /// The other id of a password that was imported both without and with its own id.
+    pub(super) other_id: Option<ProtectorId>,
     /// Whether, since its last disclosure, an imported key was replaced on its device or stored
     /// again under its real id.
     pub(super) is_replaced: bool,
@@ -483,6 +500,19 @@ impl KeyRecord {
             audit: self.audit,
             escrowed_at: self.escrowed_at,
         }
+    }
+
+    /// Returns all host names under which the key is or was stored.
+    pub(super) fn host_names(&self) -> impl Iterator<Item = &Text> {
+        std::iter::once(&self.host_name).chain(&self.former_host_names)
+    }
+
+    /// Returns all records under which the key is or was stored.
+    pub(super) fn records(&self) -> BTreeSet<DeviceId> {
+        let mut records = self.former_devices.clone();
+        records
+            .extend([Some(self.device), self.sealed_for, self.corrected_to].into_iter().flatten());
+        records
     }
 
     /// Returns true if an operator supplied the key, and not the device.

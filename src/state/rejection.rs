@@ -389,17 +389,17 @@ rejections! {
     /// Two-person mode cannot end while a group has dual control.
     #[error("a group has dual control, which needs two-person mode: end that first (`holdfast key controls set --no-dual-control`)")]
     DualControlInUse => "DUAL_CONTROL_IN_USE", Precondition("mode");
-    /// Nobody could approve the switch to two-person mode.
-    #[error("two-person mode needs two administrators who can approve each other's changes: grant the role to a second person (`holdfast user grant`), and link certificates to their holders' logins (`holdfast user link`); a member of a group counts after their first login")]
+    /// Nobody could approve anything in two-person mode while the login provider is down.
+    #[error("two-person mode needs two administrators with certificates, who can approve while the login provider is down: create a certificate for a second person (`holdfast user create`), grant it the role (`holdfast user grant operator/NAME administrator`), and link it to its holder's login (`holdfast user link`)")]
     TooFewAdministrators => "TOO_FEW_ADMINISTRATORS", Precondition("mode");
     /// The root key approves nothing while two administrators remain.
-    #[error("two administrators remain, so the root key approves nothing: propose the grant (`holdfast user grant`), or deny an administrator who has left (`holdfast user list`, `holdfast cert deny NAME`)")]
+    #[error("two administrators with certificates remain, so the root key approves nothing: propose the grant (`holdfast user grant`), or deny an administrator who has left (`holdfast user list`, `holdfast cert deny NAME`)")]
     AdministratorsRemain => "ADMINISTRATORS_REMAIN", Precondition("root_key");
     /// The supplied key is not the current root key.
     #[error("this is not the current root key, which `holdfast root-key status` names")]
     WrongRootKey => "WRONG_ROOT_KEY", Permission;
-    /// An appointment would not add a new person, or would change another person's link.
-    #[error("{0} cannot be appointed: name a person who is not denied and not an administrator, and include all credentials that are linked to them")]
+    /// An appointment would not add a person with a certificate, or would end a part of a link.
+    #[error("{0} cannot be appointed: name another person's certificate (operator/NAME) that is not denied and lacks the administrator role, and include all credentials that are linked to that person")]
     NotAppointable(credential: Actor) => "NOT_APPOINTABLE", Precondition("administrator");
     /// No approval shortens the waiting time of a destructive change.
     #[error("this change needs no further approval, and nothing shortens its waiting time (`holdfast approval change list`)")]
@@ -515,10 +515,10 @@ rejections! {
     #[error("a legal hold covers the device, so it can't be deleted (`holdfast device show`)")]
     DeletionHeld => "DELETION_HELD", Precondition("device_id");
     /// Deleting the device would end the restrictions of another record or of its keys.
-    #[error("device {0} has a disk or a key of this device, and would lose the restrictions that it has from it: merge the two, give it the same groups and marks, delete it first, or end the inheritance")]
+    #[error("device {0} has a disk or a key of this device, and would lose the restrictions that it has from it: merge the two, give it the same groups, marks and removed users, delete it first, or end the inheritance or the claim")]
     DeletionInherited(heir: DeviceId) => "DELETION_INHERITED", Precondition("device_id");
     /// An active device has last reported one of the keys that would be deleted.
-    #[error("device {0} still reports a key of this device on a volume: let its agent replace the key, or retire that device first")]
+    #[error("device {0} still reports a key of this device on a volume: let its agent replace the key, retire that device first, or end a false claim (`holdfast device end-claim`)")]
     DeletionKeyInUse(holder: DeviceId) => "DELETION_KEY_IN_USE", Precondition("device_id");
     /// Too many records are linked to the device to show that its deletion ends no restriction.
     #[error("too many devices share a volume, a name or a key id with this device: end the inheritance of a cloned volume for all devices, or lift this device's restrictions first")]

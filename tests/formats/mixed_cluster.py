@@ -157,7 +157,7 @@ def administer(program, node):
     person, account = f"operator/{name}", f"{name}@corp.example"
     call("settings", "set", *(word for pair in SETTINGS.items() for word in pair))
     call("settings", "set", *(f"--unset={key.removesuffix('_file')}" for key in SETTINGS))
-    call("settings", "set", "retention.retired_device_days", "400", code=PENDING)
+    call("settings", "set", "retention.audit_days", "400", code=PENDING)
     pending = call("approval", "change", "list")["changes"]
     call("approval", "change", "cancel", *(change["change_id"] for change in pending))
     device = program.enrol(f"devices/{name}")

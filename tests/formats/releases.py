@@ -119,7 +119,7 @@ def restored():
     holdfast("backup", "restore", "state.backup", "--keep-node-id", "--config", config)
 
     cluster.start(RESTORED_NODE)
-    holdfast("cluster", "confirm-restore")
+    holdfast("cluster", "confirm-restore", *ROOT_KEY, "--yes")
     holdfast("root-key", "unseal", "--auto")
     assert not holdfast("cluster", "finish-upgrade")["changed"], "the restore has not raised the state version"
     yield

@@ -233,7 +233,7 @@ def administrator_changes_settings(page, directory, cluster, service):
     page.inspect("settings-conflict")
     save(page)
     page.expect("The settings are saved")
-    assert save(page, {"retention.retired_device_days": 365})
+    assert save(page, {"retention.audit_days": 365})
     page.expect("A change is waiting", "Ruth Otto")
     page.inspect("settings-pending")
     page.open("/home")

@@ -11,6 +11,26 @@ async fn figures(harness: &Harness) -> [String; 2] {
     [rows[1][0].to_owned(), rows[1][retired].to_owned()]
 }
 
+/// Schedules the deletion of the only device, which was just retired, and ends it with a hold.
+async fn check_deletion_of_retired_devices(harness: &Harness) {
+    let admin = &harness.administrator;
+    let id = harness.device.to_string();
+    let delete = async |options: &[&str], code| {
+        let command = [&["device", "delete", "--reason", "sold"], options].concat();
+        harness.run(admin, &command).await.assert_code(code).stdout()
+    };
+
+    delete(&["--yes"], 2).await;
+    assert!(!delete(&["--retired-days=1", "--yes"], 0).await.contains(&id));
+    assert!(delete(&["--retired-days=0"], 6).await.contains(&id));
+    for _ in 0..2 {
+        assert!(delete(&["--retired-days=0", "--yes"], 0).await.contains("scheduled"));
+    }
+
+    harness.run(admin, &["device", "hold", &id, "--reason", "lawsuit"]).await.assert_code(0);
+    assert!(delete(&["--retired-days=0", "--yes"], 7).await.contains("legal hold"));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() {
     let harness = Harness::start().await;
@@ -30,7 +50,7 @@ async fn a_device_is_retired_lost_and_found_and_its_evidence_verifies_offline() 
         assert_eq!(list.stdout().contains(&id), is_listed, "{state}");
     }
 
-    harness.run(admin, &change("hold")).await.assert_code(0);
+    check_deletion_of_retired_devices(&harness).await;
     harness.run(admin, &change("mark-lost")).await.assert_code(0);
     let refused = agent.escrow(&new_escrow(harness.device), &new_key(), None).await.unwrap_err();
     assert_eq!(refused.reason(), "CERTIFICATE_DENIED");

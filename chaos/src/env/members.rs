@@ -175,6 +175,14 @@ impl World {
         Ok(id)
     }
 
+    /// Confirms a restore or a rollback with the root key.
+    pub async fn confirm_restore(&self) -> anyhow::Result<()> {
+        let root_key = self.credentials.root_key().display().to_string();
+        self.holdfast(&["cluster", "confirm-restore", "--key-file", &root_key, "--yes"])
+            .await
+            .map(drop)
+    }
+
     /// Runs a `holdfast backup` subcommand that needs the root key, and returns its JSON output.
     pub async fn backup_command(&self, args: &[&str]) -> anyhow::Result<serde_json::Value> {
         let root_key = self.credentials.root_key().display().to_string();
@@ -192,7 +200,7 @@ impl World {
             .await?;
         self.start(server).await?;
         let began = Instant::now();
-        self.holdfast(&["cluster", "confirm-restore"]).await?;
+        self.confirm_restore().await?;
         // This server is the restored cluster's only member.
         for change in old.into_iter().map(Change::Remove).chain([Change::Promote(id)]) {
             self.record(|recorder| {

@@ -155,7 +155,7 @@ impl ClusterRollback {
         world.leader(super::LEADER_TIMEOUT).await?;
         let unseal = ["root-key", "unseal", "--auto"];
         anyhow::ensure!(world.holdfast(&unseal).await.is_err(), "unsealed without a confirmation");
-        world.holdfast(&["cluster", "confirm-restore"]).await?;
+        world.confirm_restore().await?;
         world.holdfast(&unseal).await.map(drop)
     }
 }

@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 94] = [
+const ADMINISTRATOR: [&str; 96] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "IssueServiceToken",
@@ -31,6 +31,7 @@ const ADMINISTRATOR: [&str; 94] = [
     "MergeDevice",
     "UnmergeDevice",
     "MarkKeyReplaced",
+    "EndClaim",
     "EndInheritance",
     "RevokeBinding",
     "CreateBackup",
@@ -76,6 +77,7 @@ const ADMINISTRATOR: [&str; 94] = [
     "DismissFindings",
     "RunReport",
     "ExportReports",
+    "ListChangesSinceRestore",
     "ConfirmRestore",
     "AcceptClock",
     "DenyCertificate",

@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, dash, time};
-use holdfast_core::domain::{SettingDefinition, SettingEdit};
+use holdfast_core::domain::{
+    REMOVED_SETTING, REMOVED_SETTING_NOTICE, SettingDefinition, SettingEdit,
+};
 use holdfast_core::settings::{assignment, read_assignments};
 use serde::Serialize;
 
@@ -64,6 +66,9 @@ impl SettingsArgs {
         }
         // A server does not repeat an unknown name in its error, so the name is checked here too.
         match all.iter().find(|(key, _)| !is_known(key)) {
+            Some((key, _)) if key == REMOVED_SETTING => {
+                Err(CliError::usage(REMOVED_SETTING_NOTICE))
+            }
             Some((key, _)) => Err(CliError::usage(format!(
                 "{key} is not the name of a setting: see `holdfast settings show`"
             ))),

@@ -1,4 +1,4 @@
-//! `holdfast device end-inheritance`: ends the restrictions that followed a disk to a device.
+//! `holdfast device end-inheritance` and `end-claim`: end restrictions that come from another device.
 
 use holdfast_client::console::{CommandResult, Exit};
 use holdfast_client::views::ChangedView;
@@ -33,5 +33,34 @@ pub(crate) async fn end(context: &Context, args: EndArgs) -> CommandResult {
     client.end_inheritance(args.volume, device).await?;
     let what = format!("the inheritance of restrictions through {} has ended", args.volume);
     context.printer.print(&ChangedView { what, changed: true })?;
+    Ok(Exit::Ok)
+}
+
+/// Arguments of `holdfast device end-claim`.
+#[derive(Debug, clap::Args)]
+pub struct EndClaimArgs {
+    /// Id or host name of the device that does not have the disks
+    #[arg(value_parser = named::device)]
+    claimant: NamedDevice,
+    /// Id or host name of the device whose keys it claims
+    #[arg(long, value_parser = named::device, required_unless_present = "all_devices")]
+    device: Option<NamedDevice>,
+    /// End its claims to the keys of all other devices, including its own earlier records
+    #[arg(long, conflicts_with = "device")]
+    all_devices: bool,
+}
+
+pub(crate) async fn end_claim(context: &Context, args: EndClaimArgs) -> CommandResult {
+    let client = context.connection.client()?;
+    let claimant = args.claimant.id(&client).await?;
+    let device = match &args.device {
+        Some(device) => Some(device.id(&client).await?),
+        None => None,
+    };
+
+    let changed = client.end_claim(claimant, device).await?;
+    let owner = device.map_or_else(|| "another device".to_owned(), |id| format!("device {id}"));
+    let what = format!("device {claimant} holds no key of {owner}");
+    context.printer.print(&ChangedView { what, changed })?;
     Ok(Exit::Ok)
 }

@@ -80,7 +80,7 @@ impl Show for DisclosureView<'_> {
             ("audit record", audit_sequence.to_string()),
         ]);
         if key.stays_valid() {
-            output = output.line("no agent replaces this key: it unlocks the volume until it is replaced manually on the device");
+            output = output.line("no agent replaces this key unless it reports the key id: the key unlocks the volume until it is replaced on the device");
         } else if key.device_denied {
             output = output.line("the servers refuse this device, so it cannot replace this key: the key keeps unlocking the volume");
         }

@@ -1,8 +1,11 @@
 //! The deny-list, and confirmations that concern the whole cluster.
 
-use holdfast_core::domain::DenialSubject;
+use holdfast_core::crypto::RootKey;
+use holdfast_core::domain::{AuditRecord, DenialSubject};
 use holdfast_proto::v1;
 
+use crate::audit::chain::parse_record;
+use crate::cluster::zeroizing_bytes;
 use crate::error::ClientError;
 use crate::pages::{self, PAGE_SIZE};
 use crate::{Client, new_request_id};
@@ -17,10 +20,26 @@ impl Client {
         Ok(self.call(message).await?.changed)
     }
 
+    /// Returns the audit records of an unconfirmed restore and of what users have changed since,
+    /// oldest first. The list is empty if there is nothing to confirm.
+    pub async fn changes_since_restore(&self) -> Result<Vec<AuditRecord>, ClientError> {
+        let records = pages::all(|page_token| async move {
+            let message = v1::ListChangesSinceRestoreRequest { page_size: PAGE_SIZE, page_token };
+            let page = self.read(message).await?;
+            Ok((page.records, page.next_page_token))
+        });
+        let parsed: Result<Vec<_>, _> = records.await?.iter().map(parse_record).collect();
+        parsed.map_err(|error| ClientError::BadResponse(error.to_string()))
+    }
+
     /// Confirms that the deny-list entries, role revocations and seals that a restore undid have
     /// been repeated. Returns whether the confirmation was still outstanding.
-    pub async fn confirm_restore(&self) -> Result<bool, ClientError> {
-        let message = v1::ConfirmRestoreRequest { request_id: new_request_id() };
+    ///
+    /// # Errors
+    /// Fails unless `root` is the cluster's current root key.
+    pub async fn confirm_restore(&self, root: &RootKey) -> Result<bool, ClientError> {
+        let root_key = zeroizing_bytes(root.expose_secret());
+        let message = v1::ConfirmRestoreRequest { request_id: new_request_id(), root_key };
         Ok(self.call(message).await?.changed)
     }
 

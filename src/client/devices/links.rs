@@ -49,6 +49,25 @@ impl Client {
         self.call(message).await.map(drop)
     }
 
+    /// Proposes to end the claims of a device to the keys of `device`, or else of all other devices.
+    /// Returns false if there was no such claim.
+    ///
+    /// # Errors
+    /// In two-person mode, [`ClientError::is_pending`] is true.
+    pub async fn end_claim(
+        &self,
+        claimant: DeviceId,
+        device: Option<DeviceId>,
+    ) -> Result<bool, ClientError> {
+        let message = v1::EndClaimRequest {
+            request_id: new_request_id(),
+            claimant_id: claimant.to_string(),
+            device_id: device.map(|device| device.to_string()).unwrap_or_default(),
+            all_devices: device.is_none(),
+        };
+        Ok(self.call(message).await?.changed)
+    }
+
     /// Proposes to end the restrictions that a device inherits through a volume. Without a device,
     /// no device inherits through the volume any more.
     ///

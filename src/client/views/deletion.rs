@@ -10,8 +10,7 @@ use crate::console::time;
 pub struct DeletionView {
     pub device_id: String,
     pub host_name: String,
-    /// The administrator who requested the deletion, and its approver if any; empty if the
-    /// retention period scheduled it.
+    /// The administrator who requested the deletion, and its approver if any.
     pub administrators: Vec<String>,
     pub reason: String,
     pub scheduled_at_ms: u64,
@@ -35,10 +34,7 @@ impl From<v1::ScheduledDeletion> for DeletionView {
 impl DeletionView {
     /// Returns who scheduled the deletion, in words.
     pub fn scheduled_by(&self) -> String {
-        match self.administrators.as_slice() {
-            [] => "the retention period".to_owned(),
-            administrators => administrators.join(" and "),
-        }
+        self.administrators.join(" and ")
     }
 
     /// Returns the warning that is shown with the device.

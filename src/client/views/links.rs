@@ -5,8 +5,8 @@ use std::fmt;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// Returns a warning if a device has earlier records that are not merged with it. Restrictions pass
-/// only from earlier to later records, so a mark or a removal does not cover their keys.
+/// Returns a warning if a device has earlier records that are not merged with it. A mark or a
+/// removal covers only those of their keys that the device has reported.
 pub fn earlier_records_warning(links: &v1::DeviceLinks) -> Option<String> {
     let earlier =
         links.restricted_by.iter().filter(|one| !one.volume_id.is_empty() && !one.volume_only);
@@ -14,7 +14,7 @@ pub fn earlier_records_warning(links: &v1::DeviceLinks) -> Option<String> {
         earlier.filter_map(|one| one.device.as_ref()).filter(|one| !one.device_id.is_empty());
     let names: Vec<_> = named.map(|one| format!("{} ({})", one.host_name, one.device_id)).collect();
     (!names.is_empty()).then(|| format!(
-        "This does not cover the keys of the machine's earlier records, which may still open its drives: {}. Repeat it for each, or merge them into this device.",
+        "Of the keys of the machine's earlier records, this covers only those that this device has reported: {}. To cover all, merge them into this device.",
         names.join(", ")
     ))
 }
@@ -47,16 +47,21 @@ impl fmt::Display for LinkedDeviceView {
 struct RestrictionSourceView {
     #[serde(flatten)]
     device: LinkedDeviceView,
-    /// The kind of link: `merge`, `disk`, `firmware` or `removable-drive`.
+    /// The kind of link: `merge`, `disk`, `firmware`, `removable-drive` or `key`.
     link: &'static str,
-    /// The volume through which the restrictions are inherited; empty for a merge.
+    /// The volume through which the restrictions are inherited; empty for a merge or a key.
     volume_id: String,
+    /// The first restricted key; empty unless the link is a key.
+    key_id: String,
+    /// The device that holds that key.
+    holder: LinkedDeviceView,
     groups: Vec<String>,
     dual_control: bool,
     lost: bool,
     hold: bool,
 }
 
+const KEY: &str = "key";
 const MERGE: &str = "merge";
 const DISK: &str = "disk";
 const FIRMWARE: &str = "firmware";
@@ -64,22 +69,33 @@ const REMOVABLE_DRIVE: &str = "removable-drive";
 
 impl From<v1::RestrictionSource> for RestrictionSourceView {
     fn from(source: v1::RestrictionSource) -> Self {
-        let v1::RestrictionSource { volume_id, groups, dual_control, lost, hold, .. } = source;
+        let v1::RestrictionSource { volume_id, key_id, groups, dual_control, lost, hold, .. } =
+            source;
         let link = match (volume_id.is_empty(), source.volume_only) {
+            _ if !key_id.is_empty() => KEY,
             (true, _) => MERGE,
             _ if source.firmware => FIRMWARE,
             (false, false) => DISK,
             (false, true) => REMOVABLE_DRIVE,
         };
         let device = source.device.unwrap_or_default().into();
-        Self { device, link, volume_id, groups, dual_control, lost, hold }
+        let holder = source.holder.unwrap_or_default().into();
+        Self { device, link, volume_id, key_id, holder, groups, dual_control, lost, hold }
     }
 }
 
 impl fmt::Display for RestrictionSourceView {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { device, volume_id, .. } = self;
+        let Self { device, volume_id, key_id, holder, .. } = self;
         match self.link {
+            KEY if holder.device_id == device.device_id => write!(
+                out,
+                "Key {key_id:.8} has the restrictions of {device}, which also holds it"
+            )?,
+            KEY => write!(
+                out,
+                "Key {key_id:.8} has the restrictions of {device}, because {holder} holds it"
+            )?,
             MERGE => write!(out, "Has the restrictions of {device} through a merge")?,
             DISK => write!(out, "Has the restrictions of {device} through volume {volume_id}")?,
             FIRMWARE => {
@@ -120,6 +136,8 @@ pub struct LinksView {
     truncated: bool,
     /// The volume that too many devices have had; empty if there is none or it is not known.
     truncated_volume_id: String,
+    /// The key that too many devices hold; empty if the whole device or a volume is affected.
+    truncated_key_id: String,
 }
 
 impl From<v1::DeviceLinks> for LinksView {
@@ -134,6 +152,7 @@ impl From<v1::DeviceLinks> for LinksView {
             restricted_by: links.restricted_by.into_iter().map(Into::into).collect(),
             truncated: links.truncated,
             truncated_volume_id: links.truncated_volume_id,
+            truncated_key_id: links.truncated_key_id,
         }
     }
 }
@@ -146,20 +165,36 @@ impl LinksView {
             format!("Volume {volume_id} is now in {device}, which replaces its keys")
         });
         let truncated = self.truncated.then(|| {
-            "Too many devices are linked to this one, so every restriction in use applies."
-                .to_owned()
+            let subject = match self.truncated_key_id.as_str() {
+                "" => "this one".to_owned(),
+                id => format!("key {id:.8}"),
+            };
+            format!(
+                "Too many devices are linked to {subject}, so every restriction in use applies."
+            )
         });
         let restricted = self.restricted_by.iter().map(ToString::to_string);
         merged.chain(moved).chain(restricted).chain(truncated).collect()
     }
 
-    /// Returns the command that helps if too many devices are linked.
+    /// Returns the command that helps if too many devices are linked, or if a claim is false.
     pub(super) fn remedy(&self) -> Option<String> {
+        if !self.truncated || !self.truncated_key_id.is_empty() {
+            let remedy = "If a holder does not have the disk: `holdfast device end-claim HOLDER --device DEVICE`";
+            return self
+                .restricted_by
+                .iter()
+                .any(|source| source.link == KEY)
+                .then(|| remedy.to_owned());
+        }
+
         let volume = match self.truncated_volume_id.as_str() {
             "" => "VOLUME",
             id => id,
         };
-        self.truncated.then(|| format!("If they are clones of one image: `holdfast device end-inheritance {volume} --all-devices`"))
+        Some(format!(
+            "If they are clones of one image: `holdfast device end-inheritance {volume} --all-devices`"
+        ))
     }
 }
 

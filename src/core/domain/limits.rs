@@ -69,12 +69,21 @@ pub const DEFAULT_RECORDS_PER_DEVICE: u64 = 200;
 /// Number of compliance reports that a device may send for each record that its rate limit allows.
 /// Each report occupies one slot of [`MAX_REMEMBERED_REQUESTS`].
 pub const REPORTS_PER_RECORD: u64 = 20;
-/// Maximum number of devices that are examined for one imported key because they report its
-/// id or its host name. With more than this, the key is treated as being under dual control.
-pub const MAX_IMPORT_CLAIMANTS: usize = 64;
-/// Maximum number of host names and imported key ids that still connect a device to imported
-/// keys although it no longer reports them. The earliest ones are kept.
-pub const MAX_FORMER_CLAIMS: usize = 64;
+/// Work that one device may cause per second on each server, in KiB. A call counts as its request,
+/// half of the device's stored record, and [`DEVICE_WORK_PER_CALL_KIB`].
+pub const DEVICE_WORK_PER_SECOND_KIB: u32 = 32;
+/// Work that one device may cause on each server before its calls are delayed, in KiB.
+pub const DEVICE_WORK_BURST_KIB: u32 = 256;
+/// Work that is charged for each call of a device regardless of its size, in KiB.
+pub const DEVICE_WORK_PER_CALL_KIB: u32 = 2;
+/// Maximum delay of a call whose device has exceeded its rate of work. An agent abandons an attempt
+/// after five seconds.
+pub const MAX_DEVICE_CALL_DELAY: Duration = Duration::from_secs(3);
+/// Maximum number of host names and key ids that make a device the holder of a key even after it has
+/// stopped reporting them. The earliest ones are kept, and its own keys do not count.
+pub const MAX_KEPT_CLAIMS: usize = 1024;
+/// Maximum number of keys that one command reads to find those that a device holds.
+pub const MAX_HELD_KEYS: usize = 10_000;
 /// Maximum number of other devices that are examined for the restrictions of one key or device.
 /// With more than this, every restriction that is in use in the cluster applies.
 pub const MAX_RELATED_DEVICES: usize = 64;
@@ -219,11 +228,14 @@ pub const MASS_RECOVERY_MS: std::ops::RangeInclusive<u64> = 300_000..=24 * 3_600
 pub const PROPOSAL_TTL_DAYS: u32 = 7;
 /// Waiting time of an erasure and of a shorter retention period, in days.
 pub const DESTRUCTION_WAIT_DAYS: u32 = 7;
-/// Maximum number of volumes, and of imported keys, that are examined to decide whether a device
+/// Maximum number of key versions that are examined to decide whether a device
 /// has a restricted key. A device with more counts as restricted.
 pub const MAX_EXAMINED_KEYS: usize = 1000;
 /// Maximum number of pending changes. Every change of a role, a group or a denial scans them all.
 pub const MAX_PENDING_CHANGES: usize = 250;
+/// Number of pending changes at which no deletion can be proposed, so that the deletion of many
+/// devices leaves room for urgent proposals.
+pub const MAX_PENDING_CHANGES_FOR_DELETION: usize = 200;
 /// Maximum size of a file among the settings, such as a bundle of CA certificates, in bytes.
 pub const MAX_SETTING_FILE_BYTES: usize = 256 * 1024;
 /// Maximum size of a secret among the settings, in bytes.

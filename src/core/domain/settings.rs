@@ -23,6 +23,13 @@ use super::{AuditDetails, Detail, FieldError, UserDomains, limits};
 pub use catalogue::{SETTINGS, SettingClass, SettingDefinition, SettingGroup, SettingKind};
 pub use version::{SettingEdits, SettingsVersion};
 
+/// The setting with which the previews deleted retired devices automatically. Their backups and
+/// audit logs may contain it.
+pub const REMOVED_SETTING: &str = "retention.retired_device_days";
+/// The explanation for an administrator who still relies on [`REMOVED_SETTING`].
+pub const REMOVED_SETTING_NOTICE: &str = "retention.retired_device_days no longer exists, and no \
+    device is deleted automatically: use `holdfast device delete --retired-days DAYS`";
+
 /// The text of a period that is disabled.
 const OFF: &str = "off";
 /// Maximum size of an encrypted secret in Base64, with the largest encapsulated key.
@@ -42,7 +49,10 @@ pub struct SettingEdit {
 impl SettingEdit {
     /// Creates an edit. An empty value removes `key`. A secret must be encrypted already.
     pub fn new(key: &str, value: &str) -> Result<Self, FieldError> {
-        let unknown = "is not the name of a setting: see `holdfast settings show`";
+        let unknown = match key {
+            REMOVED_SETTING => REMOVED_SETTING_NOTICE,
+            _ => "is not the name of a setting: see `holdfast settings show`",
+        };
         let definition = SettingDefinition::of(key).ok_or(FieldError::new("key", unknown))?;
         let invalid = |what: String| FieldError::new(definition.name, what);
         let entry = definition.entry(key);

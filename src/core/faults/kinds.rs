@@ -179,9 +179,12 @@ kinds! {
         "The groups of some devices are lost or deleted, so their new keys need an approval.",
         "Add each of these devices to a group.", "holdfast device list --state unplaced";
     TooFewAdministrators = "too_few_administrators", Warning, Cluster, Allows,
-        "Two-person mode lacks two administrators who can approve each other's changes.",
-        "Find out who removed an administrator, and appoint one with the root key.",
+        "Two-person mode lacks two administrators who can act without the login provider.",
+        "Find out whether one was removed. Grant the role to a certificate, or use the root key.",
         "holdfast user appoint";
+    OrphanedTokens = "orphaned_tokens", Warning, Cluster, Allows,
+        "A token that a denied or former administrator has created still works.",
+        "Replace and revoke the token; see \"Replace orphaned tokens\" in the manual.";
     CertificateDue = "certificate_due", Warning, Server, Allows,
         "The certificate of {servers} expires soon, and was not renewed automatically.",
         "Follow \"Renew a server certificate\" in the manual.";

@@ -80,7 +80,9 @@ async fn restore(
     holdfast(story, stage, &restore).await?;
     stage.cluster.start_node(node).await?;
     let address = stage.cluster.node(node)?.ports().client_address();
-    holdfast(story, stage, &["cluster", "confirm-restore", "--addr", &address]).await?;
+    let confirm =
+        ["cluster", "confirm-restore", "--config", text(&config), "--yes", "--addr", &address];
+    holdfast(story, stage, &confirm).await?;
     holdfast(story, stage, &["root-key", "unseal", "--auto", "--addr", &address]).await?;
     let help_desk = stage.cluster.operator(&"helen".parse::<OperatorName>()?)?;
     let help_desk = stage.cluster.client_of_node(node, &help_desk)?;

@@ -5,7 +5,7 @@ use std::fmt;
 use holdfast_client::console::shell_quoted;
 use holdfast_core::domain::{
     Actor, AuditAction, AuditCode, AuditOutcome, AuditRecord, CallerKind, Detail, DeviceId,
-    Grantee, KeyVersion, SettingDefinition, SettingKind,
+    Grantee, KeyVersion, REMOVED_SETTING, SettingDefinition, SettingKind,
 };
 
 use super::bindings::DeviceBinding;
@@ -101,7 +101,7 @@ impl<'a> Remedy<'a> {
             GroupDelete => run("device group delete").detail(Detail::Group),
             Enrol | DeviceRegister => run("device register").registration(),
             GroupAdd if details.has(Detail::Certificate) => run("device register").registration(),
-            GroupAdd => run("device group add").detail(Detail::Group).device(),
+            GroupAdd => Self::add_to_group(record),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
             UserAssign => run("device user add").device().required("user", record.user.as_ref()),
             UserRemove => run("device user remove").device().required("user", record.user.as_ref()),
@@ -156,6 +156,10 @@ impl<'a> Remedy<'a> {
             DeviceMerge if details.has(Detail::NameMatch) => run("device merge --imported --yes"),
             DeviceMerge => run("device merge").detail(Detail::OtherDevice).device(),
             DeviceUnmerge => run("device unmerge").device(),
+            ClaimEnd => run("device end-claim")
+                .device()
+                .options("--device", details.get(Detail::OtherDevice))
+                .flag("--all-devices", !details.has(Detail::OtherDevice)),
             InheritanceEnd => run("device end-inheritance")
                 .required("volume", record.volume)
                 .options("--device", record.device)
@@ -172,6 +176,7 @@ impl<'a> Remedy<'a> {
                 .reason(),
             // A command that changed no value has a record that only lists the settings.
             SettingChange if details.has(Detail::Settings) => return None,
+            SettingChange if details.get(Detail::Setting) == Some(REMOVED_SETTING) => return None,
             SettingChange => run("settings set").setting(record),
         })
     }
@@ -184,6 +189,11 @@ impl<'a> Remedy<'a> {
     /// Returns the command that creates a group which the record names.
     pub(super) fn create_group(record: &'a AuditRecord, group: &str) -> Self {
         Self::new(record, "device group create").argument(group)
+    }
+
+    /// Returns the command that adds the record's device to the record's group.
+    pub(super) fn add_to_group(record: &'a AuditRecord) -> Self {
+        Self::new(record, "device group add").detail(Detail::Group).device()
     }
 
     /// Returns the command that creates the record of a device of the configured agent CA, which
@@ -355,11 +365,11 @@ impl<'a> Remedy<'a> {
         }
     }
 
-    /// Adds the device, and its group, certificate and firmware UUID as far as the record has them.
+    /// Adds the device, and its certificate and firmware UUID as far as the record has them. With a
+    /// group, the command could wait for an approval, and the device's marks would find no record.
     fn registration(self) -> Self {
         let details = &self.record.details;
         self.device()
-            .options("--group", details.get(Detail::Group))
             .options("--certificate", details.get(Detail::Certificate))
             .options("--firmware-uuid", details.get(Detail::FirmwareUuid))
     }

@@ -61,14 +61,12 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
     let expected = [
         "holdfast device group create berlin".to_owned(),
         "holdfast token create --group berlin --count 5 --ttl 1h".to_owned(),
-        format!("holdfast device register {} --group vip --certificate {}", device(1), enrolled(1)),
-        format!(
-            "holdfast device register {} --group berlin --certificate {}",
-            device(2),
-            enrolled(2)
-        ),
+        format!("holdfast device register {} --certificate {}", device(1), enrolled(1)),
+        format!("holdfast device register {} --certificate {}", device(2), enrolled(2)),
         format!("holdfast device rotate {} --volume {}", device(1), volume(1)),
         "holdfast user grant operator/rita auditor".to_owned(),
+        format!("holdfast device group add vip {}", device(1)),
+        format!("holdfast device group add berlin {}", device(2)),
     ];
     assert_eq!(commands(&found), expected);
     assert_eq!(found.records, 8);
@@ -101,8 +99,8 @@ fn changes_that_an_earlier_restore_undid_are_listed_until_it_is_confirmed() {
     restored.now += 1000;
     let restore = CommandBody::Restore { details: note("backup"), state_time, devices: 0 };
     restored.accept(operator(ROOT), restore);
-    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 6);
-    restored.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 8);
+    restored.accept(operator(ROOT), confirm_restore());
     assert_eq!(find(&restored, &[&lines]).to_repeat.len(), 0);
 }
 
@@ -204,6 +202,8 @@ fn repeatable_records() -> Vec<AuditRecord> {
         Body::MergeDevice { old: device(1), new: device(2), automatic: false },
         Body::MergeDevice { old: device(1), new: device(2), automatic: true },
         Body::UnmergeDevice { old: device(1) },
+        Body::EndClaim { claimant: device(1), device: None },
+        Body::EndClaim { claimant: device(1), device: Some(device(2)) },
         Body::EndInheritance { volume: volume(1), device: None },
         Body::EndInheritance { volume: volume(1), device: Some(device(1)) },
         Body::DeleteDevice { device: device(1), reason: reason() },
@@ -335,6 +335,65 @@ fn deletion_is_listed_only_if_it_was_not_cancelled_afterwards() {
     let command = |number| format!("holdfast device delete {} --reason sold", device(number));
     let register = |number| format!("holdfast device register {}", device(number));
     assert_eq!(commands(&found), [register(2), command(2), register(3), command(3)]);
+}
+
+#[test]
+fn change_that_could_be_approved_after_its_reversal_is_not_listed() {
+    let lines = feed(|rig| {
+        rig.accept(node(1), enrol_of(1, 1, 1, 1));
+        let subject = DenialSubject::Identity(operator(HUGO));
+        for body in [
+            add_to_group(1, "berlin"),
+            remove_from_group(1, "vip"),
+            CommandBody::AssignUser(UserChange { device: device(1), user: user("eve") }),
+            CommandBody::RemoveUser(UserRemoval { device: device(1), user: user("eve") }),
+            deny("operator/hugo"),
+            CommandBody::Allow { subject },
+            deny("operator/hugo"),
+        ] {
+            rig.accept(operator(ROOT), body);
+        }
+        use Transition::{LiftHold, MarkFound, MarkLost, PlaceHold};
+        for transition in [MarkLost, MarkFound, MarkLost, PlaceHold, LiftHold, PlaceHold] {
+            rig.accept(operator(ROOT), change_state(1, transition));
+        }
+    });
+
+    let listed = commands(&find(&backup(), &[&lines])).join("\n");
+    for reversed in ["add vip", "user add", "cert allow", "mark-found", "lift-hold"] {
+        assert!(!listed.contains(reversed), "{reversed}: {listed}");
+    }
+    for (kept, count) in
+        [("user remove", 1), ("cert deny", 2), ("mark-lost", 1), ("device hold", 1)]
+    {
+        assert_eq!(listed.matches(kept).count(), count, "{kept}: {listed}");
+    }
+    assert!(listed.ends_with(&format!("group add berlin {}", device(1))), "{listed}");
+}
+
+#[test]
+fn device_that_its_registration_does_not_restrict_gets_its_group_at_once() {
+    let lines = feed(|rig| {
+        rig.accept(operator(ROOT), register(1, "vip"));
+        rig.accept(operator(ROOT), change_state(1, Transition::PlaceHold));
+    });
+    let expected =
+        ["register", "group add vip"].map(|verb| format!("holdfast device {verb} {}", device(1)));
+    assert_eq!(commands(&find(&backup(), &[&lines]))[..2], expected);
+}
+
+#[test]
+fn group_with_dual_control_places_a_device_before_its_other_groups() {
+    let lines = feed(|rig| {
+        rig.accept(node(1), enrol_of(1, 1, 1, 1));
+        rig.accept(operator(ROOT), add_to_group(1, "board"));
+        rig.accept(operator(ROOT), grant(RUTH, Role::Administrator));
+        rig.enact(set_policy(0, |policy| policy.dual_control.extend([group_name("board")])));
+    });
+    let listed = commands(&find(&backup(), &[&lines])).join("\n");
+    let expected =
+        ["board", "vip"].map(|group| format!("holdfast device group add {group} {}", device(1)));
+    assert!(listed.ends_with(&expected.join("\n")), "{listed}");
 }
 
 fn enable_network_unlock(rig: &mut Rig) {

@@ -137,6 +137,8 @@ struct Handover {
     node_ca: Authority,
     template: Template,
     root: Option<RootKey>,
+    /// The file from which the root key was read, unless it came from this host's server.
+    root_file: Option<PathBuf>,
 }
 
 /// The state of `holdfast cluster invite` while it admits one new server.
@@ -221,16 +223,16 @@ impl Handover {
         // The passphrase is asked for now, so that no prompt appears while a host is waiting.
         let mut unlocker = args.passphrase.unlocker();
         let pki = pki.unlock(&CaKind::FOR_SERVERS, &mut unlocker)?;
-        if let Some(file) = file {
-            let copy = RootKeyCopy::read(&file)?;
+        if let Some(file) = &file {
+            let copy = RootKeyCopy::read(file)?;
             let root = root.insert(copy.open(&mut unlocker)?);
-            if copy.is_encrypted() || !offline_copy::is_on_this_host(&file)? {
+            if copy.is_encrypted() || !offline_copy::is_on_this_host(file)? {
                 let check = offline_copy::check_value(root, cluster)?;
                 template.shared.insert("root_key_copy_check".to_owned(), check.into());
             }
         }
         let node_ca = Authority::from_pem_file("node", &args.pki.join("node-ca.pem"));
-        Ok(Self { pki, node_ca: node_ca.map_err(failed)?, template, root })
+        Ok(Self { pki, node_ca: node_ca.map_err(failed)?, template, root, root_file: file })
     }
 
     /// Fails if the root key is not the one that the running cluster uses.
@@ -278,6 +280,7 @@ impl Inviter<'_> {
     /// Has the host restore the cluster unless it has done so, and waits until the restored cluster
     /// is unsealed.
     async fn restore(&self, context: &Context) -> Result<(), CliError> {
+        let root_file = self.handover.root_file.as_deref();
         let is_running = || async {
             transport::server_certificate(self.host, &self.handover.node_ca).await.is_some()
         };
@@ -290,10 +293,10 @@ impl Inviter<'_> {
             };
             let node = restored_node_id();
             if let Invited::Admitted(_) = self.invite(node, started).await? {
-                return rebuild::await_confirmation(context, self.client, node).await;
+                return rebuild::await_confirmation(context, self.client, node, root_file).await;
             }
         }
-        rebuild::resume(context, self.client).await
+        rebuild::resume(context, self.client, root_file).await
     }
 
     /// Makes the host a voter, from whichever step it has reached, and removes the `replaced`

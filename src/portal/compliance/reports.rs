@@ -17,7 +17,7 @@ use holdfast_proto::v1::report_cell::{Status as CellStatus, Value};
 use crate::Portal;
 use crate::access::person::PortalUser;
 use crate::catalogue::{Action, DEVICES};
-use crate::devices::bulk::BULK_ACTIONS;
+use crate::devices::bulk::offered_actions;
 use crate::devices::filter::{self, request};
 use crate::layout::cell::{Cell, Link, Status as _, Tone, date, sentence};
 use crate::layout::table::{PAGE_ROWS, Row, Table, counted};
@@ -271,7 +271,8 @@ fn add_devices(
     } else if !table.position.is_empty() {
         table.position = format!("Devices {}", table.position);
     }
-    table.bulk = BULK_ACTIONS.iter().filter_map(|action| page.frame.action(action, [])).collect();
+    table.bulk =
+        offered_actions(params).iter().filter_map(|action| page.frame.action(action, [])).collect();
     if devices < total {
         table.select_all = match report.total_is_upper_bound {
             true => "Select all matching devices".to_owned(),

@@ -32,7 +32,7 @@ use crate::response::{Failure, HandlerResult};
 use progress::Progress;
 
 /// The actions that can be taken on several devices at once.
-pub(crate) const BULK_ACTIONS: [&Action; 6] = [
+const BULK_ACTIONS: &[&Action] = &[
     Action::ROTATE,
     Action::ENROL_TPM,
     Action::GROUP_ADD,
@@ -40,10 +40,18 @@ pub(crate) const BULK_ACTIONS: [&Action; 6] = [
     Action::EXEMPT,
     Action::RETIRE,
 ];
+/// The actions that replace [`BULK_ACTIONS`] in a list of retired devices.
+const RETIRED_ACTIONS: &[&Action] =
+    &[Action::GROUP_ADD, Action::GROUP_REMOVE, Action::DELETE, Action::DELETION_CANCEL];
 /// Time after which a step starts no further call. It is far below the timeout of a request.
 const STEP_DURATION: Duration = Duration::from_secs(3);
 /// Number of calls that run at once, and so share their writes to the disk.
 const CONCURRENT_CALLS: usize = 16;
+
+/// Returns the actions that a list with this filter offers.
+pub(crate) fn offered_actions(params: &Params) -> &'static [&'static Action] {
+    if filter::selects_retired(params) { RETIRED_ACTIONS } else { BULK_ACTIONS }
+}
 
 /// What a page of the action asks of the user.
 enum Stage {
@@ -78,7 +86,8 @@ impl<'a> BulkAction<'a> {
         name: &str,
         values: &'a Params,
     ) -> Result<Option<Self>, Failure> {
-        let action = BULK_ACTIONS.into_iter().find(|action| action.name == name);
+        let action =
+            BULK_ACTIONS.iter().chain(RETIRED_ACTIONS).copied().find(|action| action.name == name);
         let Some(action) = action.filter(|_| values.get("all") == "yes") else { return Ok(None) };
         portal.require(person, action.operation)?;
         let (path, query) = values.get("back").split_once('?').unwrap_or((values.get("back"), ""));
@@ -148,6 +157,7 @@ impl<'a> BulkAction<'a> {
                     Err(failure) if failure.has_reason(ErrorReason::ChangePending) => {
                         count(&mut progress.pending)
                     }
+                    Err(failure) if needs_no_change(&failure) => count(&mut progress.unchanged),
                     Err(failure) if is_about_one_device(&failure) => {
                         progress.add_refusal(*id, failure.text())
                     }
@@ -298,6 +308,12 @@ impl<'a> BulkAction<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns true for a refusal because the device is in the requested state already.
+fn needs_no_change(failure: &Failure) -> bool {
+    failure.has_reason(ErrorReason::DeletionScheduled)
+        || failure.has_reason(ErrorReason::NoDeletion)
 }
 
 /// Returns true for a refusal after which the action can still succeed for other devices.

@@ -10,7 +10,7 @@ use crate::layout::table::PAGE_ROWS;
 use crate::params::Params;
 
 const ANY: &[(&str, &str)] = &[("", "Any")];
-const FILTERS: [Field; 11] = [
+const FILTERS: [Field; 12] = [
     Field::text("search", "Name, user or serial"),
     // These two are shown only if a link has set them.
     Field::new(Control::Fixed, "computer", "Name contains"),
@@ -38,6 +38,7 @@ const FILTERS: [Field; 11] = [
     Field::select("os", "Operating system", ANY),
     Field::select("agent", "Agent version", ANY),
     Field::new(Control::Number, "silent", "Days silent"),
+    Field::new(Control::Number, "retired", "Days retired"),
     Field::hidden("stale"),
     Field::hidden("draft"),
 ];
@@ -70,6 +71,9 @@ pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequ
         affected_only: policy.is_some(),
         policy,
         silent_days: params.number("silent")?,
+        retired_days: (!params.get("retired").is_empty())
+            .then(|| params.number("retired"))
+            .transpose()?,
         order: params.named("sort", ("REPORT_ORDER", v1::ReportOrder::from_str_name))?,
         descending: params.get("reverse") == "yes",
         skip: params.number("skip")?,
@@ -78,6 +82,11 @@ pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequ
         csv,
         ..Default::default()
     })
+}
+
+/// Returns whether the filter selects only retired devices.
+pub(super) fn selects_retired(params: &Params) -> bool {
+    params.get("status") == "retired" || !params.get("retired").is_empty()
 }
 
 /// Creates the form of the filter, which offers the values that the devices have.
@@ -112,7 +121,7 @@ mod tests {
         assert_eq!((asked.silent_days, asked.skip, asked.page_size), (30, 50, PAGE_ROWS));
         let asked = request("computer-compliance", &[("status", "retired")].into()).unwrap();
         assert_eq!((asked.state(), asked.compliance_status), (v1::DeviceState::Retired, 0));
-        for field in ["sort", "status", "error", "skip"] {
+        for field in ["sort", "status", "error", "skip", "retired"] {
             assert_eq!(request("silent-devices", &[(field, "x")].into()).unwrap_err().field, field);
         }
     }

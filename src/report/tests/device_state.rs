@@ -5,7 +5,7 @@ use holdfast_core::report::Report;
 use holdfast_state::testing::*;
 use holdfast_state::*;
 
-use crate::{Fleet, Selection};
+use crate::{Filter, Fleet, Selection};
 
 /// Returns a state machine with two administrators. Devices 1 and 2 each have one key.
 fn with_two_devices() -> Rig {
@@ -44,6 +44,25 @@ fn only_active_devices_are_in_the_compliance_figures() {
     assert_eq!(listed(None), [device(1), device(2), device(3)]);
     assert_eq!(listed(Some(DeviceState::Retired)), [device(2)]);
     assert_eq!(listed(Some(DeviceState::Unmanaged)), [device(3)]);
+}
+
+#[test]
+fn days_retired_count_from_the_retirement_and_not_from_the_last_contact() {
+    let mut rig = with_two_devices();
+    rig.now += 900 * DAY_MS;
+    rig.accept(operator(ROOT), change_state(2, Transition::Retire));
+    let fleet = Fleet::read(rig.store(), at(rig.now)).unwrap();
+    let select = |days, elapsed_ms: u64| {
+        let filter = Filter { retired_days: Some(days), ..Filter::default() };
+        let selection = Selection { filter, limit: 9, ..Selection::default() };
+        let now = at(rig.now + elapsed_ms);
+        fleet.select(Report::Devices, &selection, &DeviceScope::ALL, rig.store(), now).unwrap()
+    };
+
+    assert_eq!(select(0, 0).devices, [device(2)]);
+    assert_eq!(select(730, 730 * DAY_MS - 1).devices, []);
+    assert_eq!(select(730, 730 * DAY_MS).devices, [device(2)]);
+    assert_eq!(select(u32::MAX, 730 * DAY_MS).devices, []);
 }
 
 #[test]

@@ -205,7 +205,8 @@ layer! {
         #[arg(id = "limits-max-requests", long = "limits-max-requests", env = "HOLDFAST_LIMITS_MAX_REQUESTS")]
         max_requests: usize,
         /// Maximum number of permanent records (keys, certificate renewals and refusals) that one
-        /// device may create per day on this server. Default: 200.
+        /// device may create per day on this server. A value above the default also raises the
+        /// limit on the work of a device. Default: 200.
         #[arg(id = "limits-records-per-device", long = "limits-records-per-device", env = "HOLDFAST_LIMITS_RECORDS_PER_DEVICE")]
         records_per_device: u64,
         /// TLS handshake timeout, in milliseconds. Default: 5000.

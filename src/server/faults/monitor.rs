@@ -38,6 +38,7 @@ pub(crate) fn assess(
     list.add_backups(context)?;
     list.add_syncs(context)?;
     list.add_administrators(context)?;
+    list.add_orphaned_tokens(context)?;
     list.add_certificates(context, trusted, &view.members)?;
     Ok(list)
 }

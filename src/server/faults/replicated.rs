@@ -19,6 +19,8 @@ const REHEARSAL_INTERVAL_MS: u64 = 100 * DAY_MS;
 const FIRST_REHEARSAL_DELAY_MS: u64 = 7 * DAY_MS;
 /// Remaining lifetime at which a sync service's certificate is due, in milliseconds.
 const SYNC_CERTIFICATE_WINDOW_MS: u64 = 30 * DAY_MS;
+/// Maximum number of orphaned tokens that the details of their fault name.
+const MAX_NAMED_TOKENS: usize = 20;
 
 impl FaultList {
     pub(super) fn add_backups(&mut self, context: &Context) -> Result<(), ServiceError> {
@@ -57,6 +59,27 @@ impl FaultList {
             && !query::has_two_administrators(context.consensus().state_store())?
         {
             self.add_for_cluster(FaultKind::TooFewAdministrators, "");
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_orphaned_tokens(&mut self, context: &Context) -> Result<(), ServiceError> {
+        let store = context.consensus().state_store();
+        let tokens = query::orphaned_tokens(store, context.cluster_time())?;
+        let service = tokens
+            .service
+            .iter()
+            .map(|token| format!("service token {} of service/{}", token.id(), token.account));
+        let enrolment = tokens.enrolment.iter().map(|token| {
+            format!("enrolment token {} for the group {}", token.id, token.binding.group)
+        });
+        for detail in service.chain(enrolment).take(MAX_NAMED_TOKENS) {
+            self.add_for_cluster(FaultKind::OrphanedTokens, &detail);
+        }
+
+        let total = tokens.service.len() + tokens.enrolment.len();
+        if total > MAX_NAMED_TOKENS {
+            self.add_for_cluster(FaultKind::OrphanedTokens, &format!("tokens in total: {total}"));
         }
         Ok(())
     }

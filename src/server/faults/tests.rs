@@ -2,10 +2,14 @@
 
 use std::time::Duration;
 
+use holdfast_auth::Operation;
+use holdfast_core::domain::Role;
 use holdfast_core::faults::FaultKind::{self, *};
 use holdfast_core::faults::{Announcements, FaultKey, Severity, StopEffect};
 use holdfast_core::testing::reference::assert_current;
 use holdfast_proto::v1::{self, MemberStatus};
+use holdfast_service::testing::{Bench, alice, caller, request};
+use holdfast_state::{CommandBody, testing as commands};
 
 use super::history::FaultHistory;
 use super::list::FaultList;
@@ -200,6 +204,43 @@ async fn events_are_a_fault_only_above_the_limit_and_within_the_window() {
         [11, 21, u64::MAX].map(|total| events.exceed(total, 10, hour)),
         [false, false, true]
     );
+}
+
+#[tokio::test]
+async fn orphaned_tokens_are_a_fault_that_names_20_until_all_are_revoked() {
+    let bench = Bench::ready().await;
+    let ruth = caller(commands::operator("ruth"));
+    let administrator = alice();
+    let send = async |who, operation, number, body| {
+        let permit = bench.permit(who, operation).unwrap();
+        bench.context.change(&permit, request(number), body).await.unwrap();
+    };
+    let details = || {
+        let mut list = FaultList::default();
+        list.add_orphaned_tokens(&bench.context).unwrap();
+        list.encode().pop().map(|fault| fault.details)
+    };
+
+    bench.grant(60, "ruth", Role::Administrator).await;
+    bench.create_groups(["lab"]).await;
+    for number in 100..121 {
+        let issue = commands::issue_for(number, commands::group("lab", 1));
+        send(&ruth, Operation::IssueToken, number, issue).await;
+    }
+    assert_eq!(details(), None);
+
+    let removal = commands::revoke("ruth", Role::Administrator);
+    send(&administrator, Operation::RevokeRole, 61, removal).await;
+    let named = details().unwrap();
+    assert_eq!(named[0], format!("enrolment token {} for the group lab", commands::token_id(100)));
+    assert_eq!(named[20..], ["tokens in total: 21"]);
+
+    for number in 100..121 {
+        assert!(details().is_some());
+        let revoke = CommandBody::RevokeToken(commands::token_id(number));
+        send(&administrator, Operation::RevokeToken, number + 30, revoke).await;
+    }
+    assert_eq!(details(), None);
 }
 
 #[test]

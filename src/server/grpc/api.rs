@@ -2,11 +2,13 @@
 
 use std::sync::Arc;
 
-use holdfast_auth::Authorities;
+use holdfast_auth::{Authorities, Caller};
 use holdfast_core::crypto::Renewals;
 use tokio::sync::watch;
+use tonic::Extensions;
 
 use super::authorizer::RequestAuthorizer;
+use super::dispatch::HandlerState;
 use holdfast_service::{
     AuditService, BackupService, ClusterService, Context, EnrolmentService, EscrowService,
     KeyDisclosureService, NetworkUnlockService, ReportService, RootKeyService,
@@ -49,6 +51,13 @@ impl Api {
         } else {
             self.public_addresses.clone()
         }
+    }
+}
+
+impl HandlerState for Api {
+    fn authenticated_caller(&self, extensions: &Extensions) -> Option<Arc<Caller>> {
+        // The handler authenticates the caller again, and returns the error.
+        self.authorizer.caller(extensions).ok()
     }
 }
 

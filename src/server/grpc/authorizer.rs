@@ -76,18 +76,14 @@ impl RequestAuthorizer {
 
     /// Identifies the caller. A certificate is verified once per connection, but its validity
     /// period is checked on every call.
-    fn caller(&self, extensions: &Extensions) -> Result<Arc<Caller>, ServiceError> {
+    pub(super) fn caller(&self, extensions: &Extensions) -> Result<Arc<Caller>, ServiceError> {
         if let Some(TokenCaller(caller)) = extensions.get() {
             caller.check_valid(self.context.now())?;
-            tracing::Span::current().record("caller", caller.actor().to_string());
             return Ok(Arc::clone(caller));
         }
         let missing = || IdentityError::Certificate(CertificateError::Missing);
         let peer = extensions.get::<PeerCertificates>().ok_or_else(missing)?;
-        let caller =
-            identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())?;
-        tracing::Span::current().record("caller", caller.actor().to_string());
-        Ok(caller)
+        Ok(identify_cached(peer, &self.authorities, self.context.cluster(), self.context.now())?)
     }
 
     /// Authorises and parses a request, and returns the permit with the parsed request. For an
@@ -98,8 +94,10 @@ impl RequestAuthorizer {
         operation: Operation,
     ) -> Result<(Permit, Q::Parsed), CallError> {
         let (_, extensions, bytes) = request.into_parts();
-        let request: Q = rpc::decode(bytes)?;
         let caller = self.caller(&extensions)?;
+        tracing::Span::current().record("caller", caller.actor().to_string());
+
+        let request: Q = rpc::decode(bytes)?;
         tracing::Span::current().record("action", operation.name());
         let target = (request.device().map_err(ServiceError::Field)?, request.key());
         let permit = self.context.permit(&caller, operation, target, request.stale())?;

@@ -3,6 +3,7 @@
 pub(super) mod backup;
 pub(super) mod fence;
 pub(super) mod peer;
+pub(super) mod restore;
 pub(super) mod settings;
 
 use std::sync::Arc;

@@ -29,6 +29,7 @@ handlers! {
     MergeDevice(MergeDeviceRequest);
     UnmergeDevice(UnmergeDeviceRequest);
     MarkKeyReplaced(MarkKeyReplacedRequest);
+    EndClaim(EndClaimRequest);
     EndInheritance(EndInheritanceRequest);
 }
 

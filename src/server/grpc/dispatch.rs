@@ -1,5 +1,6 @@
-//! Serves a table of RPC handlers. The transport, the message size limits and the conversion of
-//! errors exist once for all RPCs. A handler only decodes its request and returns its responses.
+//! Serves a table of RPC handlers. The transport, the limits on message sizes and on the work of a
+//! device, and the conversion of errors exist once for all RPCs. A handler only decodes its request
+//! and returns its responses.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -8,13 +9,16 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt as _, TryStreamExt as _};
+use holdfast_auth::Caller;
 use holdfast_client::rpc::{ErasedCodec, OutgoingMessage};
+use holdfast_core::domain::Actor;
 use holdfast_core::domain::limits::MAX_MESSAGE_BYTES;
 use holdfast_proto::{StreamingRpc, UnaryRpc};
 use holdfast_service::{Context, ServiceError};
 use tonic::server::{Grpc, ServerStreamingService};
 use tonic::service::Routes;
-use tonic::{Request, Response, Status};
+use tonic::{Extensions, Request, Response, Status};
+use tracing::Instrument as _;
 
 use super::status;
 
@@ -23,6 +27,12 @@ pub(super) type Responses<M = OutgoingMessage> = BoxStream<'static, Result<M, Se
 
 /// A call in progress, up to the start of its responses.
 type CallFuture<'a> = BoxFuture<'a, Result<Responses, CallError>>;
+
+/// The state that the handlers of one table share.
+pub(super) trait HandlerState: Send + Sync + 'static {
+    /// Returns the caller of a request, or `None` if the request is not authenticated.
+    fn authenticated_caller(&self, extensions: &Extensions) -> Option<Arc<Caller>>;
+}
 
 /// The implementation of one RPC on the shared state `S`.
 pub(super) struct Handler<S> {
@@ -64,7 +74,7 @@ pub(super) fn streaming<Q: StreamingRpc>(responses: Responses<Q::Response>) -> R
 }
 
 /// Builds a route for each handler. All other paths respond with `UNIMPLEMENTED`.
-pub(super) fn routes<S: Send + Sync + 'static>(
+pub(super) fn routes<S: HandlerState>(
     state: S,
     context: &Arc<Context>,
     tables: &[&'static [Handler<S>]],
@@ -92,16 +102,38 @@ struct Call<S: 'static> {
     context: Arc<Context>,
 }
 
-impl<S: Send + Sync> ServerStreamingService<Bytes> for Call<S> {
+/// Runs a handler. The call of a device first waits for the device's rate of work, and then cannot
+/// be cancelled, because its audit records are charged only when its outcome is known.
+async fn run_handler<S: HandlerState>(
+    handler: &'static Handler<S>,
+    state: Arc<S>,
+    context: &Context,
+    request: Request<Bytes>,
+) -> Result<Responses, CallError> {
+    let caller = state.authenticated_caller(request.extensions());
+    let Some(&Actor::Agent(device)) = caller.as_deref().map(Caller::actor) else {
+        return (handler.handle)(&state, request).await;
+    };
+
+    let address = caller.and_then(|caller| caller.address());
+    context.throttle_device(device, address, request.get_ref().len()).await?;
+
+    let call = async move { (handler.handle)(&state, request).await };
+    let finished = tokio::spawn(call.in_current_span()).await;
+    finished.map_err(|_| ServiceError::Unexpected("the task of a device's call was aborted"))?
+}
+
+impl<S: HandlerState> ServerStreamingService<Bytes> for Call<S> {
     type Response = OutgoingMessage;
     type ResponseStream = BoxStream<'static, Result<OutgoingMessage, Status>>;
     type Future = BoxFuture<'static, Result<Response<Self::ResponseStream>, Status>>;
 
     fn call(&mut self, request: Request<Bytes>) -> Self::Future {
-        let (handle, state) = (self.handler.handle, Arc::clone(&self.state));
+        let handler = self.handler;
+        let state = Arc::clone(&self.state);
         let context = Arc::clone(&self.context);
         Box::pin(async move {
-            let handled = handle(&state, request).await;
+            let handled = run_handler(handler, state, &context, request).await;
             let to_status = move |error| status::report(&context, &error);
             match handled {
                 Ok(responses) => Ok(Response::new(responses.map_err(to_status).boxed())),

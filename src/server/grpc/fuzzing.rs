@@ -11,6 +11,7 @@ pub(crate) use super::recovery::fuzz as recovery;
 /// Fuzzes the requests of `AdminService`, `DeviceService` and `SettingsService`.
 pub(crate) fn admin(bytes: &[u8]) -> bool {
     super::access::admin::fuzz(bytes)
+        | super::cluster::restore::fuzz(bytes)
         | super::access::people::fuzz(bytes)
         | super::devices::fuzz(bytes)
         | super::cluster::settings::fuzz(bytes)

@@ -29,6 +29,7 @@ const HANDLERS: &[&[Handler<Api>]] = &[
     super::access::admin::HANDLERS,
     super::audit::HANDLERS,
     super::cluster::backup::HANDLERS,
+    super::cluster::restore::HANDLERS,
     super::controls::change::HANDLERS,
     super::cluster::HANDLERS,
     super::compliance::HANDLERS,

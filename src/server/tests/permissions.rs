@@ -43,6 +43,7 @@ AdminService/GetSetupProgress         . . . U X . . . .
 AdminService/GrantRole                . . . . X . . . .
 AdminService/IssueServiceToken        . . . . X . . . .
 AdminService/LinkCredentials          . . . . X . . . .
+AdminService/ListChangesSinceRestore  . . . . X . . . .
 AdminService/ListCredentials          . . . U X . . . .
 AdminService/ListDenials              . . . U X . . . .
 AdminService/ListDeviceGroups         H A R U X . . . .
@@ -94,6 +95,7 @@ ComplianceService/ReportUnlockChange  . . . . . . . a .
 DeviceService/AssignUser              . . . . X . . . .
 DeviceService/CancelDeletion          . . . . X . . . .
 DeviceService/DeleteDevice            . . . . X . . . .
+DeviceService/EndClaim                . . . . X . . . .
 DeviceService/EndInheritance          . . . . X . . . .
 DeviceService/GetDeviceEvidence       . . . U X . . . .
 DeviceService/LiftHold                . . . . X . . . .

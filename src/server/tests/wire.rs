@@ -20,15 +20,17 @@ fn escrow_of_bytes(bench: &Bench, bytes: usize) -> v1::EscrowRecoveryKeyRequest 
 async fn a_message_of_one_mebibyte_is_read_and_one_byte_more_is_not() {
     let running = TestServer::start(100).await;
     let mut escrow = EscrowServiceClient::new(running.agent().await);
+    let above = escrow_of_bytes(&running.bench, MAX_MESSAGE_BYTES + 1);
+    let refused = escrow.escrow_recovery_key(above).await.unwrap_err();
+    assert_eq!(refused.code(), Code::OutOfRange);
+    escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap();
+
+    // This call is the last, because it uses up the device's budget for work.
     let at_limit = escrow_of_bytes(&running.bench, MAX_MESSAGE_BYTES);
     let read = escrow.escrow_recovery_key(at_limit).await.unwrap_err();
     assert_eq!((read.code(), reason(&read).as_str()), (Code::InvalidArgument, "INVALID_FIELD"));
     let fields = read.get_details_bad_request().unwrap().field_violations;
     assert_eq!(fields[0].field, "host_name");
-    let above = escrow_of_bytes(&running.bench, MAX_MESSAGE_BYTES + 1);
-    let refused = escrow.escrow_recovery_key(above).await.unwrap_err();
-    assert_eq!(refused.code(), Code::OutOfRange);
-    escrow.get_escrow_key(v1::GetEscrowKeyRequest {}).await.unwrap();
 }
 
 /// One HTTP/2 frame: type, flags, stream, payload.

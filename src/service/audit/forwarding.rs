@@ -101,7 +101,7 @@ impl Context {
     pub fn affected_host_and_users(
         &self,
         record: &AuditRecord,
-    ) -> Result<(Text, Vec<User>), ServiceError> {
+    ) -> Result<(Text, query::UsersToNotify), ServiceError> {
         let Some(protector) = record.protector else { return Ok(Default::default()) };
         let view = self.consensus().state_store();
         let key = query::key(view, protector, record.version)?;

@@ -3,6 +3,8 @@
 //! The signature covers the text itself, so the reader sees exactly what was verified.
 //! `docs/reference/formats-evidence.md` specifies the format.
 
+mod coverage;
+
 use bytes::Bytes;
 use holdfast_auth::Permit;
 use holdfast_core::crypto::EvidenceFields;
@@ -10,10 +12,12 @@ use holdfast_core::domain::{
     AuditOutcome, AuditRecord, ClusterId, DeviceId, KeyVersion, NodeId, ReasonCodes, RequestId,
     Timestamp, limits,
 };
+use holdfast_core::faults::FaultKind;
 use holdfast_state::query::{self, DeviceEvidence, ListedBinding, SimilarRecord, UnlockOverview};
 use holdfast_state::{AuditedRequest, CommandBody, KeyRef, Mark, Volume};
 use sha2::{Digest as _, Sha256};
 
+use self::coverage::Coverage;
 use crate::audit::{AuditService, signing_time};
 use crate::error::ServiceError;
 
@@ -51,6 +55,9 @@ impl AuditService {
         context.wait_applied(audited.await?.position).await?;
         let facts = context.scan(move |view| query::device_evidence(view, device)).await?;
         let facts = facts.ok_or(ServiceError::NoSuchDevice)?;
+        // Read after the facts, the coverage includes what was archived or deleted in the meantime.
+        let has_newer_backup = context.consensus().faults().is_failing(FaultKind::NewerBackup);
+        let coverage = context.scan(move |view| Coverage::read(view, has_newer_backup)).await?;
         let time = signing_time(&context.state_meta()?, context.now());
         let describe = |one: &Option<Mark>| {
             let Some(mark @ Mark { at, by, .. }) = one else { return Ok("no".to_owned()) };
@@ -63,7 +70,7 @@ impl AuditService {
         let marks =
             [describe(&facts.lost)?, describe(&facts.device.retired)?, describe(&facts.hold)?];
         let signer = self.signer.borrow();
-        let text = text_of(&facts, marks, signer.cluster(), time);
+        let text = text_of(&facts, &coverage, marks, signer.cluster(), time);
         let text_sha256 = Sha256::digest(&text).into();
         let fields = EvidenceFields { device, text_sha256, head: facts.head, time };
         let signature = signer.sign_evidence(&fields);
@@ -83,6 +90,7 @@ impl AuditService {
 /// label and has no control characters, so it cannot pass for a line of its own.
 fn text_of(
     facts: &DeviceEvidence,
+    coverage: &Coverage,
     [lost, retired, hold]: [String; 3],
     cluster: ClusterId,
     now: Timestamp,
@@ -93,6 +101,8 @@ fn text_of(
         field("Produced", date(now)),
         field("Cluster", cluster),
         field("Audit log head", format!("{}:{}", head.sequence, hex::encode(head.hash))),
+        "\nPERIODS THAT THE RECORDS COVER".to_owned(),
+        coverage.lines(now).join("\n"),
         "\nDEVICE".to_owned(),
         field("Device id", device.id),
         field("Host name", &device.host_name),
@@ -121,18 +131,24 @@ fn text_of(
     lines.push("\nVOLUMES, AS THE DEVICE LAST REPORTED THEM".to_owned());
     lines.extend(device.volumes.iter().flat_map(|volume| volume_lines(facts, volume)));
     if device.volumes.is_empty() {
-        lines.push("  No volume was ever reported. The encryption state is unknown.".to_owned());
+        lines.push(
+            "  No report of a volume is recorded. The encryption state is unknown.".to_owned(),
+        );
     }
-    lines.extend(facts.network_unlock.iter().flat_map(unlock_lines));
+    if let Some(unlock) = &facts.network_unlock {
+        lines.extend(unlock_lines(unlock));
+        lines.extend(coverage.warning("Answers, bindings and later reports"));
+    }
     lines.push("\nDISCLOSURES OF RECOVERY KEYS".to_owned());
     lines.extend(disclosure_lines(facts));
+    lines.extend(coverage.warning("Disclosures"));
     lines.push("\nThe next line is the signature of the text above.".to_owned());
     lines.join("\n") + "\n"
 }
 
 fn similar_lines(facts: &DeviceEvidence) -> Vec<String> {
     if facts.similar.is_empty() && !facts.has_more_similar {
-        return vec!["  There is none.".to_owned()];
+        return vec!["  None is stored.".to_owned()];
     }
     let mut lines = vec![
         "  WARNING: each may be the same machine, or another that claims to be. This".to_owned(),
@@ -196,7 +212,7 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
             add("Agent's finding", failure.to_string());
         }
     } else {
-        add("Encryption", "never reported".to_owned());
+        add("Encryption", "no report is recorded".to_owned());
     }
     match facts.newest_keys.get(&volume.id) {
         Some(key) => {
@@ -206,7 +222,7 @@ fn volume_lines(facts: &DeviceEvidence, volume: &Volume) -> Vec<String> {
             let status = key.status.as_str().replace('-', " ");
             add("Key status", status + &since.unwrap_or_default());
         }
-        None => add("Recovery key", "none is escrowed".to_owned()),
+        None => add("Recovery key", "none is stored".to_owned()),
     }
     let listed = volume.compliance.iter().flat_map(|(reported, _)| &reported.recovery_keys);
     for id in listed.filter(|id| volume.key.is_none_or(|newest| newest.protector != **id)) {
@@ -243,7 +259,10 @@ fn binding_lines(listed: &ListedBinding) -> Vec<String> {
         ("Refused because", listed.refusal_text().map(str::to_owned)),
         ("Expiry", binding.expires_at.map(date)),
         ("Revoked", Some(binding.revoked_at.map_or_else(|| "no".to_owned(), date))),
-        ("Last answer", Some(binding.last_answer().map_or_else(|| "none".to_owned(), answer_text))),
+        (
+            "Last answer",
+            Some(binding.last_answer().map_or_else(|| "not recorded".to_owned(), answer_text)),
+        ),
     ];
     let fields = fields.into_iter().filter_map(|(label, value)| Some(field(label, value?)));
     let heading = format!("Binding {}", binding.key.id);
@@ -259,13 +278,15 @@ fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
     let (all, most) = (facts.disclosures.len(), limits::MAX_EVIDENCE_DISCLOSURES);
     let mut lines = vec![field("Audit records", all)];
     if all == 0 && facts.disclosed_without_record.is_empty() {
-        lines.push("  No recovery key of this device has been disclosed.".to_owned());
+        lines.push(
+            "  No disclosure of its stored keys is recorded in the covered periods.".to_owned(),
+        );
     }
     if all > most {
         lines.push(format!("  Only the newest {most} are listed. The audit log has all."));
     }
     let listed = facts.disclosures.values().skip(all.saturating_sub(most));
-    lines.extend(listed.flat_map(record_lines));
+    lines.extend(listed.flat_map(|record| record_lines(facts, record)));
     let unrecorded = &facts.disclosed_without_record;
     if !unrecorded.is_empty() {
         lines.push(format!(
@@ -274,20 +295,29 @@ fn disclosure_lines(facts: &DeviceEvidence) -> Vec<String> {
         ));
         lines.extend(unrecorded.iter().take(most).map(|key| format!("    {}", key_name(*key))));
     }
-    if facts.archived_to > 0 {
-        let last = facts.archived_to;
-        lines.push(format!("  Audit records 1 to {last} were archived, and are not listed here."));
+    if !facts.deleted_keys.is_empty() {
+        let count = facts.deleted_keys.len();
+        lines.push(format!(
+            "  Reported keys that were deleted, and whose disclosures are NOT listed: {count}"
+        ));
+        lines.extend(facts.deleted_keys.iter().take(most).map(|id| format!("    {id}")));
     }
     lines
 }
 
-fn record_lines(record: &AuditRecord) -> Vec<String> {
+fn record_lines(facts: &DeviceEvidence, record: &AuditRecord) -> Vec<String> {
     let retry = if record.outcome == AuditOutcome::Repeated { ", a retry" } else { "" };
     let mut lines =
         vec![format!("  {}, audit record {}{retry}", date(record.time), record.sequence)];
     let mut add = |label: &str, value: String| lines.push(format!("  {}", field(label, value)));
     let key = record.protector.map(|protector| KeyRef { protector, version: record.version });
     add("Recovery key", key.map(key_name).unwrap_or_default());
+    if let Some(other) = record.device.filter(|id| *id != facts.device.id) {
+        add("Stored under", format!("device {other} ({})", record.host_name));
+    }
+    if key.is_some_and(|key| facts.ended_claims.contains(&key)) {
+        add("Claim", "an administrator has declared that this device lacks the key".to_owned());
+    }
     let actor = record.actor.as_ref().map_or_else(|| "(erased)".to_owned(), ToString::to_string);
     add("Disclosed to", format!("{actor} ({})", record.caller_kind.as_str()));
     if !record.actor_name.is_empty() {
@@ -321,11 +351,11 @@ fn key_name(key: KeyRef) -> String {
     }
 }
 
-/// Formats a time in UTC. The zero time means that the event has never happened.
+/// Formats a time in UTC. The zero time means that the event is not recorded.
 fn date(time: Timestamp) -> String {
     let second = i64::try_from(time.as_millis() / 1000).ok();
     match second.and_then(|second| jiff::Timestamp::from_second(second).ok()) {
-        _ if time == Timestamp::default() => "never".to_owned(),
+        _ if time == Timestamp::default() => "not recorded".to_owned(),
         Some(time) => time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string(),
         None => format!("{} ms after 1970", time.as_millis()),
     }

@@ -30,6 +30,8 @@ pub struct InheritedRestrictions {
     pub device: LinkedDevice,
     /// How the other device is connected to this one.
     pub link: Link,
+    /// The holder that a [`Link::Key`] names.
+    pub holder: Option<LinkedDevice>,
     /// The groups of the other device; empty if it is hidden.
     pub groups: BTreeSet<GroupName>,
     /// Whether the other device is in a group under dual control.
@@ -45,7 +47,7 @@ pub struct InheritedRestrictions {
 pub struct DeviceLinks {
     /// The device into which the record was merged, if any.
     pub merged_into: Option<LinkedDevice>,
-    /// The other devices whose restrictions apply, nearest first.
+    /// The other devices whose restrictions apply: restricted ones first, then the nearest.
     pub restricted_by: Vec<InheritedRestrictions>,
     /// Whether too many devices are linked, so that every restriction in use applies.
     pub truncated: bool,
@@ -100,10 +102,13 @@ fn links_of(
     let mut restricted_by = Vec::new();
     for source in sources.devices {
         let other = linked(source.device.id)?;
+        let holder =
+            if let Link::Key { holder, .. } = source.link { Some(linked(holder)?) } else { None };
         restricted_by.push(InheritedRestrictions {
             groups: if other == LinkedDevice::Hidden { BTreeSet::new() } else { source.groups },
             device: other,
             link: source.link,
+            holder,
             dual_control: source.dual_control,
             lost: source.device.lost.is_some(),
             hold: source.device.hold.is_some(),

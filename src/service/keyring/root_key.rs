@@ -235,6 +235,15 @@ impl RootKeyService {
     }
 }
 
+impl Context {
+    /// Returns the check value by which a command proves that its caller has presented `root`. The
+    /// value is public, so the server must derive it from the key itself.
+    pub fn root_check_of(&self, root: &RootKey) -> Result<[u8; 32], ServiceError> {
+        root.check_value(self.cluster())
+            .map_err(|_| ServiceError::Unexpected("a root key has no check value"))
+    }
+}
+
 fn not_split() -> ShareError {
     ShareError::new(
         ShareErrorKind::NotSplit,

@@ -1,4 +1,5 @@
-//! Rate limits on how much one device, or the holder of one enrolment token, may store permanently.
+//! Rate limits on how much one device, or the holder of one enrolment token, may store permanently,
+//! and on the work that one device may cause.
 //!
 //! Keys and audit records are kept for years, so a single certificate could otherwise fill the disks
 //! of all servers. Each server counts independently and only since it started: the limit protects
@@ -25,6 +26,9 @@ pub(crate) enum RateLimitKey {
     /// Charges the rate limit of a device, which authenticated with its certificate or is
     /// enrolling.
     Device(DeviceId),
+    /// Charges a device's rate limit for the audit records of its accepted reports. It is separate,
+    /// so that the volumes of a reinstalled file server do not use up the records for their keys.
+    ReportRecords(DeviceId),
     /// Charges the rate limit of an enrolment token, for an enrolment that will be rejected.
     Token(TokenId),
     /// Charges a user's rate limit, for refused calls and for self-service key requests.
@@ -89,6 +93,14 @@ impl RateLimiter {
         Self::new(interval, interval.saturating_mul(burst))
     }
 
+    /// Creates the limiter for the work of each device, in KiB. Its rate and its burst grow in
+    /// proportion if a device may store more records `per_day` than by default.
+    pub(crate) fn for_work(per_day: u64) -> Self {
+        let interval = Duration::from_secs(1) / limits::DEVICE_WORK_PER_SECOND_KIB;
+        let factor = (per_day as f64 / limits::DEFAULT_RECORDS_PER_DEVICE as f64).max(1.0);
+        Self::new(interval.div_f64(factor), interval * limits::DEVICE_WORK_BURST_KIB)
+    }
+
     /// Creates the limiter for the failed password logins of each client address.
     pub(crate) fn for_login_failures() -> Self {
         let interval = Duration::from_millis(limits::LOGIN_FAILURE_INTERVAL_MS);
@@ -105,11 +117,8 @@ impl RateLimiter {
     /// # Errors
     /// Returns the time until the next record is allowed if the budget is exhausted.
     pub(crate) fn reserve(&self, source: RateLimitKey) -> Result<Reservation<'_>, Duration> {
-        let claimed = self.reserve_uncounted(source);
-        if claimed.is_err() {
-            self.refused.fetch_add(1, Ordering::Relaxed);
-        }
-        claimed
+        self.schedule(source.clone(), 1, Duration::ZERO)?;
+        Ok(Reservation { limiter: self, source, units: 1 })
     }
 
     /// Reserves rate-limit capacity like [`Self::reserve`], but does not count a failure as a
@@ -118,19 +127,53 @@ impl RateLimiter {
         &self,
         source: RateLimitKey,
     ) -> Result<Reservation<'_>, Duration> {
+        self.charge(source.clone(), 1, Duration::ZERO)?;
+        Ok(Reservation { limiter: self, source, units: 1 })
+    }
+
+    /// Charges `units` to `source`, and returns the time for which its call must wait.
+    ///
+    /// # Errors
+    /// Returns that time, and charges nothing, if it exceeds `max_delay`.
+    pub(crate) fn schedule(
+        &self,
+        source: RateLimitKey,
+        units: u64,
+        max_delay: Duration,
+    ) -> Result<Duration, Duration> {
+        self.charge(source, units, max_delay).inspect_err(|_| {
+            self.refused.fetch_add(1, Ordering::Relaxed);
+        })
+    }
+
+    /// Implements [`Self::schedule`] without counting a refusal. A call waits only for its first
+    /// unit, and later calls wait for the rest, so that no call is too large for the budget.
+    fn charge(
+        &self,
+        source: RateLimitKey,
+        units: u64,
+        max_delay: Duration,
+    ) -> Result<Duration, Duration> {
         let now = Instant::now();
         let mut state = self.state.lock();
         if state.full_at.len() >= state.evict_at_len.max(MIN_ENTRIES_FOR_EVICTION) {
             state.full_at.retain(|_, at| *at > now);
             state.evict_at_len = state.full_at.len().saturating_mul(2);
         }
-        let full_at = state.full_at.get(&source).copied().unwrap_or(now).max(now) + self.interval;
-        let wait = full_at.duration_since(now).saturating_sub(self.window);
-        if !wait.is_zero() {
+
+        let full_at = state.full_at.get(&source).copied().unwrap_or(now).max(now);
+        let wait = (full_at + self.interval).duration_since(now).saturating_sub(self.window);
+        if wait > max_delay {
             return Err(wait);
         }
-        state.full_at.insert(source.clone(), full_at);
-        Ok(Reservation { limiter: self, source })
+
+        state.full_at.insert(source, full_at + self.refill_time(units));
+        Ok(wait)
+    }
+
+    /// Returns the time in which a budget regains `units`.
+    fn refill_time(&self, units: u64) -> Duration {
+        self.interval.saturating_mul(u32::try_from(units).unwrap_or(u32::MAX))
     }
 
     /// Returns the number of reservations that this rate limiter has refused since startup.
@@ -145,20 +188,27 @@ fn interval_for_daily_rate(number: u64) -> Duration {
     Duration::from_micros(day / number.max(1))
 }
 
-/// Rate-limit capacity reserved for one record. It stays charged unless it is refunded.
+/// Rate-limit capacity reserved for one call. It stays charged unless it is refunded.
 #[must_use]
 #[derive(Debug)]
 pub(crate) struct Reservation<'a> {
     limiter: &'a RateLimiter,
     source: RateLimitKey,
+    units: u64,
 }
 
 impl Reservation<'_> {
     /// Returns the reserved capacity to the source's rate-limit budget, because nothing was stored.
-    pub(crate) fn refund(self) {
-        let Self { limiter, source } = self;
-        if let Some(full_at) = limiter.state.lock().full_at.get_mut(&source) {
-            *full_at -= limiter.interval;
+    pub(crate) fn refund(mut self) {
+        self.resize(0);
+    }
+
+    /// Changes the charge to `units`, even if that exceeds the source's budget.
+    pub(crate) fn resize(&mut self, units: u64) {
+        let charged = std::mem::replace(&mut self.units, units);
+        if let Some(full_at) = self.limiter.state.lock().full_at.get_mut(&self.source) {
+            *full_at += self.limiter.refill_time(units);
+            *full_at -= self.limiter.refill_time(charged);
         }
     }
 }
@@ -228,6 +278,15 @@ mod tests {
         assert_eq!([true, false].map(admitted), [20, 20]);
         tokio::time::advance(HOUR / 60).await;
         assert_eq!(admitted(true), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn budget_for_work_grows_with_the_limit_of_records_and_never_shrinks() {
+        let burst = |per_day| {
+            let limiter = RateLimiter::for_work(per_day);
+            (0..1000).filter(|_| limiter.reserve(device(1)).is_ok()).count()
+        };
+        assert_eq!([3, 200, 400].map(burst), [256, 256, 512]);
     }
 
     #[tokio::test(start_paused = true)]

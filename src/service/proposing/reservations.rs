@@ -1,9 +1,9 @@
-//! The rate-limit capacity that a command reserves, and what is refunded once its outcome is known.
+//! The rate-limit capacity that a command reserves, and its final charge once its outcome is known.
 
 use std::time::Duration;
 
 use holdfast_replication::raft::RaftError;
-use holdfast_state::{Accepted, Applied};
+use holdfast_state::{Accepted, Applied, CommandBody};
 
 use super::rate_limit::{RateLimitKey, RateLimiter, Reservation};
 
@@ -15,11 +15,13 @@ pub(crate) struct Reservations<'a> {
     /// The key and limiter that are charged if the command repeats an escrow that is already
     /// stored.
     repeats: Option<(RateLimitKey, &'a RateLimiter)>,
+    /// The audit records that an accepted report may append.
+    report_records: Option<Reservation<'a>>,
 }
 
 impl<'a> Reservations<'a> {
-    /// Reserves rate-limit capacity for one record of `source`, and also for one compliance report
-    /// if `is_report` is set.
+    /// Reserves rate-limit capacity for one record of `source`. A compliance report also reserves
+    /// one report, and a record for each volume, so that concurrent reports cannot exceed the limit.
     ///
     /// # Errors
     /// Returns the time until the next request is allowed if a limit is exhausted.
@@ -27,23 +29,34 @@ impl<'a> Reservations<'a> {
         source: RateLimitKey,
         records: &'a RateLimiter,
         reports: &'a RateLimiter,
-        is_report: bool,
+        body: &CommandBody,
     ) -> Result<Self, Duration> {
-        let record = records.reserve(source.clone())?;
-        match is_report.then(|| reports.reserve(source.clone())).transpose() {
-            Ok(report) => {
-                Ok(Self { record: Some(record), report, repeats: Some((source, reports)) })
+        let mut reserved = Self {
+            record: Some(records.reserve(source.clone())?),
+            repeats: Some((source.clone(), reports)),
+            ..Self::default()
+        };
+        let CommandBody::ReportCompliance(report) = body else { return Ok(reserved) };
+
+        let report_records = reports.reserve(source).and_then(|reservation| {
+            reserved.report = Some(reservation);
+            records.reserve(RateLimitKey::ReportRecords(report.device))
+        });
+        match report_records {
+            Ok(mut reservation) => {
+                reservation.resize(report.volumes.len() as u64);
+                Ok(Self { report_records: Some(reservation), ..reserved })
             }
             Err(wait) => {
-                record.refund();
+                reserved.record.into_iter().chain(reserved.report).for_each(Reservation::refund);
                 Err(wait)
             }
         }
     }
 
-    /// Refunds the rate-limit reservations that the command did not use. Nothing is refunded if its
-    /// outcome is unknown.
-    pub(crate) fn refund_unused(self, applied: &Result<Applied, RaftError>) {
+    /// Replaces the reservations with what the command has used. An unknown outcome costs one
+    /// record, so that an outage does not use up the budget of a device with many volumes.
+    pub(crate) fn charge_outcome(self, applied: &Result<Applied, RaftError>) {
         let (no_record, no_report) = match applied {
             Ok(applied) => (self.adds_no_record(applied), applied.outcome.is_err()),
             Err(error) => {
@@ -56,6 +69,13 @@ impl<'a> Reservations<'a> {
         }
         if let Some(report) = self.report.filter(|_| no_report) {
             report.refund();
+        }
+
+        if let Some(mut report_records) = self.report_records {
+            report_records.resize(match applied {
+                Ok(Applied { outcome: Ok(_), audit_records, .. }) => *audit_records,
+                Ok(_) | Err(_) => 0,
+            });
         }
     }
 

@@ -18,8 +18,9 @@ async fn evidence_counts_all_disclosures_and_lists_the_newest() {
     let bench = Bench::ready().await;
     bench.escrow(luks2_key().as_bytes()).await;
     let text = evidence(&bench, 21).await.text;
-    assert!(text.contains("No recovery key of this device has been disclosed"), "{text}");
-    assert!(text.contains("never reported") && text.contains("not verified"), "{text}");
+    assert!(text.contains("No disclosure of its stored keys is recorded"), "{text}");
+    assert!(text.contains("  Covered: ") && !text.contains("WARNING"), "{text}");
+    assert!(text.contains("no report is recorded") && text.contains("not verified"), "{text}");
     let (recovery, _) = bench.recovery();
     let permit = bench.permit(&alice(), Operation::DiscloseKey).unwrap();
     for _ in 0..=limits::MAX_EVIDENCE_DISCLOSURES {

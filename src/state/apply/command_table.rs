@@ -146,7 +146,7 @@ table! {
     RecordRehearsal(backup) => Alone, Action::ClusterChange,
         of::event(Code::RestoreRehearsed).with(Detail::File, backup);
     Fence(step) => Alone, Action::ClusterChange, of::fence(step);
-    ConfirmRestore => Alone, Action::ClusterChange, of::event(Code::RestoreConfirmed);
+    ConfirmRestore { .. } => Alone, Action::ClusterChange, of::event(Code::RestoreConfirmed);
     Rollback { details, .. } => Alone, Action::ClusterChange, details.clone();
     AcceptClock => Two, Action::ClusterChange, of::event(Code::ClockAccepted);
     AdmitNode { node, host, certificate } => Alone, Action::NodeAdmit,
@@ -218,6 +218,8 @@ table! {
         Action::DeviceMerge,
         (*new, AuditDetails::of(Detail::OtherDevice, old).with_flag(Detail::NameMatch, *automatic));
     UnmergeDevice { old } => Two, Action::DeviceUnmerge, *old;
+    EndClaim { claimant, device } => Two, Action::ClaimEnd,
+        (*claimant, AuditDetails::default().with_all(Detail::OtherDevice, *device));
     EndInheritance { volume, device } => Two, Action::InheritanceEnd,
         AuditFields { device: *device, volume: Some(*volume), ..AuditFields::default() };
 

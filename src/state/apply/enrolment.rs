@@ -91,6 +91,7 @@ impl Batch<'_> {
             binding: issue.binding.clone(),
             used: 0,
             issued_by: context.command.actor.clone(),
+            certificate: context.command.certificate.map(|shown| shown.fingerprint),
             issued_at: self.meta.time,
             expires_at: Timestamp::from_millis(expires_at),
             revoked: false,

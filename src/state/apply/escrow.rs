@@ -9,7 +9,7 @@ mod sync;
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, DeviceId, Grantee, KeyVersion, Right, Timestamp, limits,
+    AuditAction, AuditCode, AuditOutcome, DeviceId, Grantee, KeyVersion, Right, Timestamp, limits,
     sealed_digest,
 };
 
@@ -79,7 +79,7 @@ impl Batch<'_> {
         let at = next_key(&device, volume.as_deref(), escrow, may_skip)?;
         self.mark_if_unknown(context, escrow.device)?;
         if !is_own {
-            self.retain_added_key(context, escrow.device)?;
+            self.retain_key(context, escrow.device, AuditCode::KeyImported)?;
         }
         let device = if is_own { self.end_retirement(context, device) } else { device };
         self.store_key(context, escrow, device, KeyToStore { at, digest, imported_by })
@@ -213,6 +213,9 @@ impl Batch<'_> {
             imported_by,
             sealed_for: None,
             corrected_to: None,
+            former_devices: Default::default(),
+            former_host_names: Vec::new(),
+            other_id: None,
             is_replaced: false,
             is_undated: false,
             source_volume: None,

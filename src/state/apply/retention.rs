@@ -25,7 +25,6 @@ impl Batch<'_> {
             return Err(Rejection::RestoreUnconfirmed(restored.state_time).into());
         }
         let changed = match step {
-            RetentionStep::ScheduleDeletion(id) => self.schedule_by_retention(context, *id)?,
             RetentionStep::CountDay => self.count_waiting_day(),
             RetentionStep::AdvanceDeletion(id) => self.advance_deletion(context, *id)?,
             RetentionStep::DropAudit(archive) => self.drop_audit(context, archive)?,

@@ -25,7 +25,7 @@ pub fn decode_applied(bytes: &Bytes) -> Result<Applied, CodecError> {
 }
 
 message! {
-    Applied = Applied { position, audit, outcome };
+    Applied = Applied { position, audit, audit_records, outcome };
     Enrolled = Enrolled { certificate, agent_ca,  repeated; not_after: not_after_ms };
     DeviceMatch = DeviceMatch {
         host_name, kind;

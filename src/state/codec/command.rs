@@ -167,7 +167,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     FailBackup(problem) = FailBackup,
     ForgetFile(name) = ForgetFile,
     Restore { details: details, state_time: state_time_ms, devices: devices } as Restore = Restore,
-    ConfirmRestore = ConfirmRestore,
+    ConfirmRestore { root_check: root_check } as ConfirmRestore = ConfirmRestore,
     AcceptClock = AcceptClock,
     Rollback { details: details, devices: devices } as Rollback = Rollback,
     RecordMailTest(digest) = RecordMailTest,
@@ -241,6 +241,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     ForgetSync(source) = ForgetSync,
     MergeDevice { old: old_id, new: new_id, automatic: automatic } as MergeDevice = MergeDevice,
     UnmergeDevice { old: old_id } as UnmergeDevice = UnmergeDevice,
+    EndClaim { claimant: claimant_id, device: device_id } as EndClaim = EndClaim,
     EndInheritance { volume: volume_id, device: device_id } as EndInheritance = EndInheritance,
 } check |body| {
     if let CommandBody::AmendImports { keys, .. } = body {

@@ -20,8 +20,8 @@ use crate::records::{
 };
 use crate::records::{KnownLogin, Person, RunKey, ServiceToken};
 use crate::{
-    AgentCa, DayTotal, DiscardedLog, EpochRecord, Forwarded, RestoreStatus, Signer, StateMeta,
-    StoredFile,
+    AgentCa, DayTotal, DiscardedLog, EpochRecord, Forwarded, LostPeriod, RestoreStatus, Signer,
+    StateMeta, StoredFile,
 };
 
 keyless! {
@@ -66,7 +66,7 @@ keyed! {
     KeyRecord[at: key_ref] = Key {
         protector_kind, volume_kind, sealed, has_package, sealed_digest, position, audit,
         request_id, previous, imported_by, sealed_for, source_volume, certificate,
-        corrected_to, is_replaced, is_undated,
+        corrected_to, former_devices, former_host_names, other_id, is_replaced, is_undated,
         host_name, users;
         device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,
         first_disclosed_at: first_disclosed_at_ms, disclosed_at: disclosed_at_ms,
@@ -83,7 +83,7 @@ keyed! {
     } check |grant| Grant::check(&grant.grantee, grant.role, &grant.reach);
     Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
     Token[id: TokenId::from_slice] = Token {
-        digest, used, issued_by, revoked;
+        digest, used, issued_by, certificate, revoked;
         binding: (group, count), issued_at: issued_at_ms, expires_at: expires_at_ms,
     };
     Enrolment[device: DeviceId::from_slice] = Enrolment {
@@ -111,7 +111,7 @@ message! {
         clock, deletions, keys_deleted, waiting_days, archived, rollbacks, needs_epoch,
         position, membership, audit, sum, records, members, removed, denials, denial_changes, seals,
         sealed, tokens, enrolled, unplaced, id_conflicts, approvals, approvals_kept,
-        mass_recoveries, mail_tests,
+        mass_recoveries, mail_tests, lost_periods,
         version, restored, compliance_policy, exemptions, exemption_writes, changes_proposed;
         waiting_day_began: waiting_day_began_ms, rehearsed_at: rehearsed_at_ms,
         time: time_ms, requests: (requests_start, requests_end), cluster: cluster_id,
@@ -126,10 +126,11 @@ message! {
     ClockReading = ClockReading { elapsed_ms; wall: wall_ms };
     ClockStep = ClockStep { elapsed_ms, size_ms };
     RestoreStatus = Restored {
-        index, devices, called, newer, confirmed;
+        index, first_record, devices, called, newer, confirmed;
         state_time: state_time_ms, backup_time: backup_time_ms,
     };
     DiscardedLog = DiscardedLog { after, before_term };
+    LostPeriod = LostPeriod { ; from: from_ms, until: until_ms };
     FindingRecord = FindingRecord { code, id, since, is_dismissed };
     Volume = Volume {
         findings, is_remembered, volume_key_hash, is_key_contested, is_bound,
@@ -145,7 +146,8 @@ message! {
         check |person| Person::check(&person.credentials);
     KnownLogin = KnownLogin { display_name, account_name, groups, accounts; seen_at: seen_at_ms };
     ServiceToken = ServiceToken {
-        account, digest, issued_by; issued_at: issued_at_ms, expires_at: expires_at_ms,
+        account, digest, issued_by, certificate;
+        issued_at: issued_at_ms, expires_at: expires_at_ms,
     };
     Mark = Mark { by, reason; at: at_ms };
     Inheritance = Inheritance { ; holders: holder_ids };
@@ -159,7 +161,8 @@ message! {
         ensure(fit, "groups", "are more than a device may be in")
     };
     DeviceClaims = DeviceClaims {
-        host_name, users, former_claims, last_unlock_change;
+        host_name, users, last_unlock_change;
+        kept_claims: former_claims,
         recovery_keys: recovery_key_ids,
     };
     PolicyRecord = PolicyRecord { revision, policy, set_by; set_at: set_at_ms } check |record| {

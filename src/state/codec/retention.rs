@@ -1,20 +1,19 @@
 //! Encoding of the settings, of device deletions and of the audit log's retention.
 
 use bytes::Bytes;
-use holdfast_core::domain::{DeviceId, FieldError, ProtectorId, SettingEdit, SettingEdits, limits};
+use holdfast_core::domain::{
+    DeviceId, FieldError, ProtectorId, REMOVED_SETTING, SettingEdit, SettingEdits, limits,
+};
 use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::records::{
-    CancelledDeletion, DeletedKey, Deletion, GroupSettings, SettingHistory, keys,
-};
+use crate::records::{DeletedKey, Deletion, GroupSettings, SettingHistory, keys};
 use crate::{ArchivedAudit, AuditArchive, Destination, RetentionStep};
 
 keyless! {
     GroupSettings = Settings;
     SettingHistory = SettingHistory;
-    CancelledDeletion = CancelledDeletion;
 }
 
 keyed! {
@@ -29,15 +28,12 @@ keyed! {
 }
 
 message! {
-    CancelledDeletion = CancelledDeletion { ; at: at_ms };
-    GroupSettings = Settings { values };
     SettingHistory = SettingHistory { sequences };
     ArchivedAudit = ArchivedAudit { last; time: time_ms };
     AuditArchive = AuditArchive { first, last, file, feeds };
 }
 
 choice! { RetentionStep = retention_step::Step in RetentionStep.step {
-    ScheduleDeletion(device) = ScheduleDeletion,
     CountDay = CountDay,
     AdvanceDeletion(device) = AdvanceDeletion,
     DropAudit(archive) = DropAudit,
@@ -45,6 +41,22 @@ choice! { RetentionStep = retention_step::Step in RetentionStep.step {
 
 fn deleted_device(key: &[u8]) -> Result<DeviceId, FieldError> {
     DeviceId::from_slice(key.strip_prefix(keys::DELETION_PREFIX).unwrap_or_default())
+}
+
+/// Returns whether the record of a group of settings contains [`REMOVED_SETTING`].
+pub(crate) fn has_removed_setting(record: &Bytes) -> Result<bool, CodecError> {
+    let stored = from_bytes::<pb::Settings>(record)?;
+    Ok(stored.values.iter().any(|setting| setting.key == REMOVED_SETTING))
+}
+
+/// Decodes settings without [`REMOVED_SETTING`], which a preview's backup may contain, in force or
+/// in a pending change. The result may therefore be empty.
+fn current_settings(
+    stored: Vec<pb::Setting>,
+    field: &'static str,
+) -> Result<Vec<SettingEdit>, CodecError> {
+    let current = stored.into_iter().filter(|setting| setting.key != REMOVED_SETTING);
+    current.map(|setting| Codec::from_stored(setting, field)).collect()
 }
 
 by_hand! {
@@ -58,16 +70,19 @@ by_hand! {
         to |edit| pb::Setting { key: edit.key().to_owned(), value: edit.value().to_owned() },
         from |stored, _| Ok(Self::new(&stored.key, &stored.value)?),
     }
+    GroupSettings = pb::Settings {
+        to |group| pb::Settings { values: group.values.iter().map(Codec::to_stored).collect() },
+        from |stored, field| Ok(Self { values: current_settings(stored.values, field)? }),
+    }
     SettingEdits = pb::EditSettings {
         to |edits| pb::EditSettings {
             values: edits.iter().map(Codec::to_stored).collect(),
             based_on: edits.based_on.to_string(),
         },
         from |stored, field| {
-            let count = stored.values.len();
-            ensure((1..=limits::MAX_SETTING_EDITS).contains(&count), field, "are none or too many")?;
-            let values = stored.values.into_iter().map(|edit| Codec::from_stored(edit, field));
-            Ok(Self { values: values.collect::<Result<_, _>>()?, based_on: stored.based_on.parse()? })
+            ensure(stored.values.len() <= limits::MAX_SETTING_EDITS, field, "are too many")?;
+            let values = current_settings(stored.values, field)?;
+            Ok(Self { values, based_on: stored.based_on.parse()? })
         },
     }
 }

@@ -17,6 +17,8 @@ pub struct Applied {
     pub position: Position,
     /// The head of the audit log after the entry.
     pub audit: AuditPosition,
+    /// The number of audit records that the entry has appended.
+    pub audit_records: u64,
     pub outcome: Outcome,
 }
 

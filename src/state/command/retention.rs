@@ -8,9 +8,6 @@ use holdfast_core::domain::{AuditAction, AuditPosition, DeviceId};
 /// again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RetentionStep {
-    /// Schedules the deletion of a device that has been retired for
-    /// `retention.retired_device_days`.
-    ScheduleDeletion(DeviceId),
     /// Counts one day of the waiting periods, however far the clock has advanced.
     CountDay,
     /// Cancels a scheduled deletion that is no longer permitted, or deletes the next records of a
@@ -24,7 +21,6 @@ impl RetentionStep {
     /// Returns the action under which a refusal of the step is audited.
     pub(crate) const fn action(&self) -> AuditAction {
         match self {
-            Self::ScheduleDeletion(_) => AuditAction::DeletionSchedule,
             Self::CountDay | Self::AdvanceDeletion(_) => AuditAction::DeviceDelete,
             Self::DropAudit(_) => AuditAction::AuditArchive,
         }

@@ -1,5 +1,6 @@
 //! Access: people, their credentials, roles and logins, and the deny-list.
 
+pub(super) mod administrators;
 pub(super) mod credentials;
 pub(super) mod denials;
 pub(super) mod grants;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{ProtectorId, RequestId, Text, User, lower_case};
+use holdfast_core::domain::{DeviceId, ProtectorId, RequestId, Text, User, VolumeId, lower_case};
 use sha2::{Digest as _, Sha256};
 
 use super::users::DeviceUsers;
+use super::{KeyRef, keys};
 
 /// The users of a device and its other indexed claims. They are stored apart from the device's
 /// record, which every check-in rewrites.
@@ -17,9 +18,9 @@ pub(crate) struct DeviceClaims {
     /// The ids of the recovery keys that the device reported on its volumes, including keys
     /// that it did not escrow.
     pub(crate) recovery_keys: BTreeSet<ProtectorId>,
-    /// The host names and the ids of imported keys that the device no longer reports. They
-    /// stay in the claims index, so that a report cannot end the restrictions of an imported key.
-    pub(crate) former_claims: BTreeSet<Claim>,
+    /// The index entries that no report removes: the host names and key ids of earlier reports, the
+    /// claims that an administrator has ended, and the origins of the record's imported keys.
+    pub(crate) kept_claims: BTreeSet<Claim>,
     /// The last change of unlock methods that the device reported.
     pub(crate) last_unlock_change: Option<LastUnlockChange>,
 }
@@ -43,8 +44,8 @@ impl DeviceClaims {
     pub(crate) fn claims(&self) -> BTreeSet<Claim> {
         let users = self.users.entries.iter().map(|entry| Claim::user(&entry.user));
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
-        let former = self.former_claims.iter().copied();
-        users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(former).collect()
+        let kept = self.kept_claims.iter().copied();
+        users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(kept).collect()
     }
 }
 
@@ -75,6 +76,28 @@ impl Claim {
         let mut claim = Self::new(b"key ", id.as_bytes());
         claim.0.iter_mut().zip(id.prefix().as_bytes()).for_each(|(byte, digits)| *byte = *digits);
         claim
+    }
+
+    /// Returns the index hash of the devices whose claims to a key an administrator has ended. It
+    /// covers one stored copy, because an importer can add a copy of any id to any record.
+    pub(crate) fn ended(at: KeyRef) -> Self {
+        Self::new(b"end ", &keys::key(at))
+    }
+
+    /// Returns the index hash of the records that have an imported key which was moved from `device`.
+    pub(crate) fn import_of_device(device: DeviceId) -> Self {
+        Self::new(b"from", device.as_bytes())
+    }
+
+    /// Returns the index hash of the records that have an imported key which has or had this host
+    /// name, although the record has another; `None` for an empty name.
+    pub(crate) fn import_of_name(name: &Text) -> Option<Self> {
+        Self::host_name(name).map(|claim| Self::new(b"name", &claim.0))
+    }
+
+    /// Returns the index hash of the records that have an imported key of this volume.
+    pub(crate) fn import_of_volume(volume: VolumeId) -> Self {
+        Self::new(b"disk", volume.as_bytes())
     }
 
     /// Returns the index hash under which a search finds the devices that have this host name or

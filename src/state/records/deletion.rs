@@ -10,8 +10,7 @@ use holdfast_core::domain::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
     pub device: DeviceId,
-    /// The administrator who requested the deletion, and its approver if any; empty if the
-    /// setting `retention.retired_device_days` scheduled it.
+    /// The administrator who requested the deletion, and its approver if any.
     pub administrators: Vec<Actor>,
     /// The certificate with which the deletion was requested. Its denial cancels the deletion.
     pub certificate: Option<Fingerprint>,
@@ -20,12 +19,6 @@ pub struct Deletion {
     pub scheduled_at: Timestamp,
     /// The value of `StateMeta::waiting_days` at which the waiting period ends.
     pub due_day: u64,
-}
-
-/// The last cancellation of a device's deletion, at which its retention period starts again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct CancelledDeletion {
-    pub(crate) at: Timestamp,
 }
 
 /// The tombstone of a deleted key, which distinguishes deletion from loss. It names no device and

@@ -17,6 +17,8 @@ pub struct Token {
     /// The number of enrolments for which the token has been used.
     pub used: u32,
     pub issued_by: Actor,
+    /// The certificate with which the token was created; `None` if there was none.
+    pub certificate: Option<Fingerprint>,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,
     pub revoked: bool,

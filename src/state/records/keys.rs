@@ -65,6 +65,11 @@ pub(crate) fn key_ref(key: &[u8]) -> Option<KeyRef> {
     Some(KeyRef { protector: ProtectorId::from_slice(protector).ok()?, version })
 }
 
+/// Returns the key id with which a record key of [`key`] or [`deleted_key`] begins.
+pub(crate) fn key_id(key: &[u8]) -> Option<ProtectorId> {
+    ProtectorId::from_slice(key.get(..16)?).ok()
+}
+
 /// Returns the record key of an imported recovery key in the imports index: the device id followed
 /// by the key id.
 pub(crate) fn import(device: DeviceId, protector: ProtectorId) -> Bytes {
@@ -321,13 +326,11 @@ pub(crate) fn login_attempts(login: &Actor) -> Bytes {
 
 /// The first byte of the record keys of scheduled deletions.
 pub(crate) const DELETION_PREFIX: &[u8] = &[0];
+/// The first byte of the record keys with which the previews postponed an automatic deletion.
+pub(crate) const PREVIEW_RETENTION_PREFIX: &[u8] = &[1];
 
 pub(crate) fn deletion(device: DeviceId) -> Bytes {
     [DELETION_PREFIX, device.as_bytes()].concat().into()
-}
-
-pub(crate) fn cancelled_deletion(device: DeviceId) -> Bytes {
-    [[1].as_slice(), device.as_bytes()].concat().into()
 }
 
 pub(crate) fn deleted_key(protector: ProtectorId) -> Bytes {

@@ -1,7 +1,7 @@
 //! The stored tokens of service accounts.
 
 use holdfast_core::crypto::service_token;
-use holdfast_core::domain::{Actor, OperatorName, Timestamp, TokenId};
+use holdfast_core::domain::{Actor, Fingerprint, OperatorName, Timestamp, TokenId};
 
 /// A token of a service account, without its secret. A revocation deletes the record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,6 +12,8 @@ pub struct ServiceToken {
     pub digest: [u8; 32],
     /// The administrator who created the token, and who has therefore seen it.
     pub issued_by: Actor,
+    /// The certificate with which the token was created; `None` if there was none.
+    pub certificate: Option<Fingerprint>,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,
 }

@@ -76,3 +76,8 @@ pub fn reseal(epoch: u32, keys: Vec<ResealedKey>) -> CommandBody {
 pub fn reseal_of(p: u8, v: u32, old: Sealed, epoch: u32, fill: u8) -> CommandBody {
     reseal(epoch, vec![resealed(p, v, &old, epoch, fill)])
 }
+
+/// Returns the command that confirms a restore with the root key of [`bootstrap`].
+pub const fn confirm_restore() -> CommandBody {
+    CommandBody::ConfirmRestore { root_check: [1; 32] }
+}

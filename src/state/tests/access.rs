@@ -5,6 +5,7 @@ mod key_access;
 pub(super) mod login_link;
 pub(super) mod oidc;
 mod operator_renewal;
+mod orphaned_tokens;
 mod people;
 mod scope;
 pub(super) mod session;

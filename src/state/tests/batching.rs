@@ -88,11 +88,14 @@ fn command((number, d, v, p): (u8, u8, u8, u8)) -> (Actor, CommandBody) {
         7 => (operator(MIA), CommandBody::ImportKeys(vec![imported(other, p, p)])),
         8 => root(CommandBody::MergeDevice { old: other, new: device, automatic: p == 1 }),
         9 => root(CommandBody::UnmergeDevice { old: other }),
+        10 if p > 2 => {
+            root(CommandBody::EndClaim { claimant: device, device: is_odd.then_some(other) })
+        }
         10 => root(CommandBody::EndInheritance { volume: disk, device: is_odd.then_some(device) }),
         11 => root(if is_odd { add_to_group(d, "vip") } else { remove_from_group(d, "vip") }),
         12 => root(change_state(d, Retire)),
         13 => root(CommandBody::DeleteDevice { device, reason }),
-        14 => (node(1), CommandBody::Retention(RetentionStep::ScheduleDeletion(device))),
+        14 => (node(1), CommandBody::Retention(RetentionStep::AdvanceDeletion(device))),
         15 => (node(1), CommandBody::RetireSilentDevices(vec![device, other])),
         16 => root(change_state(d, [MarkLost, MarkFound, PlaceHold, LiftHold][usize::from(v - 1)])),
         17 => (operator(HUGO), request_approval(d)),
@@ -114,7 +117,7 @@ fn restore_command((number, d, v, p): (u8, u8, u8, u8)) -> (Actor, CommandBody) 
     let state_time = at(1_700_000_000_000);
     match number {
         0 => root(CommandBody::Restore { details: note("backup"), state_time, devices: 3 }),
-        1 => root(CommandBody::ConfirmRestore),
+        1 => root(confirm_restore()),
         2 => root(rotate(2)),
         3 | 4 => root(CommandBody::RegisterDevice(Registration {
             device: device(d + v / 2),
@@ -182,7 +185,7 @@ fn check(others: impl Strategy<Value = (Actor, CommandBody)>, contact_percent: u
     let (batches, mut runner) = (prop::collection::vec(batch, 10), TestRunner::deterministic());
     for _ in 0..cases(10) {
         let mut single = Rig::ready();
-        single.enact(edit("device.retire_after_days=30 retention.retired_device_days=30"));
+        single.enact(edit("device.retire_after_days=30"));
         single.accept(operator(ROOT), CommandBody::CreateGroup(group_name("vip")));
         single.accept(operator(ROOT), agent_ca(1, 1));
         for d in 1..4 {

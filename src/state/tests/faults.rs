@@ -137,9 +137,15 @@ fn responses_round_trip_through_the_codec() {
     answers.extend(rejections.map(|rejection| Applied {
         position,
         audit,
+        audit_records: 1,
         outcome: Err(rejection),
     }));
-    answers.push(Applied { position, audit, outcome: Ok(Accepted::Bootstrapped) });
+    answers.push(Applied {
+        position,
+        audit,
+        audit_records: 2,
+        outcome: Ok(Accepted::Bootstrapped),
+    });
     for applied in answers {
         let bytes = codec::encode_applied(&applied);
         assert_eq!(codec::decode_applied(&bytes).unwrap(), applied);

@@ -185,6 +185,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::UnmergeDevice { .. }
         | CommandBody::AmendImports { .. }
         | CommandBody::MarkKeyReplaced { .. }
+        | CommandBody::EndClaim { .. }
         | CommandBody::EndInheritance { .. }
         | CommandBody::Bootstrap(_)
         | CommandBody::Grant { .. }
@@ -198,7 +199,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::RecordRehearsal(_)
         | CommandBody::Fence(_)
         | CommandBody::Rollback { .. }
-        | CommandBody::ConfirmRestore
+        | CommandBody::ConfirmRestore { .. }
         | CommandBody::AcceptClock
         | CommandBody::RaiseVersion(_)
         | CommandBody::EraseUser(_)

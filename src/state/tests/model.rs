@@ -63,8 +63,11 @@ pub(super) struct ModelDevice {
     pub(super) last_contact: u64,
     /// The volumes that another device has claimed since this one reported them.
     pub(super) moved: BTreeSet<VolumeId>,
-    /// The host name and the ids of the recovery keys in the last report.
-    reported: Option<(String, Vec<ProtectorId>)>,
+    /// The ids of the recovery keys in all reports; `None` before the first.
+    reported: Option<BTreeSet<ProtectorId>>,
+    reported_names: BTreeSet<String>,
+    /// The disclosed keys of other devices that a volume still lists.
+    exposed: BTreeSet<(VolumeId, ProtectorId)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -175,7 +178,7 @@ impl Model {
                 | CommandBody::RecordMailTest(_)
                 | CommandBody::RecordRehearsal(_)
                 | CommandBody::Fence(_)
-                | CommandBody::ConfirmRestore => {
+                | CommandBody::ConfirmRestore { .. } => {
                     unreachable!("see tests/cluster/backups")
                 }
                 CommandBody::RegisterDevice(_) => unreachable!("see tests/enrolment/placement"),
@@ -191,6 +194,7 @@ impl Model {
                 | CommandBody::UnmergeDevice { .. }
                 | CommandBody::AmendImports { .. }
                 | CommandBody::MarkKeyReplaced { .. }
+                | CommandBody::EndClaim { .. }
                 | CommandBody::EndInheritance { .. } => {
                     unreachable!("see tests/escrow/import and tests/devices/links")
                 }

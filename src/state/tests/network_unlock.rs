@@ -114,7 +114,7 @@ fn unplaced_device_gets_no_answer() {
     let mut rig = rig();
     let restore = CommandBody::Restore { details: note("b"), state_time: at(rig.now), devices: 1 };
     rig.accept(operator(ROOT), restore);
-    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    rig.accept(operator(ROOT), confirm_restore());
     let report = CommandBody::ReportCompliance(report_of(1, Vec::new()));
     rig.send_with(agent(1), certificate_by(1, 9), 1, report).outcome.unwrap();
     assert_eq!(ask(&mut rig, 1), Err(Rejection::DeviceRestricted));
@@ -148,6 +148,19 @@ fn found_device_needs_a_new_binding() {
     assert_eq!(rig.refuse(agent(1), report(1, BindingStatus::Ready)), Rejection::BindingRevoked);
     rig.accept(agent(1), create(1, 2));
     assert_eq!([ask(&mut rig, 1), ask(&mut rig, 2)], [Err(Rejection::BindingRevoked), Ok(())]);
+}
+
+#[test]
+fn device_that_claims_or_copies_the_key_cannot_stop_the_boot() {
+    let mut rig = rig();
+    protect(&mut rig, 2, 2, 2);
+    let copy = rig.escrow(escrow_of(2, 2, 1, KeyVersion::before_foreign(7).get(), 7));
+    rig.disclose(1, copy.version.get());
+    rig.enact(change_state(2, MarkLost));
+
+    assert_eq!(rig.refuse(operator(ADA), disclose_of(1, 0, None)), Rejection::ApprovalRequired);
+    assert_eq!(must_replace(&rig), [false]);
+    assert_eq!(ask(&mut rig, 1), Ok(()));
 }
 
 #[test]

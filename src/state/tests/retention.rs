@@ -71,7 +71,6 @@ fn time_never_enables_deletion_in_two_person_mode() {
     let mut rig = rig_with_keys();
     rig.enter_two_person_mode();
     assert!(held(&mut rig, set("retention.audit_days", "400")).needs_approval);
-    assert!(held(&mut rig, set("retention.retired_device_days", "400")).needs_approval);
     held(&mut rig, set("self_service.users", "recent"));
     rig.accept(operator(RUTH), set("self_service.users", "primary"));
     assert_eq!(settings(&rig), Settings::default());

@@ -74,10 +74,11 @@ async fn restore_revokes_tokens_restricts_unknown_devices_and_lists_the_changes(
     let place = format!("device group add vip {device}");
     for expected in [
         "was not confirmed",
-        "Changes to repeat: 3",
+        "Changes to repeat: 4",
         "is in standard mode",
         "holdfast cluster mode two-person",
-        &format!("device register {device} --group vip"),
+        &format!("device register {device} --certificate"),
+        &place,
         "holdfast key controls set --per-hour",
     ] {
         assert!(

@@ -343,7 +343,8 @@ impl Decade {
         self.machine.fleet.harness.cluster.start_node(node).await.unwrap();
         let there = format!(" --addr {address}");
         let renew_signer = format!("escrow-key renew-signer --pki {}", text(self.safe.directory()));
-        for next in ["cluster confirm-restore", "root-key unseal --auto", &renew_signer] {
+        let confirm = format!("cluster confirm-restore --config {} --yes", text(&config));
+        for next in [confirm.as_str(), "root-key unseal --auto", &renew_signer] {
             self.admin(&format!("{next}{there}")).await;
         }
         let disclosed = self.disclose(&backup.key_id, &there).await.assert_code(0).stdout();

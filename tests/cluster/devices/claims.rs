@@ -1,8 +1,8 @@
 //! Tests that the holder of one group's token cannot bring another machine's key into that group.
 
 use holdfast_cli::pki::IssuedPaths;
-use holdfast_core::domain::{DeviceId, ProtectorId, Role};
-use holdfast_devtools::local_cluster::wait_for;
+use holdfast_core::domain::{DeviceId, Mode, ProtectorId, Role};
+use holdfast_devtools::local_cluster::{SECOND_ADMINISTRATOR, wait_for};
 use holdfast_proto::v1;
 
 use crate::certificates::enrolment::Fleet;
@@ -110,7 +110,54 @@ async fn automatic_merge_gives_no_access_until_an_administrator_merges_the_two_i
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_printed_command_works_before_any_agent_returns() {
+    check_printed_commands(Mode::Standard).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_printed_restriction_works_before_a_second_administrator_approves() {
+    check_printed_commands(Mode::TwoPerson).await;
+}
+
+/// Runs the printed commands. Only the placement of a device may wait for an approval.
+async fn repeat(harness: &Harness, changes: &serde_json::Value, mode: Mode) {
+    for change in changes["to_repeat"].as_array().unwrap() {
+        let line = change["command"].as_str().unwrap();
+        let words: Vec<_> = line.split(' ').skip(1).collect();
+        let places = line.contains("group add") && !line.contains(&harness.device.to_string());
+        let code = if places && mode.is_two_person() { 8 } else { 0 };
+        harness.run(&harness.administrator, &words).await.assert_code(code);
+    }
+}
+
+/// Asserts that an administrator without the root key sees the changes, and cannot confirm them.
+async fn assert_role_alone_does_not_confirm(fleet: &Fleet) {
+    let shown = fleet.admin(&["cluster", "confirm-restore"]).await.assert_code(6).stdout();
+    assert!(shown.contains("device-lost") && shown.contains("ivan"), "{shown}");
+    assert!(shown.contains(&format!("\n  operator/{SECOND_ADMINISTRATOR} (")), "{shown}");
+
+    let other_key = fleet.dir("other.key");
+    holdfast_cli::pki::write_root_key(&other_key).unwrap();
+    let confirm = ["cluster", "confirm-restore", "--yes", "--key-file", text(&other_key)];
+    let refusal = fleet.admin(&confirm).await.stderr();
+    assert!(refusal.contains("not the current root key"), "{refusal}");
+}
+
+/// Asserts that the evidence about a device does not deny the disclosures that a restore has lost.
+async fn assert_evidence_states_the_loss(fleet: &Fleet, device: DeviceId) {
+    let file = fleet.dir("evidence.txt");
+    let save = ["device", "evidence", &device.to_string(), "--out", text(&file)];
+    fleet.harness.run(&fleet.harness.auditor, &save).await.assert_code(0);
+
+    let evidence = std::fs::read_to_string(file).unwrap();
+    assert_eq!(evidence.matches("NOT COVERED:").count(), 1, "{evidence}");
+    assert!(evidence.contains("WARNING: Disclosures may be missing"), "{evidence}");
+}
+
+async fn check_printed_commands(mode: Mode) {
     let ((mut fleet, paul), dir) = (fleet_with_paul().await, temporary_dir());
+    if mode.is_two_person() {
+        fleet.harness.enter_two_person_mode().await;
+    }
     let [backup, export] = ["backup", "export"].map(|name| dir.path().join(name));
     fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);
     // One device enrols, and one has a certificate of the configured CA.
@@ -129,7 +176,7 @@ async fn every_printed_command_works_before_any_agent_returns() {
         harness.client(files).escrow(&escrow, &key, None).await.unwrap();
         harness.client(&harness.help_desk).disclose(&disclosure(escrow.protector)).await.unwrap();
         for line in
-            ["user remove ID ivan", "hold ID --reason case", "rotate ID", "group add vip ID"]
+            ["group add vip ID", "user remove ID ivan", "hold ID --reason case", "rotate ID"]
         {
             run(harness, &admin, &format!("device {}", line.replace("ID", &id.to_string()))).await;
         }
@@ -142,14 +189,9 @@ async fn every_printed_command_works_before_any_agent_returns() {
     let args = [text(&backup), "--audit-file", text(&export), "-o", "json"];
     let restored = restore(harness, 4, &admin, &args).await.assert_code(0).json();
     harness.cluster.start_node(4).await.unwrap();
-    for change in restored["missing"]["changes"]["to_repeat"].as_array().unwrap() {
-        run(
-            harness,
-            &admin,
-            change["command"].as_str().unwrap().strip_prefix("holdfast ").unwrap(),
-        )
-        .await;
-    }
+    let harness = &fleet.harness;
+    repeat(harness, &restored["missing"]["changes"], mode).await;
+    assert_role_alone_does_not_confirm(&fleet).await;
     confirm_and_unseal(harness, 4).await;
 
     for ((id, files), (escrow, key)) in devices.iter().zip(&escrows) {
@@ -162,6 +204,16 @@ async fn every_printed_command_works_before_any_agent_returns() {
             shown.hold.is_some() && shown.volumes.iter().any(|one| one.rotation_due),
             "{shown:?}"
         );
+    }
+    assert_evidence_states_the_loss(&fleet, devices[0].0).await;
+
+    if mode.is_two_person() {
+        assert_eq!(harness.metric(4, "holdfast_unplaced_devices").await, 2.0);
+        let second = harness.cluster.operator(&operator(SECOND_ADMINISTRATOR)).unwrap();
+        let second = harness.client(&second);
+        for change in second.pending_changes().await.unwrap() {
+            second.approve_change(change.change_id).await.unwrap();
+        }
     }
     // The key is in its token's group, and has the lost mark through the firmware UUID.
     assert_eq!(refusal(&fleet, &paul, escrows[0].0.protector).await.unwrap(), "APPROVAL_REQUIRED");

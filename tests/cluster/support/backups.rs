@@ -53,9 +53,7 @@ pub(crate) async fn start_restored_node(harness: &mut Harness, node: u64, key: P
     let unseal = ["root-key", "unseal", "--auto", "--addr", &address];
     let early = harness.run(&harness.administrator, &unseal).await;
     assert!(early.stderr().contains("repeat the denials"), "{}", early.stderr());
-    let confirm = ["cluster", "confirm-restore", "--addr", &address];
-    harness.run(&harness.administrator, &confirm).await.assert_code(0);
-    harness.run(&harness.administrator, &unseal).await.assert_code(0);
+    confirm_and_unseal(harness, node).await;
     let status = ["root-key", "status", "-o", "json", "--addr", &address];
     harness.run(&harness.administrator, &status).await.json()["epoch"].as_u64().unwrap()
 }
@@ -63,7 +61,9 @@ pub(crate) async fn start_restored_node(harness: &mut Harness, node: u64, key: P
 /// Confirms the restore on the only server of a restored cluster, and unseals it.
 pub(crate) async fn confirm_and_unseal(harness: &Harness, node: u64) {
     let address = harness.cluster.node(node).unwrap().ports().client_address();
-    for command in [["cluster", "confirm-restore"].as_slice(), &["root-key", "unseal", "--auto"]] {
+    let config = harness.cluster.node(node).unwrap().config_path();
+    let confirm = ["cluster", "confirm-restore", "--config", text(&config), "--yes"];
+    for command in [confirm.as_slice(), &["root-key", "unseal", "--auto"]] {
         let args = [command, &["--addr", &address]].concat();
         harness.run(&harness.administrator, &args).await.assert_code(0);
     }

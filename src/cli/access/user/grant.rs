@@ -44,8 +44,9 @@ pub enum GrantCommand {
     },
     /// Appoint a second administrator with the root key
     ///
-    /// This works only in two-person mode while fewer than two administrators remain, also while
-    /// the cluster is sealed. The root key approves this one grant and its link, and nothing else.
+    /// This works only in two-person mode while fewer than two administrators have a certificate,
+    /// also while the cluster is sealed. The root key approves this one grant and its link, and
+    /// nothing else.
     ///
     /// Example: `holdfast user appoint operator/ruth --key-file root.key`
     Appoint(AppointArgs),
@@ -60,7 +61,7 @@ pub enum GrantCommand {
 /// Arguments of `holdfast user appoint`.
 #[derive(Debug, clap::Args)]
 pub struct AppointArgs {
-    /// New administrator, named as for `holdfast user grant`
+    /// Certificate of the new administrator, as operator/NAME
     name: String,
     /// Another credential of the same person (repeatable)
     #[arg(long, value_name = "NAME")]

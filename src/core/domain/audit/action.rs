@@ -154,6 +154,8 @@ crate::named_enum! {
         InheritanceBegin = "inheritance-begin",
         /// An administrator ended the inheritance of restrictions through a volume.
         InheritanceEnd = "inheritance-end",
+        /// An administrator ended the claims of a device to keys of other devices.
+        ClaimEnd = "claim-end",
         /// A device was retired, by an administrator or after a period without contact.
         DeviceRetire = "device-retire",
         /// A retired device checked in, and is active again.

@@ -363,6 +363,7 @@ crate::named_enum! {
         CheckedIn = "checked-in" => "the device checked in",
         StateChanged = "state-changed" => "the device's state was changed",
         Undeletable = "undeletable" => "the device can no longer be deleted",
+        // Only the audit logs of the previews contain the next two codes.
         RetentionExtended = "retention-extended"
             => "the retention period no longer covers the device",
         RetentionEnded = "retention-ended" => "the device has been retired",

@@ -131,8 +131,6 @@ catalogue! {
         "retention.privileged_caller_days": Days(limits::MIN_AUDIT_RETENTION_DAYS, 36_500) = "730",
             Destructive,
             "Days until the caller and the approver of a privileged action can be erased";
-        "retention.retired_device_days": Days(30, 36_500) = "off", Destructive,
-            "Days until a retired device is scheduled for deletion";
     }
     User {
         "user.domains": Domains = "", Two,

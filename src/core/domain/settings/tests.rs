@@ -93,8 +93,7 @@ fn a_change_has_the_strictest_class_of_its_settings() {
         backup.endpoint=b backup.access_key_id=b audit.records_file=a user.domains=a \
         self_service.users=recent device.expired_renewal_days=366";
     let destructive = "backup.keep_days=6 backup.keep_weeks=x backup.keep_months=0 \
-        backup.deleted_by= retention.audit_days=399 retention.retired_device_days=3000 \
-        retention.privileged_caller_days=90";
+        backup.deleted_by= retention.audit_days=399 retention.privileged_caller_days=90";
     use SettingClass::{Alone, Destructive, Two};
     for (words, expected) in [(alone, Alone), (two, Two), (destructive, Destructive)] {
         for word in words.split_whitespace() {
@@ -169,7 +168,6 @@ fn periods_are_off_or_within_their_bounds() {
         ("device.retire_after_days", 30, 3650, None),
         ("device.expired_renewal_days", 1, 3650, Some(365)),
         ("retention.audit_days", 90, 36_500, None),
-        ("retention.retired_device_days", 30, 36_500, None),
     ] {
         assert_eq!(Settings::default().days(key), default);
         assert_eq!(of(&format!("{key}=off")).days(key), None);

@@ -1,12 +1,13 @@
 //! The steps that `holdfast cluster invite --restore` adds to the admission of the servers.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use holdfast_cli::cluster::{self, ClusterCommand};
 use holdfast_cli::pki::{OperatorFiles, Pki};
 use holdfast_cli::{ConnectionArgs, Context};
-use holdfast_client::console::{CliError, CommandResult, Exit, time};
+use holdfast_client::console::{CliError, CommandResult, Exit, shell_quoted, time};
 use holdfast_client::{Client, ErrorKind};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::NodeId;
@@ -40,7 +41,11 @@ pub(super) fn administrator(context: &Context, pki: &Pki) -> Result<Vec<Bytes>, 
 }
 
 /// Continues a restore whose first server is already running.
-pub(super) async fn resume(context: &Context, client: &Client) -> Result<(), CliError> {
+pub(super) async fn resume(
+    context: &Context,
+    client: &Client,
+    root_file: Option<&Path>,
+) -> Result<(), CliError> {
     let status = client.status(false).await?;
     let (node, is_alone) = (status.node_id, status.members.len() == 1);
     let Some(restored) = status.restored.filter(|_| is_alone || status.leader_id != 0) else {
@@ -52,7 +57,11 @@ pub(super) async fn resume(context: &Context, client: &Client) -> Result<(), Cli
         time(restored.state_time_ms)
     ));
     // A cluster that has grown was unsealed before, so it can only have been sealed deliberately.
-    if is_alone { await_confirmation(context, client, NodeId::new(node)).await } else { Ok(()) }
+    if is_alone {
+        await_confirmation(context, client, NodeId::new(node), root_file).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Waits until the restored server `node` runs and an administrator has confirmed the restore, and
@@ -61,6 +70,7 @@ pub(super) async fn await_confirmation(
     context: &Context,
     client: &Client,
     node: NodeId,
+    root_file: Option<&Path>,
 ) -> Result<(), CliError> {
     let printer = context.printer;
     let mut reminded: Option<Instant> = None;
@@ -76,7 +86,12 @@ pub(super) async fn await_confirmation(
     printer.progress(format!(
         "server {node} has the restored state, and is sealed. In another terminal, repeat the changes since the backup (see \"After a restore\" in the manual), and then run:"
     ));
-    printer.progress(format!("  holdfast cluster confirm-restore{}", flags(&context.connection)));
+    let key_flag = root_file.map(|path| format!(" --key-file {}", shell_quoted(path)));
+    printer.progress(format!(
+        "  holdfast cluster confirm-restore{}{}",
+        key_flag.unwrap_or_default(),
+        flags(&context.connection)
+    ));
     printer.progress(
         "waiting for that; this command then unseals the cluster and invites the other hosts",
     );

@@ -362,12 +362,8 @@ const USERS: Section = Section {
 const DEVICES: Section = Section {
     title: "Devices",
     switch: None,
-    common: &[
-        Field::text("device.retire_after_days", "Days until a silent device is retired")
-            .hint("30 to 3650, or empty for never. A retired device keeps its keys."),
-        Field::text("retention.retired_device_days", "Days until a retired device is deleted")
-            .hint("30 to 36500, or empty for never. The deletion includes its keys."),
-    ],
+    common: &[Field::text("device.retire_after_days", "Days until a silent device is retired")
+        .hint("30 to 3650, or empty for never. A retired device keeps its keys.")],
     rare: &[Field::text(
         "device.expired_renewal_days",
         "Days to renew an expired device certificate",

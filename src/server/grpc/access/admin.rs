@@ -28,7 +28,6 @@ handlers! {
     RemoveDeviceFromGroup(RemoveDeviceFromGroupRequest);
     OrderRotation(OrderRotationRequest);
     ListHostNameMatches(ListHostNameMatchesRequest) => host_name_matches;
-    ConfirmRestore(ConfirmRestoreRequest);
     AcceptClock(AcceptClockRequest);
     ListDeviceGroups(ListDeviceGroupsRequest) => groups;
     ListGroups(ListGroupsRequest) => list_groups;
@@ -298,10 +297,6 @@ parser!(v1::ListHostNameMatchesRequest, Page<DeviceId>, |request| {
 
 parser!(v1::AcceptClockRequest, ChangeRequest, |request| {
     Ok((decode::request_id(&request.request_id)?, CommandBody::AcceptClock))
-});
-
-parser!(v1::ConfirmRestoreRequest, ChangeRequest, |request| {
-    Ok((decode::request_id(&request.request_id)?, CommandBody::ConfirmRestore))
 });
 
 parser!(v1::ListDeviceGroupsRequest, DeviceId, |request| {

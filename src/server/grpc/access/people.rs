@@ -118,7 +118,7 @@ impl Api {
             backups: Some(step(progress.backups)),
             has_stored_key: progress.has_stored_key,
             mail: Some(step(progress.mail)),
-            has_two_administrators: progress.has_two_administrators,
+            has_two_administrators: progress.has_colleague,
             dismissed,
             rehearsed: progress.is_rehearsed,
         })

@@ -346,6 +346,7 @@ impl ApiRequest for v1::RunReportRequest {
             user: decode::name("user", user)?.to_string(),
             group: decode::optional_id("group", &self.group)?,
             silent_days: self.silent_days,
+            retired_days: self.retired_days,
             state: listed_state(self.state)?,
             search: SearchWords::new(decode::name("search", self.search)?.as_str())?,
             operating_system: decode::name("operating_system", self.operating_system)?.to_string(),

@@ -70,10 +70,7 @@ impl Api {
         permit: Permit,
         (id, appointment, root): (RequestId, Appointment, RootKey),
     ) -> Result<v1::AppointAdministratorResponse, ServiceError> {
-        // The check value is public, so the server must derive it from the key itself.
-        let root_check = root.check_value(self.context.cluster());
-        let root_check =
-            root_check.map_err(|_| ServiceError::Unexpected("a root key has no check value"))?;
+        let root_check = self.context.root_check_of(&root)?;
         let body = CommandBody::AppointAdministrator(Appointment { root_check, ..appointment });
         let done = self.context.change(&permit, id, body).await?;
         let position = Some(encode::position(done.position));
@@ -129,6 +126,9 @@ fn devices_of(body: &CommandBody) -> Vec<DeviceId> {
         | CommandBody::DeleteDevice { device, .. }
         | CommandBody::UnmergeDevice { old: device }
         | CommandBody::EndInheritance { device: Some(device), .. } => vec![*device],
+        CommandBody::EndClaim { claimant, device } => {
+            [*claimant].into_iter().chain(*device).collect()
+        }
         _ => Vec::new(),
     }
 }

@@ -1,6 +1,6 @@
 //! The requests and responses about links between devices: merges and inherited restrictions.
 
-use holdfast_core::domain::FieldError;
+use holdfast_core::domain::{DeviceId, FieldError};
 use holdfast_proto::v1;
 use holdfast_service::{DeviceLinks, LinkedDevice};
 use holdfast_state::CommandBody;
@@ -25,14 +25,27 @@ parser!(v1::UnmergeDeviceRequest, ChangeRequest, |request| {
 parser!(v1::EndInheritanceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let volume = decode::id("volume_id", &request.volume_id)?;
-    let device = decode::optional_id("device_id", &request.device_id)?;
-    // A forgotten device id must not widen the request to all devices.
-    if device.is_some() == request.all_devices {
-        let what = "must be given unless all_devices is set, and must be empty if it is";
-        return Err(FieldError::new("device_id", what).into());
-    }
+    let device = one_or_all(&request.device_id, request.all_devices)?;
     Ok((id, CommandBody::EndInheritance { volume, device }))
 });
+
+parser!(v1::EndClaimRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    let claimant = decode::id("claimant_id", &request.claimant_id)?;
+    let device = one_or_all(&request.device_id, request.all_devices)?;
+    Ok((id, CommandBody::EndClaim { claimant, device }))
+});
+
+/// Returns the device that a request names, or `None` for all devices.
+fn one_or_all(device_id: &str, all_devices: bool) -> Result<Option<DeviceId>, FieldError> {
+    let device = decode::optional_id("device_id", device_id)?;
+    // A forgotten device id must not widen the request to all devices.
+    if device.is_some() == all_devices {
+        let what = "must be given unless all_devices is set, and must be empty if it is";
+        return Err(FieldError::new("device_id", what));
+    }
+    Ok(device)
+}
 
 /// Converts the links of a device to their wire form.
 pub(in crate::grpc) fn encode_links(links: &DeviceLinks) -> v1::DeviceLinks {
@@ -45,6 +58,8 @@ pub(in crate::grpc) fn encode_links(links: &DeviceLinks) -> v1::DeviceLinks {
         dual_control: source.dual_control,
         lost: source.lost,
         hold: source.hold,
+        key_id: key_id(source.link),
+        holder: source.holder.as_ref().map(encode_device),
     });
     let moved = links.moved.iter().map(|(volume, device)| v1::MovedVolume {
         volume_id: volume.to_string(),
@@ -55,6 +70,7 @@ pub(in crate::grpc) fn encode_links(links: &DeviceLinks) -> v1::DeviceLinks {
         restricted_by: restricted_by.collect(),
         truncated: links.truncated,
         truncated_volume_id: links.truncated_at.map(volume_id).unwrap_or_default(),
+        truncated_key_id: links.truncated_at.map(key_id).unwrap_or_default(),
         moved: moved.collect(),
     }
 }
@@ -70,9 +86,13 @@ fn encode_device(device: &LinkedDevice) -> v1::LinkedDevice {
 
 fn volume_id(link: Link) -> String {
     match link {
-        Link::Merge => String::new(),
+        Link::Merge | Link::Key { .. } => String::new(),
         Link::Disk(volume) | Link::Firmware(volume) | Link::RemovableDrive(volume) => {
             volume.to_string()
         }
     }
+}
+
+fn key_id(link: Link) -> String {
+    if let Link::Key { id, .. } = link { id.to_string() } else { String::new() }
 }

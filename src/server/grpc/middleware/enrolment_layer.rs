@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context as Task, Poll};
 
+use holdfast_auth::Caller;
 use holdfast_core::slots::Slots;
 use holdfast_core::tls::PeerCertificates;
 use holdfast_proto::v1::enrolment_service_server::SERVICE_NAME;
@@ -25,6 +26,12 @@ use crate::grpc::{dispatch, status};
 
 /// Maximum size, in bytes, of a request from a caller that is not yet authenticated.
 const MAX_ENROLMENT_MESSAGE_BYTES: usize = 16 * 1024;
+
+impl dispatch::HandlerState for EnrolmentService {
+    fn authenticated_caller(&self, _: &tonic::Extensions) -> Option<Arc<Caller>> {
+        None
+    }
+}
 
 /// Tower layer that adds the enrolment service to a router by wrapping it in [`WithEnrolment`].
 #[derive(Clone)]

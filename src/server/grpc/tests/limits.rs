@@ -87,8 +87,8 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ),
         ("Reported but missing keys in a search result", MAX_MISSING_KEYS.to_string()),
         (
-            "Devices that report the id or host name of an imported key before it needs an approval, if any group does",
-            MAX_IMPORT_CLAIMANTS.to_string(),
+            "Keys that one command reads to find those that a device holds",
+            MAX_HELD_KEYS.to_string(),
         ),
         (
             "Other devices that are examined for the restrictions of a key or device",
@@ -100,6 +100,12 @@ fn of_keys() -> Vec<(&'static str, String)> {
         ),
         ("Findings reported per volume", MAX_VOLUME_FINDINGS.to_string()),
         ("Recovery passwords reported per volume", MAX_VOLUME_RECOVERY_KEYS.to_string()),
+    ]
+}
+
+/// Returns the limits on calls and on their results.
+fn of_calls() -> Vec<(&'static str, String)> {
+    vec![
         (
             "Audit records per device, and refusals per enrolment token, per day and server",
             format!(
@@ -113,10 +119,27 @@ fn of_keys() -> Vec<(&'static str, String)> {
                 "{REPORTS_PER_RECORD} times the audit record limit per day; a burst equals that limit"
             ),
         ),
+        ("Audit records of a device's accepted reports", "as many again as that limit".to_owned()),
+        (
+            "Work of a device, per server",
+            format!(
+                "{DEVICE_WORK_PER_SECOND_KIB} KiB a second after a burst of {DEVICE_WORK_BURST_KIB} KiB; raising `limits.records_per_device` raises both in proportion"
+            ),
+        ),
+        (
+            "Work that one call of a device counts as",
+            format!(
+                "{DEVICE_WORK_PER_CALL_KIB} KiB, its request, and half of the device's stored record"
+            ),
+        ),
+        (
+            "Delay of a device's call, beyond which it is refused",
+            format!("{} seconds", MAX_DEVICE_CALL_DELAY.as_secs()),
+        ),
         ("Key versions that a search shows", MAX_REPLY_KEYS.to_string()),
         ("Devices that a search shows", MAX_REPLY_DEVICES.to_string()),
         ("Former host names of a device", MAX_FORMER_HOST_NAMES.to_string()),
-        ("Withdrawn host names and key ids of a device", MAX_FORMER_CLAIMS.to_string()),
+        ("Remembered host names and key ids of a device", MAX_KEPT_CLAIMS.to_string()),
         ("Serial number", size(MAX_SERIAL_NUMBER_BYTES)),
         ("Items on a page", MAX_PAGE_ITEMS.to_string()),
         ("Open streams on a connection", MAX_CONNECTION_STREAMS.to_string()),
@@ -222,11 +245,11 @@ fn of_disclosures() -> Vec<(&'static str, String)> {
         ("Lifetime of an approval", span(&APPROVAL_TTL_MS)),
         ("Groups under dual control", MAX_DUAL_CONTROL_GROUPS.to_string()),
         ("Mass recovery", span(&MASS_RECOVERY_MS)),
+        ("Key versions of a device that counts as unrestricted", MAX_EXAMINED_KEYS.to_string()),
         (
-            "Volumes or imported keys of a device that counts as unrestricted",
-            MAX_EXAMINED_KEYS.to_string(),
+            "Pending changes",
+            format!("{MAX_PENDING_CHANGES}, or {MAX_PENDING_CHANGES_FOR_DELETION} for a deletion"),
         ),
-        ("Pending changes", MAX_PENDING_CHANGES.to_string()),
         ("Lifetime of a proposal, in days", count(PROPOSAL_TTL_DAYS)),
         ("Credentials of one person", MAX_PERSON_CREDENTIALS.to_string()),
         ("Logins of one erasure", MAX_ERASURE_LOGINS.to_string()),
@@ -363,6 +386,7 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
 fn the_documented_limits_are_those_of_the_program() {
     let rows = [
         of_keys(),
+        of_calls(),
         of_identities(),
         of_disclosures(),
         of_users(),

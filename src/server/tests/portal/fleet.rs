@@ -202,6 +202,40 @@ async fn action_on_all_matches_states_their_number_and_asks_again_if_they_change
 }
 
 #[tokio::test]
+async fn retired_devices_are_deleted_in_one_action_and_each_needs_its_approval() {
+    let portal = Portal::start_with_two_people().await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let mut rita = portal.logged_in("rita", ADMINISTRATOR).await;
+    for n in 20..23 {
+        let device = report(&portal, n, "al", ("Debian", "1")).await;
+        let values = [("device", device.as_str()), ("reason", "Sold")];
+        root.act("retire", &values).await;
+        if n == 22 {
+            root.act("hold", &values).await;
+        }
+    }
+    assert!(!root.get("/devices").await.body.contains("/actions/delete"));
+    root.get("/devices?retired=1").await.shows("Nothing matches");
+    assert_eq!(listed(root.get("/devices?retired=0").await.shows("/actions/delete")), [20, 21, 22]);
+
+    let form = root.get("/actions/delete?all=yes&back=/devices%3Fretired=0").await;
+    form.shows("This applies to 3 devices").shows("Days retired: 0");
+    let result = confirm(&mut root, form, "delete", ("reason", "Shredded")).await;
+    result.shows("second administrator</dt><dd>2 devices").shows("A legal hold covers");
+    root.get("/destruction").await.shows("No deletion");
+
+    let form = rita.get("/actions/change-approve?number=2").await;
+    form.shows("Days since the device was retired: 0");
+    rita.submit(&form, "/actions/change-approve").await;
+    root.get("/destruction").await.shows("Delete the device lt-2");
+
+    let form = root.get("/actions/deletion-cancel?all=yes&back=/devices%3Fretired=0").await;
+    let result = confirm(&mut root, form, "deletion-cancel", ("reason", "")).await;
+    result.shows("is complete").shows("Changed</dt><dd>1 device<");
+    root.get("/destruction").await.shows("No deletion");
+}
+
+#[tokio::test]
 async fn reinstalled_device_is_found_newest_first_and_its_old_record_is_retired_in_one_action() {
     let portal = Portal::start().await;
     let old = report(&portal, 20, "amara", ("Debian", "1")).await;

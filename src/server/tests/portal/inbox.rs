@@ -49,7 +49,7 @@ async fn each_request_is_counted_for_and_mailed_to_those_who_can_decide_it() {
     }
     let page = rita.get("/inbox").await;
     assert_eq!(
-        page.shows("known for 1 person")
+        page.shows("known for 2 people")
             .shows("Lift the legal hold of pc-1")
             .body
             .matches("<article")

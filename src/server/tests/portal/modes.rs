@@ -13,8 +13,14 @@ impl Portal {
         portal
     }
 
-    /// Lets root propose two-person mode, and rita approve it.
+    /// Grants the administrator role to a second certificate, which two-person mode needs.
+    async fn add_second_certificate(&self) {
+        self.running.bench.grant(177, "deputy", Role::Administrator).await;
+    }
+
+    /// Lets root propose two-person mode, and rita approve it. Both use a login.
     pub(super) async fn enter_two_person_mode(&self) {
+        self.add_second_certificate().await;
         let mut root = self.logged_in("root", ADMINISTRATOR).await;
         self.logged_in("rita", ADMINISTRATOR).await;
         let proposed = root.act("two-person-mode", &[]).await;
@@ -72,21 +78,15 @@ async fn lone_administrator_waits_only_for_destruction_which_home_shows() {
         assert!(root.act(action, &values).await.location().ends_with(action), "{action}");
     }
 
-    let shorter = |days| [("retention.retired_device_days", days)];
-    assert!(root.save("retention", &shorter("90")).await.location().ends_with("=pending"));
-    assert!(root.save("retention", &shorter("60")).await.location().ends_with("pending-replaced"));
-    let (request_id, device_id) = (uuid::Uuid::new_v4().to_string(), device.clone());
-    let mut devices =
-        v1::device_service_client::DeviceServiceClient::new(portal.running.alice().await);
-    devices
-        .delete_device(v1::DeleteDeviceRequest { request_id, device_id, reason: "x".into() })
-        .await
-        .unwrap();
+    let shorter = |days| [("retention.audit_days", days)];
+    assert!(root.save("retention", &shorter("400")).await.location().ends_with("=pending"));
+    assert!(root.save("retention", &shorter("100")).await.location().ends_with("pending-replaced"));
+    root.act("delete", &values).await;
     for path in ["/home", "/destruction"] {
         root.get(path)
             .await
             .shows("Waiting destruction")
-            .shows("“60”")
+            .shows("“100”")
             .shows("Delete the device pc-1");
     }
     assert!(!root.get("/inbox").await.shows("Your changes").body.contains("For you to decide"));
@@ -101,6 +101,8 @@ async fn approver_of_the_switch_sees_the_grants_and_logins_and_a_change_voids_it
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     let mut rita = portal.logged_in("rita", ADMINISTRATOR).await;
     root.get("/limits").await.shows("does not stop an administrator");
+    root.act("two-person-mode", &[]).await.shows("two administrators with certificates");
+    portal.add_second_certificate().await;
     root.act("two-person-mode", &[]).await;
     assert!(!root.get("/inbox").await.shows("Your changes").body.contains("change-approve"));
     root.act("grant", &[("grantee", "operator/puppet"), ("role", "administrator")]).await;
@@ -108,6 +110,7 @@ async fn approver_of_the_switch_sees_the_grants_and_logins_and_a_change_voids_it
     root.act("two-person-mode", &[]).await;
     let form = rita.get("/actions/change-approve?number=2").await;
     form.shows("puppet").shows(&portal.provider.shown.issuer).shows("root key");
+    form.shows("a certificate that works");
     rita.submit(&form, "/actions/change-approve").await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     root.get("/home").await.shows(">Two-person<");

@@ -36,6 +36,7 @@ impl Batch<'_> {
             account: account.clone(),
             digest,
             issued_by: context.command.actor.clone(),
+            certificate: context.command.certificate.map(|shown| shown.fingerprint),
             issued_at: now,
             expires_at: Timestamp::from_millis(now.as_millis().saturating_add(ttl_ms)),
         };

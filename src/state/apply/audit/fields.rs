@@ -194,9 +194,7 @@ pub(in crate::apply) fn erasure(erase: &EraseUser) -> AuditFields {
 
 pub(in crate::apply) fn retention(step: &RetentionStep) -> AuditFields {
     match step {
-        RetentionStep::ScheduleDeletion(device) | RetentionStep::AdvanceDeletion(device) => {
-            (*device).into()
-        }
+        RetentionStep::AdvanceDeletion(device) => (*device).into(),
         RetentionStep::CountDay => AuditFields::default(),
         RetentionStep::DropAudit(archive) => AuditDetails::of(Detail::FirstRecord, archive.first)
             .with(Detail::LastRecord, archive.last.sequence)

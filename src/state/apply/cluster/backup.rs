@@ -109,6 +109,7 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         let accepted = self.audit_external_action(context, Right::ChangeCluster)?;
         self.apply_restore_safeguards(context, state_time, devices)?;
+        self.remove_automatic_deletion()?;
         // A server of the restored cluster may have the node id of a server on another host.
         if self.txn.get(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?.is_some() {
             self.txn.remove(Table::Controls, &keys::UNLOCK_ADDRESSES.into())?;
@@ -161,6 +162,9 @@ impl Batch<'_> {
             self.meta.restored.map(|earlier| earlier.backup_time)
         };
         let backup_time = backup_time.unwrap_or_default();
+        let first_record = self.meta.audit.sequence;
+        self.meta.add_lost_period(state_time);
+
         // The age of the backup explains why the clock is ahead of the counted time.
         if matches!(self.meta.clock_status(), crate::ClockStatus::Ahead(_)) {
             self.meta.accept_clock();
@@ -184,6 +188,7 @@ impl Batch<'_> {
             Some(earlier) => RestoreStatus { index, backup_time, newer: 0, ..earlier },
             None => RestoreStatus {
                 index,
+                first_record,
                 state_time,
                 backup_time,
                 devices,
@@ -208,16 +213,27 @@ impl Batch<'_> {
     }
 
     /// Records an administrator's confirmation that the changes undone by the restore were
-    /// repeated, which allows the cluster to be unsealed.
+    /// repeated, which allows the cluster to be unsealed. The role alone is not enough, because its
+    /// revocation may be among those changes.
     pub(in crate::apply) fn confirm_restore(
         &mut self,
         context: &Context<'_>,
+        root_check: &[u8; 32],
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeCluster)? {
             return Ok(accepted);
         }
+        if self.root_check()? != Some(*root_check) {
+            return Err(Rejection::WrongRootKey.into());
+        }
+
         let restored = self.meta.restored.as_mut();
         let changed = restored.is_some_and(|last| !std::mem::replace(&mut last.confirmed, true));
+
+        // A new host's clock may have been behind at the restore. Nothing was disclosed since.
+        if changed && let Some(period) = self.meta.lost_periods.last_mut() {
+            period.until = period.until.max(self.meta.time);
+        }
         self.finish_change(context, changed)
     }
 

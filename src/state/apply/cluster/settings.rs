@@ -6,7 +6,7 @@ use holdfast_core::domain::{
 };
 
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{setting_history_from, settings_from, settings_version};
+use crate::query::{Source as _, setting_history_from, settings_from, settings_version};
 use crate::records::{GroupSettings, RememberedResponse, keys};
 use crate::{Accepted, CommandBody, Rejection, StoreError, Table, codec};
 
@@ -40,12 +40,7 @@ impl Batch<'_> {
             return self.finish_change(context, false);
         }
         for group in SettingEdit::groups(edits) {
-            let (key, values) = (keys::settings(group), new.group(group));
-            if values.is_empty() {
-                self.txn.remove(Table::Controls, &key)?;
-            } else {
-                self.txn.put(Table::Controls, &key, codec::encode(&GroupSettings { values }))?;
-            }
+            self.put_settings(&new, group)?;
         }
         if old.group(SettingGroup::Login) != new.group(SettingGroup::Login) {
             self.apply_login_change(context, &old, &new)?;
@@ -65,6 +60,28 @@ impl Batch<'_> {
         self.extend_setting_history(first)?;
         self.remember(context, RememberedResponse::GrantedChanged(true))?;
         Ok(Accepted::Done { changed: true })
+    }
+
+    fn put_settings(&mut self, settings: &Settings, group: SettingGroup) -> Result<(), StoreError> {
+        let key = keys::settings(group);
+        let values = settings.group(group);
+        if values.is_empty() {
+            self.txn.remove(Table::Controls, &key)
+        } else {
+            self.txn.put(Table::Controls, &key, codec::encode(&GroupSettings { values }))
+        }
+    }
+
+    /// Removes the setting and the records of automatic deletion from a preview's restored state.
+    pub(super) fn remove_automatic_deletion(&mut self) -> Result<(), StoreError> {
+        let prefix = keys::PREVIEW_RETENTION_PREFIX;
+        for (key, _) in self.txn.range(Table::Deletions, prefix, &[], usize::MAX)? {
+            self.txn.remove(Table::Deletions, &key)?;
+        }
+
+        // The decoder omits the removed setting.
+        let settings = settings_from(&self.txn, &[SettingGroup::Retention])?;
+        self.put_settings(&settings, SettingGroup::Retention)
     }
 
     /// Audits each value of the pending change `id`.

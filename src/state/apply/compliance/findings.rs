@@ -79,7 +79,7 @@ impl Batch<'_> {
         id: VolumeId,
         hash: u64,
     ) -> Result<(), StoreError> {
-        self.release_volume_keys(device)?;
+        let before = key_hashes(device);
         let mut same_key = device.volumes.iter().filter(|volume| volume.volume_key_hash == hash);
         let known = same_key.find_map(Volume::shared_key).copied();
         for volume in device.volumes.iter_mut().filter(|volume| volume.gone || volume.id == id) {
@@ -87,8 +87,11 @@ impl Batch<'_> {
             volume.findings.extend(known.filter(|_| volume.id == id));
             volume.volume_key_hash = if volume.id == id { hash } else { 0 };
         }
-        let mut keys = key_hashes(device).into_iter().map(|hash| index_key(hash, device.id));
-        keys.try_for_each(|key| self.txn.put(Table::VolumeKeys, &key, Bytes::new()))
+
+        for unused in before.difference(&key_hashes(device)) {
+            self.txn.remove(Table::VolumeKeys, &index_key(*unused, device.id))?;
+        }
+        self.txn.put(Table::VolumeKeys, &index_key(hash, device.id), Bytes::new())
     }
 
     /// Returns true if a volume key of `device` is shared, and marks the other machines that have it.

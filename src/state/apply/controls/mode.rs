@@ -10,8 +10,8 @@ use holdfast_core::domain::{
 use crate::apply::command_table::Class;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{
-    backups_from, credentials_from, grants_from, groups_from, has_two_administrators_from,
-    is_still_administrator, is_unlock_group, restriction_kinds, settings_from,
+    administrator_certificates, backups_from, credentials_from, grants_from, groups_from,
+    has_two_people, is_unlock_group, restriction_kinds, settings_from,
 };
 use crate::{Accepted, Appointment, CommandBody, Rejection, StoreError};
 
@@ -27,7 +27,7 @@ impl Batch<'_> {
         let is_two_person =
             self.meta.mode.is_two_person() || matches!(body, CommandBody::SetMode(_));
         let lacks_approval = class != Class::Alone && is_two_person && context.approver.is_none();
-        // A deletion waits in the schedule of deletions, which retention uses too.
+        // A deletion has its own, longer waiting period in the schedule of deletions.
         let lacks_time = class == Class::Destructive
             && !context.has_waited
             && !matches!(body, CommandBody::DeleteDevice { .. });
@@ -117,7 +117,9 @@ impl Batch<'_> {
             Mode::Standard if self.policy()?.policy.has_dual_control() => {
                 return Err(Rejection::DualControlInUse.into());
             }
-            Mode::TwoPerson if !has_two_administrators_from(&self.txn, &BTreeSet::new())? => {
+            Mode::TwoPerson
+                if !has_two_people(&self.txn, &administrator_certificates(&self.txn)?)? =>
+            {
                 return Err(Rejection::TooFewAdministrators.into());
             }
             Mode::Standard | Mode::TwoPerson => {}
@@ -149,8 +151,9 @@ impl Batch<'_> {
         Ok(BTreeSet::new())
     }
 
-    /// Grants the administrator role to one new person, with the root key in place of the second
-    /// administrator. The check value needs no decrypted key, so this works while sealed.
+    /// Grants the administrator role to another person with a certificate, with the root key in
+    /// place of the second administrator. The check value needs no decrypted key, so this works
+    /// while sealed.
     pub(in crate::apply) fn appoint(
         &mut self,
         context: &Context<'_>,
@@ -162,32 +165,43 @@ impl Batch<'_> {
         if !self.meta.mode.is_two_person() {
             return Err(Rejection::TwoPersonModeRequired.into());
         }
-        // Only a successor with a certificate makes that colleague removable.
+
+        // Only a certificate with a grant of its own makes that colleague removable.
+        let caller = &context.command.actor;
         let irremovable = match matches!(administrator, Actor::Operator(_)) {
-            true => self.irremovable_colleague(&context.command.actor)?,
+            true => self.irremovable_colleague(caller)?,
             false => BTreeSet::new(),
         };
-        if has_two_administrators_from(&self.txn, &irremovable)? {
+        let certificates = administrator_certificates(&self.txn)?;
+        if has_two_people(&self.txn, &(&certificates - &irremovable))? {
             return Err(Rejection::AdministratorsRemain.into());
         }
         if self.root_check()? != Some(*root_check) {
             return Err(Rejection::WrongRootKey.into());
         }
+
+        // An appointee without a certificate would not count, so the root key could appoint any
+        // number of them.
+        let appointee: BTreeSet<_> = link.iter().chain([administrator]).collect();
+        let has_certificate = appointee.iter().any(|one| matches!(one, Actor::Operator(_)));
         let grantee = Grantee::of(administrator)
+            .filter(|_| has_certificate)
             .ok_or_else(|| Rejection::NotAppointable(administrator.clone()))?;
-        for credential in link.iter().chain([administrator]) {
+        for credential in appointee {
+            let person = credentials_from(&self.txn, credential)?;
             if self.is_denied(credential)?
-                || is_still_administrator(&self.txn, credential)?
-                || !link.is_empty() && !credentials_from(&self.txn, credential)?.is_subset(link)
+                || certificates.contains(credential)
+                || person.contains(caller)
+                || !link.is_empty() && !person.is_subset(link)
             {
                 return Err(Rejection::NotAppointable(credential.clone()).into());
             }
         }
-        // The two must be able to approve each other's changes, which a linked certificate can.
-        if !link.iter().any(|one| matches!(one, Actor::Operator(_))) {
-            self.check_two_people(&context.command.actor, administrator)?;
-        }
-        if !link.is_empty() {
+
+        if link.is_empty() {
+            // The two must be able to approve each other's changes, which a linked certificate can.
+            self.check_two_people(caller, administrator)?;
+        } else {
             self.put_link(link)?;
             let details = AuditDetails::default()
                 .with_all(Detail::Credentials, link)

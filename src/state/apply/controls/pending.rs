@@ -31,7 +31,11 @@ impl Batch<'_> {
             (same.response(Vec::new()), AuditOutcome::Repeated)
         } else {
             let staying = pending.iter().filter(|old| !replaces(body, &old.command.body)).count();
-            if staying >= limits::MAX_PENDING_CHANGES {
+            let limit = match matches!(body, CommandBody::DeleteDevice { .. }) {
+                true => limits::MAX_PENDING_CHANGES_FOR_DELETION,
+                false => limits::MAX_PENDING_CHANGES,
+            };
+            if staying >= limit {
                 return Err(Rejection::TooManyChanges(staying).into());
             }
             let replaced = self.void_replaced_changes(context)?;

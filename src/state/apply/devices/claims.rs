@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, KeyVersion, ProtectorId, limits};
+use holdfast_core::domain::{AuditCode, DeviceId, KeyVersion, Right, limits};
 
-use crate::apply::{Batch, Context};
-use crate::query::{claims_from, key_record, keys_with_id, users_and_removals};
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{claimed_keys, claims_from, key_record, users_and_removals};
 use crate::records::{Claim, Device, DeviceClaims, keys};
-use crate::{ReportCompliance, StoreError, Table, codec};
+use crate::{Accepted, CommandBody, Rejection, ReportCompliance, StoreError, Table, codec};
 
 impl Batch<'_> {
     /// Stores the claims of a compliance report. Returns true if a change of the device's primary
@@ -23,13 +23,17 @@ impl Batch<'_> {
         self.update_users(context, device, (&mut users, &removals), report)?;
         self.show_users(device, &users)?;
         let recovery_keys = report.volumes.iter().flat_map(|volume| &volume.recovery_keys);
-        let new = DeviceClaims {
+        let mut new = DeviceClaims {
             host_name: report.host_name.clone(),
             users,
             recovery_keys: recovery_keys.copied().collect(),
             last_unlock_change: old.last_unlock_change,
-            former_claims: self.former_claims(&old, report)?,
+            kept_claims: old.kept_claims.clone(),
         };
+        if new.host_name != old.host_name || new.recovery_keys != old.recovery_keys {
+            self.keep_reported_claims(device.id, &old, &mut new.kept_claims)?;
+        }
+
         if new != old {
             // Only new names count: a local account keeps its old domain when its computer is
             // renamed.
@@ -42,43 +46,80 @@ impl Batch<'_> {
         Ok(new.users.announced().is_some())
     }
 
-    /// Returns the former claims of a device once `report` has replaced its last one.
-    fn former_claims(
-        &self,
-        old: &DeviceClaims,
-        report: &ReportCompliance,
-    ) -> Result<BTreeSet<Claim>, StoreError> {
-        let mut withdrawn = Vec::new();
-        for key in &old.recovery_keys {
-            if !report.volumes.iter().any(|volume| volume.recovery_keys.contains(key))
-                && self.is_restricted_by_claim(report.device, *key)?
-            {
-                withdrawn.push(Claim::key(*key));
-            }
-        }
-        if old.host_name != report.host_name {
-            withdrawn.extend(Claim::host_name(&old.host_name));
-        }
-        let mut former = old.former_claims.clone();
-        for claim in withdrawn {
-            if former.len() < limits::MAX_FORMER_CLAIMS {
-                former.insert(claim);
-            }
-        }
-        Ok(former)
-    }
-
-    /// Returns true if a stored key has the restrictions of `device` because that reports its id.
-    /// Disconnecting the drive must not end them.
-    fn is_restricted_by_claim(
+    /// Adds the host name and the key ids of a device's previous report to `kept`, so that neither a
+    /// disconnected drive nor a flood of later claims ends the restrictions of a key.
+    fn keep_reported_claims(
         &self,
         device: DeviceId,
-        id: ProtectorId,
-    ) -> Result<bool, StoreError> {
-        let stored = keys_with_id(&self.txn, id)?;
-        let mut of_others = stored.iter().filter(|key| key.device != device);
-        Ok(of_others.any(|key| key.is_imported() || key.at.version.is_foreign())
-            || key_record(&self.txn, id, KeyVersion::IMPORTED)?.is_some())
+        previous: &DeviceClaims,
+        kept: &mut BTreeSet<Claim>,
+    ) -> Result<(), StoreError> {
+        if kept.len() < limits::MAX_KEPT_CLAIMS {
+            kept.extend(Claim::host_name(&previous.host_name));
+        }
+
+        for id in &previous.recovery_keys {
+            if kept.len() >= limits::MAX_KEPT_CLAIMS {
+                break;
+            }
+            // A key that the device has escrowed stays on its record, and needs no claim.
+            let stored = key_record(&self.txn, *id, KeyVersion::NONE)?;
+            if stored.is_none_or(|key| key.device != device || key.is_imported()) {
+                kept.insert(Claim::key(*id));
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the claims of `claimant` to the present keys of one device, or of all other devices.
+    pub(in crate::apply) fn end_claim(
+        &mut self,
+        context: &Context<'_>,
+        claimant: DeviceId,
+        device: Option<DeviceId>,
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+        if device.is_none() && self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
+            return Err(Rejection::OutsideGroups.into());
+        }
+        for id in device.into_iter().chain([claimant]) {
+            self.managed_device(context, id)?;
+        }
+
+        let claimed = claimed_keys(&self.txn, claimant, device)?;
+        let ended = claimed.iter().map(|key| Claim::ended(key.at));
+        self.keep_claims(claimant, ended.collect())?;
+        self.finish_change(context, !claimed.is_empty())
+    }
+
+    /// Discards the proposals to end a claim to the keys of `owner`, to which keys are being moved.
+    /// The approver may have read the proposal before.
+    pub(in crate::apply) fn void_proposed_claim_ends(
+        &mut self,
+        context: &Context<'_>,
+        owner: DeviceId,
+        code: AuditCode,
+    ) -> Result<(), StoreError> {
+        self.void_changes(context, code, |proposal| {
+            matches!(proposal.body, CommandBody::EndClaim { device, .. } if device == Some(owner))
+        })?;
+        Ok(())
+    }
+
+    /// Adds index entries for a device that no report removes.
+    pub(in crate::apply) fn keep_claims(
+        &mut self,
+        device: DeviceId,
+        added: BTreeSet<Claim>,
+    ) -> Result<(), StoreError> {
+        if added.is_empty() {
+            return Ok(());
+        }
+        let mut claims = claims_from(&self.txn, device)?;
+        claims.kept_claims.extend(added);
+        self.put_claims(device, &claims)
     }
 
     /// Replaces the claims of a device, and updates their index.

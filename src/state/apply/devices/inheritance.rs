@@ -1,7 +1,7 @@
 //! Restrictions follow the disk: a device that reports or escrows a volume which an earlier device
 //! has inherits the restrictions of that device. The firmware UUID counts as a built-in volume.
 //!
-//! Any device can claim any volume id, so a claim restricts only the claimant and gives it nothing.
+//! Any device can claim any volume id, so that restricts only the claimant and gives it nothing.
 //! The only effect on an earlier device is that its volume is shown as moved until its next report.
 //! That needs more than an attached disk, which may belong to the computer's second system: the
 //! claimant must have started from the volume, or have seen the earlier device's key disappear.

@@ -43,6 +43,7 @@ impl Batch<'_> {
         }
         if moves_imports(old, new) {
             self.move_imports(old, new, automatic)?;
+            self.void_proposed_claim_ends(context, new, AuditCode::DeviceMerged)?;
         }
         let now = self.meta.time;
         self.edit_device(old, |old| {

@@ -1,5 +1,7 @@
 //! The users of devices: what reports change, and what administrators assign and remove.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::{
     AuditAction, AuditCode, AuditOutcome, DeviceId, Right, Text, User, UserDomains, limits,
 };
@@ -8,7 +10,7 @@ use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::bounds::{MAX_OBSERVED_DOMAINS, NETBIOS_NAME_BYTES};
 use crate::query::{
-    claims_from, device_restrictions, groups_without_self_service, heirs, merge_family,
+    claims_from, device_restrictions, groups_without_self_service, heirs, held_keys, merge_family,
     observed_domains_from, removed_users_from, setting_from, user_domains_from, users_and_removals,
 };
 use crate::records::{Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys};
@@ -42,7 +44,7 @@ impl Batch<'_> {
         self.finish_change(context, changed)
     }
 
-    /// Removes a user at once from a device and from the devices that have its restrictions,
+    /// Removes a user at once from a device and from the devices and keys that have its restrictions,
     /// and cancels the user's pending assignments to them.
     pub(in crate::apply) fn remove_user(
         &mut self,
@@ -53,7 +55,11 @@ impl Batch<'_> {
             return Ok(accepted);
         }
         let device = self.device(removal.device)?.ok_or(Rejection::UnknownDevice)?;
-        let ids = self.with_heirs(device.id)?;
+        let mut ids = BTreeSet::from_iter(self.with_heirs(device.id)?);
+        let held =
+            held_keys(&self.txn, &merge_family(&self.txn, device.id)?, limits::MAX_HELD_KEYS)?;
+        ids.extend(held.keys.iter().map(|key| key.device));
+
         let (user, domains): (_, UserDomains) =
             (&removal.user, setting_from(&self.txn, "user.domains")?);
         let mut pending = Vec::new();
@@ -103,7 +109,7 @@ impl Batch<'_> {
     }
 
     /// Copies the removals, the need for an assignment and the exclusion from self-service of a
-    /// device that is about to be deleted to its heirs. Retention would otherwise end them.
+    /// device that is about to be deleted to its heirs. The deletion would otherwise end them.
     pub(in crate::apply) fn bequeath_user_restrictions(
         &mut self,
         id: DeviceId,

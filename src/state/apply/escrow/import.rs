@@ -3,21 +3,22 @@
 //! imported device is merged into another device, its keys are not re-encrypted: the key record
 //! keeps the device id for which the key was encrypted.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    DeviceId, Grantee, KeyVersion, ProtectorId, Right, Text, Timestamp, VolumeId, limits,
-    sealed_digest,
+    AuditCode, DeviceId, Grantee, KeyVersion, ProtectorId, Right, Text, Timestamp, VolumeId,
+    limits, sealed_digest,
 };
 
 use super::rotation::rotate_disclosed_key;
 use crate::apply::devices::groups::check_group_limit;
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{
-    SCAN_RECORDS, groups_from, imports_from, key_record, referenced_key, setting_from,
-    users_and_removals,
+    SCAN_RECORDS, groups_from, imports_from, key_record, keys_with_id, referenced_key,
+    setting_from, users_and_removals,
 };
-use crate::records::{Device, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
+use crate::records::{Claim, Device, KeyRecord, KeyRef, SourceVolume, keys, moves_imports};
 use crate::{Accepted, ImportedKey, Rejection, StoreError, Table, codec};
 
 impl Batch<'_> {
@@ -59,13 +60,14 @@ impl Batch<'_> {
         by: Option<Grantee>,
     ) -> RuleResult<()> {
         if let Some(derived) = imported.derived_id
-            && let Some(first) = key_record(&self.txn, derived, KeyVersion::IMPORTED)?
+            && let Some(mut first) = key_record(&self.txn, derived, KeyVersion::IMPORTED)?
         {
-            self.keep_restrictions(&first, imported.protector)?;
+            first.other_id.get_or_insert(imported.protector);
+            self.txn.put(Table::Keys, &keys::key(first.at), codec::encode(&first))?;
         }
         let device =
             self.device_for_import(imported.device, &imported.host_name, &imported.serial_number)?;
-        self.retain_added_key(context, imported.device)?;
+        self.retain_key(context, imported.device, AuditCode::KeyImported)?;
         let at = KeyRef { protector: imported.protector, version: KeyVersion::IMPORTED };
         let now = self.meta.time;
         let created = Some(imported.created).filter(|created| *created != Timestamp::default());
@@ -90,6 +92,9 @@ impl Batch<'_> {
             imported_by: by,
             sealed_for: Some(imported.device),
             corrected_to: None,
+            former_devices: Default::default(),
+            former_host_names: Vec::new(),
+            other_id: imported.derived_id,
             is_replaced: false,
             is_undated: created.is_none(),
             source_volume: imported.source_volume.map(source_volume),
@@ -103,8 +108,24 @@ impl Batch<'_> {
         }
         self.txn.insert(Table::Imports, keys::import(device.id, at.protector), Default::default());
         self.assign_to_volume(device, &mut key);
+        self.index_origins(&key)?;
         self.txn.insert(Table::Keys, keys::key(at), codec::encode(&key));
         self.show_imported_users(&key)
+    }
+
+    /// Indexes the former records, the names and the volume of an imported key, so that the
+    /// evidence of its holders finds it.
+    pub(super) fn index_origins(&mut self, key: &KeyRecord) -> Result<(), StoreError> {
+        let id = key.imported_as().unwrap_or(key.device);
+        let mut origins: BTreeSet<_> = key.host_names().filter_map(Claim::import_of_name).collect();
+        origins.extend(key.former_devices.iter().copied().map(Claim::import_of_device));
+        let volume = key.source_volume.filter(|_| !key.is_reportable());
+        origins.extend(volume.map(|volume| Claim::import_of_volume(volume.id)));
+
+        // The record's own name is in the search index.
+        let own_name = self.device(id)?.and_then(|record| Claim::import_of_name(&record.host_name));
+        origins.retain(|origin| Some(*origin) != own_name);
+        self.keep_claims(id, origins)
     }
 
     /// Edits the record that a key was imported under, unless an agent reports for that record.
@@ -196,21 +217,30 @@ impl Batch<'_> {
         }
     }
 
-    /// Assigns imported keys of this device to their volumes when the device first reports recovery
-    /// passwords with the same ids.
+    /// Handles the key ids that a device reports for the first time. Its imported keys are assigned
+    /// to their volumes, and a password of another tool is replaced if it was disclosed.
     pub(in crate::apply) fn claim_imports(
         &mut self,
         device: &mut Device,
         new: &[ProtectorId],
     ) -> RuleResult<()> {
         for protector in new {
-            let known = key_record(&self.txn, *protector, KeyVersion::IMPORTED)?;
-            let Some(mut key) = known.filter(|key| key.device == device.id) else { continue };
-            key.volume = device.volume_with(*protector).unwrap_or(key.volume);
-            if key.disclosed_at.is_some() {
-                rotate_disclosed_key(device, key.volume, &key);
+            for mut key in keys_with_id(&self.txn, *protector, 1)? {
+                let Some(volume) = device.volume_with(*protector) else { continue };
+                let is_import = key.at.version == KeyVersion::IMPORTED;
+                let disclosed_at = if is_import && key.device == device.id {
+                    key.volume = volume;
+                    self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+                    key.disclosed_at
+                } else {
+                    // The source's own record of a disclosure counts only after a merge.
+                    key.first_disclosed_at.filter(|_| is_import || key.at.version.is_foreign())
+                };
+
+                if disclosed_at.is_some() {
+                    rotate_disclosed_key(device, volume, &key);
+                }
             }
-            self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
         }
         Ok(())
     }

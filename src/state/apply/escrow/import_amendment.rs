@@ -10,8 +10,8 @@ use holdfast_core::domain::{
 use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{
-    ImportDifference, ImportField, claims_from, deletion_from, device_restrictions,
-    differences_from, imports_from, key_record, kinds_of, possible_holders, referenced_key,
+    ImportDifference, ImportField, claimants, deletion_from, device_restrictions, differences_from,
+    imports_from, key_record, kinds_of, referenced_key,
 };
 use crate::records::{Claim, KeyRecord, KeyRef, SourceVolume, keys};
 use crate::{Accepted, ImportAmendment, Rejection, Table, codec};
@@ -67,6 +67,10 @@ impl Batch<'_> {
         for difference in differences {
             match difference.field {
                 ImportField::Computer => {
+                    // A record without a name is only a placeholder, until it has a disclosure.
+                    if !difference.is_fillable || key.first_disclosed_at.is_some() {
+                        remember_computer(&mut key);
+                    }
                     self.change_computer(context, &mut key, new)?;
                     volume = new.source_volume.or(volume);
                 }
@@ -111,6 +115,7 @@ impl Batch<'_> {
         let device = self.device(key.device)?.ok_or(Rejection::UnknownDevice)?;
         self.assign_to_volume(device, &mut key);
         self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
+        self.index_origins(&key)?;
         self.withdraw_imported_users(&old)?;
         self.show_imported_users(&key)?;
         // The comparison of the next key reads the transaction, and not the cache.
@@ -120,33 +125,17 @@ impl Batch<'_> {
         Ok(key.device)
     }
 
-    /// Gives the key with the id `to` the restrictions that `key` has now, wherever it is stored:
-    /// each device from which `key` has one counts as having reported that id.
-    pub(super) fn keep_restrictions(&mut self, key: &KeyRecord, to: ProtectorId) -> RuleResult<()> {
-        let holders = possible_holders(&self.txn, key)?;
-        // Among too many holders, the restricted one may not have been read.
-        let is_incomplete = holders.len() > limits::MAX_IMPORT_CLAIMANTS;
-        for id in holders.into_iter().chain([key.device]) {
-            let kinds = kinds_of(&self.txn, [device_restrictions(&self.txn, id)?])?;
-            if is_incomplete || !kinds.is_empty() {
-                let mut claims = claims_from(&self.txn, id)?;
-                claims.former_claims.insert(Claim::key(to));
-                self.put_claims(id, &claims)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Moves a key to the import's computer. As in a merge, the key keeps its restrictions.
+    /// Moves a key to the import's computer.
     fn change_computer(
         &mut self,
         context: &Context<'_>,
         key: &mut KeyRecord,
         new: &ImportAmendment,
     ) -> RuleResult<()> {
-        self.keep_restrictions(key, new.protector)?;
         let target = self.device_for_import(new.device, &new.host_name, &new.serial_number)?;
-        self.retain_added_key(context, new.device)?;
+        self.retain_key(context, new.device, AuditCode::KeyImported)?;
+        self.void_proposed_claim_ends(context, target.id, AuditCode::KeyImported)?;
+
         let entry = |device| keys::import(device, new.protector);
         self.txn.remove(Table::Imports, &entry(key.device))?;
         self.txn.put(Table::Imports, &entry(target.id), Default::default())?;
@@ -156,7 +145,7 @@ impl Batch<'_> {
         // A firmware UUID identifies one record under any name.
         self.edit_imported_record(key, |one| {
             if stays || one.host_name.is_empty() {
-                one.host_name = new.host_name.clone();
+                one.rename(&new.host_name);
                 one.serial_number = new.serial_number.clone();
             }
         })
@@ -180,7 +169,7 @@ impl Batch<'_> {
     }
 
     /// Decides again which imported keys of a device are superseded. Deletes a record that an
-    /// import has created, once it has neither a key nor a restriction.
+    /// import has created, once it stores no key, holds no moved key and has no restriction.
     fn update_amended_device(&mut self, context: &Context<'_>, id: DeviceId) -> RuleResult<()> {
         let all = self.compared_imports(id)?;
         for key in &all {
@@ -196,6 +185,7 @@ impl Batch<'_> {
             && device.volumes.is_empty()
             && device.merged_into.is_none()
             && device.merged_from.is_empty()
+            && claimants(&self.txn, Claim::import_of_device(id), 1)?.is_empty()
             && deletion_from(&self.txn, id)?.is_none()
             && kinds_of(&self.txn, [device_restrictions(&self.txn, id)?])?.is_empty()
         {
@@ -222,6 +212,15 @@ impl Batch<'_> {
         self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
         let fields = self.audit_fields_for(&context.command.body)?;
         self.finish_change_with(context, changed, fields)
+    }
+}
+
+/// Keeps the present computer among the holders of a key, because the correction may be wrong.
+fn remember_computer(key: &mut KeyRecord) {
+    key.former_devices.extend(key.imported_as());
+    key.former_devices.insert(key.device);
+    if !key.host_name.is_empty() && !key.former_host_names.contains(&key.host_name) {
+        key.former_host_names.push(key.host_name.clone());
     }
 }
 

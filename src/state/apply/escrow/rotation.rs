@@ -99,7 +99,7 @@ pub(in crate::apply) fn rotate_disclosed_key(
         volume.set_rotation_due(true);
         volume.rotation_deferrable = is_deferrable;
     }
-    if volume.key != Some(key.at) {
+    if volume.key.is_none_or(|newest| newest.protector != key.at.protector) {
         volume.exposed.insert(key.at.protector);
     }
 }

@@ -3,16 +3,19 @@
 
 use std::sync::Arc;
 
-use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, Detail, Right, Role, User, limits};
+use holdfast_core::domain::{
+    Actor, AuditAction, AuditOutcome, Detail, DeviceId, Right, Role, User, limits,
+};
 
 use crate::apply::access::Authorization;
 use crate::apply::audit::fields::{AuditFields, disclosure};
 use crate::apply::controls::quota::QuotaCharge;
 use crate::apply::escrow::rotation::rotate_disclosed_key;
 use crate::apply::{Batch, Context, RuleError, RuleResult};
+use crate::bounds::MAX_EXAMINED_LINKS;
 use crate::query::{
-    BootLayout, approval_from, deleted_key_from, is_in_scope, latest_lost_mark, needs_approval,
-    requested_key, restrictions, summary_of,
+    BootLayout, approval_from, deleted_key_from, is_in_scope, key_holders, latest_lost_mark,
+    needs_approval, requested_key, restrictions, summary_of,
 };
 use crate::records::{
     Approval, Device, KeyRecord, KeyRef, RememberedResponse, RequestRecord, keys,
@@ -139,7 +142,33 @@ impl Batch<'_> {
             rotate_disclosed_key(&mut changed, volume, key);
             self.put_device(changed);
         }
+
+        self.rotate_on_holders(key, Some(key.device))?;
+        if let Some(protector) = key.other_id {
+            let at = KeyRef { protector, ..key.at };
+            self.rotate_on_holders(&KeyRecord { at, ..key.clone() }, None)?;
+        }
         Ok(self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&*key))?)
+    }
+
+    /// Makes the holders replace a disclosed key on the volumes that report its id. Their
+    /// bindings do not expire: the key may be a false copy, which must not stop another boot.
+    fn rotate_on_holders(
+        &mut self,
+        key: &KeyRecord,
+        except: Option<DeviceId>,
+    ) -> Result<(), StoreError> {
+        for id in key_holders(&self.txn, key, MAX_EXAMINED_LINKS)?.devices {
+            if Some(id) != except
+                && let Some(holder) = self.device(id)?
+                && let Some(volume) = holder.volume_with(key.at.protector)
+            {
+                let mut holder = self.take_device(holder);
+                rotate_disclosed_key(&mut holder, volume, key);
+                self.put_device(holder);
+            }
+        }
+        Ok(())
     }
 
     /// Records that a node could not decrypt a key whose disclosure was committed. The audit log

@@ -6,17 +6,13 @@
 use std::sync::Arc;
 
 use holdfast_core::domain::{
-    Actor, AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Right, Text,
-    limits,
+    AuditAction, AuditCode, AuditDetails, AuditOutcome, Detail, DeviceId, Right, Text, limits,
 };
 
 use crate::apply::audit::fields::cause;
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{
-    cancellation_cause_from, deletion_blocker, deletion_from, deletions_from, device_from,
-    is_deletion_wanted_from, setting_days_from,
-};
-use crate::records::{CancelledDeletion, Deletion, Device, RememberedResponse, keys};
+use crate::query::{cancellation_cause_from, deletion_blocker, deletion_from, deletions_from};
+use crate::records::{Deletion, Device, RememberedResponse, keys};
 use crate::{Accepted, CommandBody, Rejection, StoreError, Table, codec};
 
 impl Batch<'_> {
@@ -39,56 +35,29 @@ impl Batch<'_> {
         if self.meta.deletions >= limits::MAX_SCHEDULED_DELETIONS {
             return Err(Rejection::TooManyDeletions(self.meta.deletions).into());
         }
-        let administrators =
-            [&context.command.actor].into_iter().chain(context.approver).cloned().collect();
-        let details = AuditDetails::default()
-            .with_all(Detail::Approver, context.approver)
-            .with_reason(reason);
-        self.schedule(context, device, administrators, reason.clone(), details)?;
-        self.remember(context, RememberedResponse::GrantedChanged(true))?;
-        Ok(Accepted::Done { changed: true })
-    }
 
-    /// Schedules the deletion of a device if its retention period has ended. Returns true if so.
-    pub(super) fn schedule_by_retention(
-        &mut self,
-        context: &Context<'_>,
-        id: DeviceId,
-    ) -> Result<bool, StoreError> {
-        let Some(device) = device_from(&self.txn, id)? else { return Ok(false) };
-        let Some(days) = setting_days_from(&self.txn, "retention.retired_device_days")? else {
-            return Ok(false);
-        };
-        let now = self.meta.verified_days(context.command.time, days);
-        let is_wanted = self.meta.deletions < limits::MAX_SCHEDULED_DELETIONS
-            && is_deletion_wanted_from(&self.txn, self.meta.mode, days, &device, now)?;
-        if is_wanted {
-            let details = cause(AuditCode::RetentionEnded).with(Detail::Days, days);
-            self.schedule(context, id, Vec::new(), Text::default(), details)?;
-        }
-        Ok(is_wanted)
-    }
-
-    fn schedule(
-        &mut self,
-        context: &Context<'_>,
-        device: DeviceId,
-        administrators: Vec<Actor>,
-        reason: Text,
-        details: AuditDetails,
-    ) -> Result<(), StoreError> {
         if self.meta.deletions == 0 {
             self.meta.waiting_day_began = self.meta.time;
         }
         self.meta.deletions += 1;
+        let administrators = [&context.command.actor].into_iter().chain(context.approver);
+        let deletion = Deletion {
+            device,
+            administrators: administrators.cloned().collect(),
+            certificate: context.command.certificate.map(|shown| shown.fingerprint),
+            reason: reason.clone(),
+            scheduled_at: self.meta.time,
+            due_day: self.meta.waiting_days + u64::from(limits::DELETION_WAIT_DAYS),
+        };
+        self.txn.put(Table::Deletions, &keys::deletion(device), codec::encode(&deletion))?;
+
+        let details = AuditDetails::default()
+            .with_all(Detail::Approver, context.approver)
+            .with_reason(reason);
         let audit_fields = (device, details).into();
         self.record(context, AuditAction::DeletionSchedule, AuditOutcome::Ok, audit_fields);
-        let (scheduled_at, due_day) =
-            (self.meta.time, self.meta.waiting_days + u64::from(limits::DELETION_WAIT_DAYS));
-        let certificate = context.command.certificate.map(|shown| shown.fingerprint);
-        let deletion =
-            Deletion { device, administrators, certificate, reason, scheduled_at, due_day };
-        self.txn.put(Table::Deletions, &keys::deletion(device), codec::encode(&deletion))
+        self.remember(context, RememberedResponse::GrantedChanged(true))?;
+        Ok(Accepted::Done { changed: true })
     }
 
     /// Counts one day of the waiting periods if at least a day has passed. Returns true if so. No
@@ -111,7 +80,7 @@ impl Batch<'_> {
     ) -> RuleResult<bool> {
         let Some(deletion) = deletion_from(&self.txn, device)? else { return Ok(false) };
         let now = context.command.time;
-        if let Some(cause) = cancellation_cause_from(&self.txn, &self.meta, &deletion)? {
+        if let Some(cause) = cancellation_cause_from(&self.txn, &deletion)? {
             self.cancel(context, device, cause)?;
         } else if !deletion.is_due(&self.meta, now) {
             return Ok(false);
@@ -143,6 +112,11 @@ impl Batch<'_> {
         context: &Context<'_>,
         accepted: &Accepted,
     ) -> Result<(), StoreError> {
+        if let Accepted::Disclosed { keys, .. } = accepted {
+            for key in keys {
+                self.retain_key(context, key.device, AuditCode::KeyDisclosed)?;
+            }
+        }
         if self.meta.deletions == 0 {
             return Ok(());
         }
@@ -179,17 +153,17 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Gives a key that a person adds to a retired record, or to one that is merged into it, the
-    /// whole retention period, and keeps it out of a deletion that was proposed earlier.
-    pub(in crate::apply) fn retain_added_key(
+    /// Keeps a newly added or disclosed key of a retired record, or of one that is merged into it,
+    /// out of a deletion that was proposed earlier.
+    pub(in crate::apply) fn retain_key(
         &mut self,
         context: &Context<'_>,
         device: DeviceId,
+        code: AuditCode,
     ) -> Result<(), StoreError> {
         for record in self.with_merge_targets(device)? {
             if record.retired.is_some() {
-                self.void_proposed_deletion(context, record.id, AuditCode::KeyImported)?;
-                self.restart_retention(record.id)?;
+                self.void_proposed_deletion(context, record.id, code)?;
             }
         }
         Ok(())
@@ -233,8 +207,6 @@ impl Batch<'_> {
         all.iter().try_for_each(|one| self.cancel(context, one.device, cause(code)))
     }
 
-    /// Cancels a scheduled deletion and restarts the device's retention period, so that the leader
-    /// does not schedule the deletion again at once.
     fn cancel(
         &mut self,
         context: &Context<'_>,
@@ -242,16 +214,9 @@ impl Batch<'_> {
         cause: AuditDetails,
     ) -> Result<(), StoreError> {
         self.unschedule(device)?;
-        self.restart_retention(device)?;
         let audit_fields = (device, cause).into();
         self.record(context, AuditAction::DeletionCancel, AuditOutcome::Ok, audit_fields);
         Ok(())
-    }
-
-    /// Lets the retention period of a retired device begin again now.
-    fn restart_retention(&mut self, device: DeviceId) -> Result<(), StoreError> {
-        let cancelled = codec::encode(&CancelledDeletion { at: self.meta.time });
-        self.txn.put(Table::Deletions, &keys::cancelled_deletion(device), cancelled)
     }
 
     fn unschedule(&mut self, device: DeviceId) -> Result<(), StoreError> {

@@ -151,7 +151,6 @@ impl Batch<'_> {
         }
         self.delete_inheritances(device)?;
         self.delete_placement(id)?;
-        self.txn.remove(Table::Deletions, &keys::cancelled_deletion(id))?;
         update_search_index(&mut self.txn, id, None)?;
         self.devices.remove(&id);
         [

@@ -55,6 +55,26 @@ pub(in crate::query) fn is_current_login(settings: &Settings, actor: &Actor) -> 
     Some(login.issuer().map(|issuer| issuer.as_str()) == settings.get("oidc.issuer"))
 }
 
+/// Returns false for a login whose provider is no longer configured, and true for any other actor.
+pub(in crate::query) fn can_authenticate(settings: &Settings, actor: &Actor) -> bool {
+    is_current_login(settings, actor).is_none_or(|is_current| is_current && settings.has_login())
+}
+
+/// Returns whether any two of the credentials count as two people.
+pub(crate) fn has_two_people(
+    source: &impl Source,
+    credentials: &BTreeSet<Actor>,
+) -> Result<bool, StoreError> {
+    for (index, first) in credentials.iter().enumerate() {
+        for second in credentials.iter().take(index) {
+            if two_people_refusal(source, first, second)?.is_none() {
+                return Ok(true);
+            }
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the reason why two credentials do not count as two people, or `None` if they do. A
 /// certificate counts as another person than a login only if its link states which logins its
 /// holder has.

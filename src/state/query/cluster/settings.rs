@@ -9,7 +9,7 @@ use holdfast_core::domain::{
 
 use crate::query::{Source, audit_records, corruption_error, keys, read_record};
 use crate::records::{GroupSettings, SettingHistory};
-use crate::{CommandBody, Destination, PendingChange, Store, StoreError, Table};
+use crate::{CommandBody, Destination, PendingChange, Store, StoreError, Table, codec};
 
 /// Returns the settings of these groups.
 pub fn settings(store: &impl Store, groups: &[SettingGroup]) -> Result<Settings, StoreError> {
@@ -27,6 +27,13 @@ pub(crate) fn settings_from(
         settings = settings.with(&stored.unwrap_or_default().values);
     }
     Ok(settings)
+}
+
+/// Returns whether the state in a preview's backup has automatic deletion switched on.
+pub fn has_removed_setting(store: &impl Store) -> Result<bool, StoreError> {
+    let stored = store.value(Table::Controls, &keys::settings(SettingGroup::Retention))?;
+    codec::has_removed_setting(&stored.unwrap_or_default())
+        .map_err(corruption_error(Table::Controls))
 }
 
 /// Returns the version of the settings, given all groups and all pending changes.

@@ -1,13 +1,15 @@
 //! The evidence in the state that the steps of the set-up of a new cluster are done.
 
+use std::collections::BTreeSet;
+
 use holdfast_core::domain::{Actor, Role, SettingGroup, Timestamp};
 
 use super::backups::backups_from;
 use crate::query::access::credentials::{CredentialFilter, credentials};
 use crate::query::access::denials::denied_by;
 use crate::query::access::grants::grants_from;
-use crate::query::access::people::is_current_login;
-use crate::query::{SCAN_RECORDS, has_two_administrators, key_successor, settings_from};
+use crate::query::access::people::{can_authenticate, has_two_people};
+use crate::query::{SCAN_RECORDS, key_successor, settings_from};
 use crate::{Grant, StateMeta, Store, StoreError, Table};
 
 /// The progress of one step of the set-up.
@@ -32,7 +34,8 @@ pub struct SetupProgress {
     pub backups: SetupStep,
     /// Done once the mail server that is configured now has accepted a test mail.
     pub mail: SetupStep,
-    pub has_two_administrators: bool,
+    /// Whether two people are administrators. Logins count here, unlike for two-person mode.
+    pub has_colleague: bool,
     pub has_stored_key: bool,
     pub is_rehearsed: bool,
 }
@@ -43,14 +46,21 @@ pub struct SetupProgress {
 pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress, StoreError> {
     let (settings, meta) = (settings_from(store, &SettingGroup::ALL)?, StateMeta::load(store)?);
     let mut active = Vec::new();
+    let mut administrators = BTreeSet::new();
     for one in credentials(store, &CredentialFilter::Staff, None, usize::MAX)? {
-        let can_log_in = is_current_login(&settings, &one.identity)
-            .is_none_or(|is_current| is_current && settings.has_login());
-        let is_staff = one.login.is_some() && !one.grants.is_empty();
-        if can_log_in && is_staff && denied_by(store, &one.identity, None)?.is_none() {
+        if !can_authenticate(&settings, &one.identity)
+            || denied_by(store, &one.identity, None)?.is_some()
+        {
+            continue;
+        }
+        if one.grants.iter().any(|grant| grant.role == Role::Administrator) {
+            administrators.insert(one.identity.clone());
+        }
+        if one.login.is_some() && !one.grants.is_empty() {
             active.push(one);
         }
     }
+
     let grants = grants_from(store, &[])?;
     let has_auditor = |grants: &[Grant]| grants.iter().any(|grant| grant.role == Role::Auditor);
     let is_scheduled = settings.get("backup.to").is_some();
@@ -77,7 +87,7 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
             is_configured: settings.get("mail.server").is_some(),
             is_done: meta.mail_tests.contains(&settings.mail_digest()),
         },
-        has_two_administrators: has_two_administrators(store)?,
+        has_colleague: has_two_people(store, &administrators)?,
         has_stored_key: meta.keys_deleted > 0 || !store.scan(Table::Keys, &[], &[], 1)?.is_empty(),
         is_rehearsed: meta.rehearsed_at != Timestamp::default(),
     })

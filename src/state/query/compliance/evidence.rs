@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{
-    AuditAction, AuditOutcome, AuditPosition, AuditRecord, CompliancePolicy, DeviceId, DeviceScope,
-    KeyVersion, ProtectorId, Timestamp, VolumeId, limits,
+    AuditAction, AuditOutcome, AuditPosition, AuditRecord, CompliancePolicy, DeviceId, KeyVersion,
+    ProtectorId, Timestamp, VolumeId, limits,
 };
 
 use crate::query::devices::names::{SimilarRecord, similar_records};
-use crate::query::escrow::ownership::formerly_claimed_keys;
+use crate::query::escrow::holders::claimed_ids;
 use crate::query::{
-    DeviceEvaluation, SCAN_RECORDS, UnlockOverview, audit_records, audit_span, device_from,
-    device_restrictions, foreign_copies, key_history, key_record, merge_family, referenced_key,
-    summary_of, unlock_overview,
+    DeviceEvaluation, SCAN_RECORDS, UnlockOverview, all_keys_of, audit_records, audit_span,
+    device_from, device_restrictions, foreign_copies, held_keys, key_record, merge_family,
+    referenced_key, summary_of, unlock_overview,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark};
-use crate::{KeySummary, StateMeta, Store, StoreError};
+use crate::{KeySummary, StateMeta, Store, StoreError, Table};
 
 /// The last reported state of a device, and the disclosures of its keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,8 +49,10 @@ pub struct DeviceEvidence {
     /// The keys that were disclosed without a record in the stored audit log: before their import,
     /// or in the archived part of the log.
     pub disclosed_without_record: BTreeSet<KeyRef>,
-    /// The sequence number of the newest archived audit record; 0 if none is archived.
-    pub archived_to: u64,
+    /// The keys of other records to which an administrator has ended the device's claim.
+    pub ended_claims: BTreeSet<KeyRef>,
+    /// The deleted keys whose ids the device has reported. Their disclosures are unknown.
+    pub deleted_keys: BTreeSet<ProtectorId>,
     /// The newest audit record that was taken into account.
     pub head: AuditPosition,
 }
@@ -81,7 +83,7 @@ fn accepted_methods(store: &impl Store, device: &Device) -> Result<BTreeSet<Stri
 }
 
 /// Returns the facts about a device, or `None` if it is unknown. The disclosures cover the keys of
-/// all merged records, and all other stored keys whose ids those records report.
+/// all merged records, and all other keys that those records hold.
 pub fn device_evidence(
     store: &impl Store,
     id: DeviceId,
@@ -91,18 +93,30 @@ pub fn device_evidence(
     let head = meta.audit;
     let Some(device) = device_from(store, id)? else { return Ok(None) };
     let mut merged = merge_family(store, id)?;
-    let (mut disclosures, mut disclosed_without_record) = (BTreeMap::new(), BTreeSet::new());
-    for at in keys_of(store, &merged)? {
-        let key = referenced_key(store, at)?;
+
+    // The end of a claim must not remove a disclosure from the evidence.
+    let held = held_keys(store, &merged, usize::MAX)?;
+    let ended_claims = held.ended.iter().map(|key| key.at).collect();
+    let mut keys = [held.keys, held.ended].concat();
+    let mut deleted_keys = BTreeSet::new();
+    for record in &merged {
+        keys.extend(all_keys_of(store, record, usize::MAX)?);
+        deleted_keys.extend(claimed_ids(store, Table::DeletedKeys, record, usize::MAX)?);
+    }
+
+    let mut disclosures = BTreeMap::new();
+    let mut disclosed_without_record = BTreeSet::new();
+    for key in keys {
         let records = disclosures_of(store, &key, head.sequence)?;
         let first_recorded = records.first().map(|record| record.time);
         if key.disclosed_at.is_some()
             && (first_recorded.is_none() || first_recorded > key.first_disclosed_at)
         {
-            disclosed_without_record.insert(at);
+            disclosed_without_record.insert(key.at);
         }
         disclosures.extend(records.into_iter().map(|record| (record.sequence, record)));
     }
+
     merged.retain(|record| record.id != id);
     let mut newest_keys = BTreeMap::new();
     for volume in &device.volumes {
@@ -110,12 +124,12 @@ pub fn device_evidence(
         newest_keys.insert(volume.id, summary_of(store, &referenced_key(store, at)?, &device)?);
     }
     let mut listed_keys = BTreeMap::new();
-    let reports = device.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
-    for &listed in reports.flat_map(|(report, _)| &report.recovery_keys) {
+    for listed in device.listed_key_ids() {
         let copy = foreign_copies(store, listed)?.into_iter().find(|key| key.device == id);
         let newest = key_record(store, listed, KeyVersion::NONE)?;
         listed_keys.extend(copy.or(newest).map(|key| (listed, key.at)));
     }
+
     let restrictions = device_restrictions(store, id)?;
     let accepted = accepted_methods(store, &device)?;
     let last_verdict = last_verdict(store, device.clone(), accepted.clone())?;
@@ -137,31 +151,10 @@ pub fn device_evidence(
         listed_keys,
         disclosures,
         disclosed_without_record,
-        archived_to: StateMeta::load(store)?.audit_start().sequence,
+        ended_claims,
+        deleted_keys,
         head,
     }))
-}
-
-/// Returns the key versions of these records, and those of other records whose ids they report
-/// or have had.
-fn keys_of(store: &impl Store, records: &[Device]) -> Result<BTreeSet<KeyRef>, StoreError> {
-    let mut keys = BTreeSet::new();
-    for record in records {
-        let own = key_history(store, record.id, None, None, usize::MAX, &DeviceScope::ALL)?;
-        keys.extend(
-            own.iter().map(|key| KeyRef { protector: key.protector, version: key.version }),
-        );
-        let reports = record.volumes.iter().filter_map(|volume| volume.compliance.as_ref());
-        for protector in reports.flat_map(|(report, _)| &report.recovery_keys) {
-            for version in [KeyVersion::NONE, KeyVersion::IMPORTED] {
-                keys.extend(key_record(store, *protector, version)?.map(|key| key.at));
-            }
-            keys.extend(foreign_copies(store, *protector)?.iter().map(|key| key.at));
-        }
-        // A correction must not remove a disclosure from the evidence of a lost device.
-        keys.extend(formerly_claimed_keys(store, record.id)?);
-    }
-    Ok(keys)
 }
 
 /// Returns the stored audit records, up to `last`, of a key's disclosures. Only the period from the

@@ -17,9 +17,9 @@ use crate::query::access::grants::{grants_from, last_known_grants};
 use crate::query::access::people::{credentials_from, is_linked_from, known_login_from};
 use crate::query::devices::links::malformed_key;
 use crate::query::{
-    ImportField, SCAN_RECORDS, decode_records, device_from, differences_from, groups_from,
-    is_unlock_group, key_record, key_scope, key_successor, service_tokens, tokens_from,
-    users_and_removals, volume_holders, with_merged,
+    ImportField, SCAN_RECORDS, all_keys_of, claimed_keys, decode_records, device_from,
+    differences_from, groups_from, is_unlock_group, key_record, key_scope, key_successor,
+    service_tokens, tokens_from, users_and_removals, volume_holders, with_merged,
 };
 use crate::records::{DeviceClaims, KeyRecord, PendingChange, moves_imports};
 use crate::{
@@ -28,6 +28,9 @@ use crate::{
 
 /// Maximum number of assigned users that the review of the switch names.
 const MAX_REVIEWED_USERS: usize = 100;
+/// The state has only the names of certificates, so the approver of the switch checks the rest.
+const CERTIFICATES: &str = "Check that two administrators hold a certificate that works. While \
+                            the login provider is down, nobody can approve without one.";
 
 /// What a pending change does, with the names of people and devices.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -235,6 +238,22 @@ impl<S: Store> Writer<'_, S> {
                 }
                 format!("Undo the merge of {}", self.device(*old)?)
             }
+            CommandBody::EndClaim { claimant, device } => {
+                let claimed = claimed_keys(self.store, *claimant, *device)?;
+                let count = claimed.len();
+                let claimant = self.device(*claimant)?;
+                let owner = device.map(|id| self.device(id)).transpose()?;
+                let owner = owner.as_deref().unwrap_or("all other devices");
+                self.notes.push(format!(
+                    "Keys that lose the restrictions of {claimant}, even if they open its disks: {count}."
+                ));
+                let records: BTreeSet<_> = claimed.iter().flat_map(KeyRecord::records).collect();
+                for id in records.into_iter().take(MAX_RELATED_DEVICES) {
+                    let record = self.device(id)?;
+                    self.notes.push(format!("One of them is or was stored under {record}."));
+                }
+                format!("End the claim of {claimant} to the keys of {owner}")
+            }
             CommandBody::EndInheritance { volume, device } => {
                 let name = device.map(|id| self.device(id)).transpose()?;
                 let holders = volume_holders(self.store, volume.as_bytes(), MAX_RELATED_DEVICES)?;
@@ -254,15 +273,36 @@ impl<S: Store> Writer<'_, S> {
             }
             CommandBody::DeleteDevice { device, reason } => {
                 self.notes.push(format!("Reason: {reason}"));
-                let all = device_from(self.store, *device)?.map(|one| with_merged(self.store, one));
-                for merged in all.transpose()?.iter().flatten().filter(|one| one.id != *device) {
-                    let name = self.device(merged.id)?;
-                    self.notes.push(format!("The merged record {name} is deleted too."));
-                }
+                self.note_deleted_records(*device)?;
                 format!("Delete {} and all its keys", self.device(*device)?)
             }
             _ => return Ok(None),
         }))
+    }
+
+    /// Notes what a deletion includes. Among many long-retired devices, the approver must notice a
+    /// recent retirement or a recent key.
+    fn note_deleted_records(&mut self, id: DeviceId) -> Result<(), StoreError> {
+        let Some(device) = device_from(self.store, id)? else { return Ok(()) };
+        let retired_at = device.retired.as_ref().map(|mark| mark.at);
+        let mut newest_key = None;
+        for record in with_merged(self.store, device)? {
+            let keys = all_keys_of(self.store, &record, usize::MAX)?;
+            newest_key = keys.iter().map(|key| key.escrowed_at).chain(newest_key).max();
+            if record.id != id {
+                let name = self.device(record.id)?;
+                self.notes.push(format!("The merged record {name} is deleted too."));
+            }
+        }
+
+        let now_ms = StateMeta::load(self.store)?.time.as_millis();
+        for (event, time) in
+            [("the device was retired", retired_at), ("its newest key was created", newest_key)]
+        {
+            let days = time.map(|time| now_ms.saturating_sub(time.as_millis()) / DAY_MS);
+            self.notes.extend(days.map(|days| format!("Days since {event}: {days}")));
+        }
+        Ok(())
     }
 
     /// Notes each value that a correction changes, and who gains access to the keys that it moves.
@@ -297,7 +337,7 @@ impl<S: Store> Writer<'_, S> {
 
     /// Notes every grant and every link, for the approver of the switch to two-person mode.
     fn note_review(&mut self) -> Result<(), StoreError> {
-        self.notes.extend([KEY_HOLDERS, REVIEW].map(str::to_owned));
+        self.notes.extend([KEY_HOLDERS, REVIEW, CERTIFICATES].map(str::to_owned));
         for grant in grants_from(self.store, &[])? {
             let name = match grant.grantee.credential() {
                 Some(credential) => self.credential(&credential)?,
@@ -452,7 +492,9 @@ impl<S: Store> Writer<'_, S> {
 
     /// Returns the name of a device, and notes its restrictions.
     fn device(&mut self, id: DeviceId) -> Result<String, StoreError> {
-        let name = match device_from(self.store, id)? {
+        let record = device_from(self.store, id)?;
+        let is_lost = record.as_ref().is_some_and(|device| device.lost.is_some());
+        let name = match record {
             Some(device) if !device.host_name.is_empty() => device.host_name.to_string(),
             Some(_) | None => format!("unnamed device {:.8}", id.to_string()),
         };
@@ -460,7 +502,8 @@ impl<S: Store> Writer<'_, S> {
         self.notes.push(format!("{name} has the ID {id}."));
         for kind in restriction_kinds(self.store, id)? {
             let what = match kind {
-                RestrictionKind::Lost => "is marked as lost",
+                RestrictionKind::Lost if is_lost => "is marked as lost",
+                RestrictionKind::Lost => "is linked to a device that is marked as lost",
                 RestrictionKind::DualControl => "is under dual control",
                 RestrictionKind::Unplaced => {
                     "is unplaced: its keys need an approval until it joins a group"

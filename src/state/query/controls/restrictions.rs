@@ -11,10 +11,9 @@ use std::sync::Arc;
 use holdfast_core::domain::{Actor, DeviceId, GroupName, Text, limits};
 
 use crate::query::devices::links::{Link, Related, malformed_key};
-use crate::query::escrow::ownership::possible_holders;
 use crate::query::{
-    Source, codec, corruption_error, device_from, device_groups_from, keys, policy_from,
-    referenced_key,
+    Source, all_keys_of, codec, corruption_error, device_from, device_groups_from, keys,
+    policy_from, referenced_key,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark, MarkKind};
 use crate::{Store, StoreError, Table};
@@ -26,6 +25,9 @@ const ASSUMED_REASON: &str =
 /// The reason in a lost mark that is inherited through a disk.
 const INHERITED_REASON: &str = "this device reports a disk or the firmware UUID of a lost device";
 
+/// The reason in a lost mark that a key has from another holder.
+const HOLDER_REASON: &str = "a lost device may have a disk that this key opens";
+
 /// The operator name that stands for the author of another device's mark.
 const WITHHELD_AUTHOR: &str = "withheld";
 
@@ -35,7 +37,7 @@ pub struct Restrictions {
     /// The groups whose dual control and exclusion from self-service apply. They give no access.
     pub groups: BTreeSet<GroupName>,
     /// The lost mark of the nearest device that has one. A mark that is inherited through a disk
-    /// keeps only its date.
+    /// or a key keeps only its date.
     pub lost: Option<Mark>,
     /// The legal hold of the nearest device that is under one.
     pub hold: Option<Mark>,
@@ -64,22 +66,13 @@ impl Restrictions {
     }
 }
 
-/// Returns the restrictions of a key: those of its device and of the earlier holders of its volume.
-/// An imported or foreign key also has those of every device that may have its drive.
+/// Returns the restrictions of a key: those of its holders, and of the devices that had its volume
+/// earlier.
 pub(crate) fn restrictions(
     source: &impl Source,
     key: &KeyRecord,
 ) -> Result<Restrictions, StoreError> {
-    let mut related = Related::default();
-    related.add(key.device, None);
-    related.add_removable(source, key.device, key.volume)?;
-    if key.is_imported() || key.at.version.is_foreign() {
-        let holders = possible_holders(source, key)?;
-        related.truncated |= holders.len() > limits::MAX_IMPORT_CLAIMANTS;
-        for device in holders.into_iter().chain(key.imported_as()) {
-            related.add(device, None);
-        }
-    }
+    let related = Related::of_key(source, key)?.with_removable(source, key)?;
     combine(source, related, Some(key).filter(|key| !key.is_imported()))
 }
 
@@ -134,9 +127,7 @@ pub(crate) fn device_restrictions(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<Restrictions, StoreError> {
-    let mut related = Related::default();
-    related.add(device, None);
-    combine(source, related, None)
+    combine(source, Related::of_device(source, device)?, None)
 }
 
 fn restricting_groups(
@@ -149,10 +140,9 @@ fn restricting_groups(
 
 fn combine(
     source: &impl Source,
-    mut related: Related,
+    related: Related,
     escrowed: Option<&KeyRecord>,
 ) -> Result<Restrictions, StoreError> {
-    related.search(source)?;
     let mut all = Restrictions { truncated: related.truncated, ..Restrictions::default() };
     // A link is only the first step to a device, so it cannot show that all steps are merges.
     let mut merged = BTreeSet::<DeviceId>::new();
@@ -166,6 +156,8 @@ fn combine(
         let (mut lost, hold) = (record.lost.clone(), record.hold.clone());
         if device.link.is_none() || merged.contains(&device.id) {
             merged.extend(record.merged_into.iter().chain(&record.merged_from));
+        } else if matches!(device.link, Some(Link::Key { .. })) {
+            lost = lost.map(|mark| withheld(&mark, HOLDER_REASON)).transpose()?;
         } else {
             lost = lost.map(|mark| withheld(&mark, INHERITED_REASON)).transpose()?;
         }
@@ -210,7 +202,7 @@ fn assumed_mark(source: &impl Source, kind: MarkKind) -> Result<Option<Mark>, St
     withheld(&mark, ASSUMED_REASON).map(Some)
 }
 
-/// Another device whose restrictions apply to a device, or to one of its removable volumes.
+/// Another device whose restrictions apply to a device, or to some of its keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestrictionSource {
     /// The other device.
@@ -226,7 +218,7 @@ pub struct RestrictionSource {
 /// The origins of the restrictions that a device has from other devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RestrictionSources {
-    /// The linked devices, nearest first.
+    /// At most [`limits::MAX_RELATED_DEVICES`] linked devices: restricted ones first, then the nearest.
     pub devices: Vec<RestrictionSource>,
     /// Whether too many devices are linked, so that every restriction in use applies.
     pub truncated: bool,
@@ -234,31 +226,39 @@ pub struct RestrictionSources {
     pub truncated_at: Option<Link>,
 }
 
-/// Returns the other devices whose restrictions apply to a device or to one of its volumes.
+/// Returns the other devices whose restrictions apply to a device or to one of its keys.
 pub fn restriction_sources(
     store: &impl Store,
     device: &Device,
 ) -> Result<RestrictionSources, StoreError> {
-    let mut related = Related::default();
-    related.add(device.id, None);
-    // The links that restrict the whole device are searched first, so that they are the ones shown.
-    related.search(store)?;
-    for volume in device.volumes.iter().filter(|volume| volume.key.is_some()) {
-        related.add_removable(store, device.id, volume.id)?;
+    let policy = policy_from(store)?.map(|record| record.policy).unwrap_or_default();
+    let stored = all_keys_of(store, device, limits::MAX_EXAMINED_KEYS)?;
+    let of_keys = stored.iter().map(|key| Related::of_key(store, key)?.with_removable(store, key));
+
+    let mut sources = RestrictionSources::default();
+    let mut seen = BTreeSet::new();
+    // The links that restrict the whole device come first, so that they are the ones shown.
+    for related in std::iter::once(Related::of_device(store, device.id)).chain(of_keys) {
+        let related = related?;
+        if !sources.truncated {
+            sources.truncated = related.truncated;
+            sources.truncated_at = related.truncated_at;
+        }
+
+        for other in related.devices.into_iter().filter(|other| seen.insert(other.id)) {
+            let Some((record, link)) = other.record.zip(other.link) else { continue };
+            let groups = restricting_groups(store, other.id)?;
+            let dual_control = groups.iter().any(|group| policy.requires_dual_control(group));
+            let device = Arc::unwrap_or_clone(record);
+            sources.devices.push(RestrictionSource { device, groups, dual_control, link });
+        }
     }
-    related.search(store)?;
-    let policy = policy_from(store)?.map(|record| record.policy);
-    let mut devices = Vec::new();
-    for (device, link) in related.devices.into_iter().filter_map(|one| one.record.zip(one.link)) {
-        let groups = restricting_groups(store, device.id)?;
-        let dual_control = policy
-            .as_ref()
-            .is_some_and(|policy| groups.iter().any(|group| policy.requires_dual_control(group)));
-        let device = Arc::unwrap_or_clone(device);
-        devices.push(RestrictionSource { device, groups, dual_control, link });
-    }
-    let (truncated, truncated_at) = (related.truncated, related.truncated_at);
-    Ok(RestrictionSources { devices, truncated, truncated_at })
+
+    sources.devices.sort_by_key(|source| {
+        !source.dual_control && source.device.lost.is_none() && source.device.hold.is_none()
+    });
+    sources.devices.truncate(limits::MAX_RELATED_DEVICES);
+    Ok(sources)
 }
 
 #[cfg(test)]

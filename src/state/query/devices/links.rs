@@ -1,13 +1,13 @@
-//! The links between device records: merges, and volumes that several devices have had.
+//! The links between device records: merges, and volumes and keys that several devices have had.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use holdfast_core::domain::limits::{MAX_MERGED_DEVICES, MAX_RELATED_DEVICES};
-use holdfast_core::domain::{DeviceId, FieldError, VolumeId};
+use holdfast_core::domain::{DeviceId, FieldError, ProtectorId, VolumeId};
 
-use crate::query::{Source, codec, corruption_error, device_from, read_record};
-use crate::records::{Device, Extent, Inheritance, keys};
+use crate::query::{Source, codec, corruption_error, device_from, key_holders, read_record};
+use crate::records::{Device, Extent, Inheritance, KeyRecord, keys};
 use crate::{CodecError, Store, StoreError, Table};
 
 /// The connection through which a device or a key is subject to another device's restrictions.
@@ -21,6 +21,9 @@ pub enum Link {
     Firmware(VolumeId),
     /// The other device had this removable volume earlier. Only that volume's keys are restricted.
     RemovableDrive(VolumeId),
+    /// The other device holds this key, or passes its restrictions on to a device that does. Only
+    /// that key is restricted.
+    Key { id: ProtectorId, holder: DeviceId },
 }
 
 /// Returns a function that reports a malformed id in a record key of `table`.
@@ -110,8 +113,33 @@ pub(in crate::query) struct Related {
 }
 
 impl Related {
+    /// Returns the devices whose restrictions apply to a whole device.
+    pub(in crate::query) fn of_device(
+        source: &impl Source,
+        id: DeviceId,
+    ) -> Result<Self, StoreError> {
+        let mut related = Self::default();
+        related.add(id, None);
+        related.search(source)?;
+        Ok(related)
+    }
+
+    /// Returns the holders of a key, and the devices whose restrictions apply to one of them.
+    pub(in crate::query) fn of_key(
+        source: &impl Source,
+        key: &KeyRecord,
+    ) -> Result<Self, StoreError> {
+        let mut related = Self::of_device(source, key.device)?;
+        // An incomplete list of holders exceeds the limit of this search too.
+        for holder in key_holders(source, key, MAX_RELATED_DEVICES)?.devices {
+            related.add(holder, Some(Link::Key { id: key.at.protector, holder }));
+        }
+        related.search(source)?;
+        Ok(related)
+    }
+
     /// Adds a device to those that [`Self::search`] visits.
-    pub(in crate::query) fn add(&mut self, id: DeviceId, link: Option<Link>) {
+    fn add(&mut self, id: DeviceId, link: Option<Link>) {
         if self.seen.contains(&id) {
             return;
         }
@@ -122,25 +150,25 @@ impl Related {
         self.queue.push_back((id, link));
     }
 
-    /// Adds the devices that had a removable volume before `device` had it.
-    pub(in crate::query) fn add_removable(
-        &mut self,
+    /// Also visits the devices that had the removable volume of a key before its device had it.
+    pub(in crate::query) fn with_removable(
+        mut self,
         source: &impl Source,
-        device: DeviceId,
-        volume: VolumeId,
-    ) -> Result<(), StoreError> {
-        let key = keys::inheritance(device, Extent::Volume, volume);
-        if let Some(inheritance) = read_record(source, Table::Inheritances, &key)?
-            && !is_cloned(source, volume)?
+        key: &KeyRecord,
+    ) -> Result<Self, StoreError> {
+        let entry = keys::inheritance(key.device, Extent::Volume, key.volume);
+        if let Some(inheritance) = read_record(source, Table::Inheritances, &entry)?
+            && !is_cloned(source, key.volume)?
         {
-            self.add_holders(inheritance, Link::RemovableDrive(volume));
+            self.add_holders(inheritance, Link::RemovableDrive(key.volume));
+            self.search(source)?;
         }
-        Ok(())
+        Ok(self)
     }
 
     /// Visits the added devices, the devices merged with them and the earlier holders of their
     /// built-in volumes, recursively.
-    pub(in crate::query) fn search(&mut self, source: &impl Source) -> Result<(), StoreError> {
+    fn search(&mut self, source: &impl Source) -> Result<(), StoreError> {
         while let Some((id, link)) = self.queue.pop_front() {
             let record = source.device(id)?;
             if let Some(device) = &record {

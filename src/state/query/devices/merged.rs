@@ -66,10 +66,7 @@ pub fn devices_named(
 ) -> Result<[BTreeSet<DeviceId>; 2], StoreError> {
     let candidates = Candidates::read(store, name, SCAN_RECORDS)?;
     let mut devices = candidates.records(store, None, SCAN_RECORDS)?;
-    devices.retain(|device| {
-        let mut names = std::iter::once(&device.host_name).chain(&device.former_host_names);
-        names.any(|one| name.matches_host_name(one))
-    });
+    devices.retain(|device| device.host_names().any(|own| name.matches_host_name(own)));
     if let Ok(id) = name.as_str().parse::<DeviceId>() {
         devices.extend(device_from(store, id)?);
     }

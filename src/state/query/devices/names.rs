@@ -122,7 +122,7 @@ impl Device {
         kinds.into_iter().filter_map(|(kind, is_shared)| is_shared.then_some(kind)).collect()
     }
 
-    fn host_names(&self) -> impl Iterator<Item = &Text> {
+    pub(crate) fn host_names(&self) -> impl Iterator<Item = &Text> {
         std::iter::once(&self.host_name).chain(&self.former_host_names)
     }
 }

@@ -2,12 +2,14 @@
 
 use holdfast_core::domain::{
     DAY_MS, DeviceId, GroupName, KeyVersion, ProtectorId, Text, Timestamp, User, UserDomains,
+    limits,
 };
 
 use crate::query::controls::restrictions::device_restrictions;
 use crate::query::{
-    SCAN_RECORDS, Source, claims_from, corruption_error, device_from, key_record, key_successor,
-    keys, read_record, removed_users_from, setting_from, users_and_removals,
+    SCAN_RECORDS, Source, claims_from, corruption_error, device_from, device_groups_from,
+    key_holders, key_record, key_successor, keys, read_record, removed_users_from, setting_from,
+    users_and_removals,
 };
 use crate::records::{
     Approval, Device, DeviceClaims, DeviceUser, ExemptionRecord, KeyRecord, ObservedDomains,
@@ -129,16 +131,45 @@ pub fn primary_user_change(
     }))
 }
 
-/// Returns the users to notify when a key is disclosed: those known at its escrow, and all users
-/// of its device. Removed users are included, because an administrator could otherwise
-/// silence a user before taking their key.
+/// The users to notify when a key is disclosed. Removed users are included, because an administrator
+/// could otherwise silence a user before taking their key.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UsersToNotify {
+    /// The users of the key's own record, and those known when the key was stored.
+    pub own: Vec<User>,
+    /// The other holders. Any device can become one, so their users must not learn who asked.
+    pub others: Vec<OtherHolder>,
+}
+
+/// A device that holds a key of another record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OtherHolder {
+    /// The holder's own host name.
+    pub host_name: Text,
+    /// The holder's reported, assigned, imported and removed users, possibly with repetitions.
+    pub users: Vec<User>,
+}
+
+/// Returns the users to notify when a key is disclosed; none if the key is not stored.
 pub fn users_to_notify(
     store: &impl Store,
     protector: ProtectorId,
     version: KeyVersion,
-) -> Result<Vec<User>, StoreError> {
-    let Some(key) = key_record(store, protector, version)? else { return Ok(Vec::new()) };
-    Ok([all_users(store, key.device)?, key.users].concat())
+) -> Result<UsersToNotify, StoreError> {
+    let Some(key) = key_record(store, protector, version)? else { return Ok(Default::default()) };
+
+    // An automatic merge rests on claims, so the device is only a holder until it is confirmed.
+    let unconfirmed = device_groups_from(store, key.device)?.unconfirmed_merges;
+    let owner = key.imported_as().filter(|id| unconfirmed.contains(id)).unwrap_or(key.device);
+
+    let mut others = Vec::new();
+    for id in key_holders(store, &key, limits::MAX_RELATED_DEVICES)?.devices {
+        if let Some(holder) = device_from(store, id)?.filter(|_| id != owner) {
+            let users = [all_users(store, id)?, holder.users].concat();
+            others.push(OtherHolder { host_name: holder.host_name, users });
+        }
+    }
+    Ok(UsersToNotify { own: [all_users(store, owner)?, key.users].concat(), others })
 }
 
 /// Returns all users of a device, including removed ones, as for [`users_to_notify`].

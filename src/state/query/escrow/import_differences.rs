@@ -185,7 +185,7 @@ fn computer_differences(
 }
 
 /// Returns true if only imports can write to a device record, and it has no group, mark or merge.
-/// Moving a key between two such records changes neither its readers nor its retention.
+/// Moving a key between two such records neither changes its readers nor allows its deletion.
 fn is_unassigned(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
     let is_alone = device_from(source, id)?.is_none_or(|one| {
         one.merged_into.is_none() && one.merged_from.is_empty() && one.retired.is_none()

@@ -2,13 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{
-    Actor, DeviceId, DeviceScope, Fingerprint, GroupName, ProtectorId, limits,
-};
+use holdfast_core::domain::{Actor, DeviceId, DeviceScope, Fingerprint, GroupName, limits};
 
-use crate::query::devices::links::{Related, volume_holders};
+use crate::query::devices::links::Related;
 use crate::query::{
-    Source, decode_records, device_groups_from, enrolment_from, groups_from, read_record,
+    Source, device_groups_from, enrolment_from, groups_from, key_holders, read_record,
     referenced_key, restrictions, setting_from,
 };
 use crate::records::{Claim, Device, DeviceClaims, KeyRecord, KeyRef, RemovedUsers, keys};
@@ -28,9 +26,15 @@ pub(crate) fn users_and_removals(
     source: &impl Source,
     device: DeviceId,
 ) -> Result<(DeviceClaims, RemovedUsers), StoreError> {
-    let mut related = Related::default();
-    related.add(device, None);
-    related.search(source)?;
+    users_under(source, device, &Related::of_device(source, device)?)
+}
+
+/// Like [`users_and_removals`], with the restrictions of the devices in `related`.
+pub(in crate::query) fn users_under(
+    source: &impl Source,
+    device: DeviceId,
+    related: &Related,
+) -> Result<(DeviceClaims, RemovedUsers), StoreError> {
     let (mut claims, mut removed) = (claims_from(source, device)?, RemovedUsers::default());
     claims.users.inherits_assignment = related.truncated;
     claims.users.may_lack_removals = related.truncated;
@@ -54,7 +58,7 @@ pub(crate) fn removed_users_from(
 
 /// Returns at most `limit` devices whose last report contained `claim`: a user, a host name
 /// or a recovery key id.
-pub(in crate::query) fn claimants(
+pub(crate) fn claimants(
     source: &impl Source,
     claim: Claim,
     limit: usize,
@@ -63,55 +67,6 @@ pub(in crate::query) fn claimants(
         || StoreError::Corrupt { table: Table::Claims, what: "a key is malformed".to_owned() };
     let records = source.range(Table::Claims, &claim.0, &[], limit)?;
     records.iter().map(|(key, _)| keys::claimant(key).ok_or_else(damaged)).collect()
-}
-
-/// Returns the keys that keep the restrictions of a device, although a correction has moved them or
-/// the device no longer reports them.
-pub(crate) fn formerly_claimed_keys(
-    source: &impl Source,
-    device: DeviceId,
-) -> Result<Vec<KeyRef>, StoreError> {
-    let mut found = Vec::new();
-    for claim in claims_from(source, device)?.former_claims {
-        // The claim of a key begins with the first four bytes of the key's id.
-        let (prefix, _) = claim.0.split_at(4);
-        let page = source.range(Table::Keys, prefix, &[], limits::MAX_EXAMINED_KEYS)?;
-        let stored = page.iter().filter_map(|(key, _)| keys::key_ref(key));
-        found.extend(stored.filter(|at| Claim::key(at.protector) == claim));
-    }
-    Ok(found)
-}
-
-/// Returns the first stored keys with an id: the foreign copies, of which each device has at most
-/// one, and then the newest versions.
-pub(crate) fn keys_with_id(
-    source: &impl Source,
-    id: ProtectorId,
-) -> Result<Vec<KeyRecord>, StoreError> {
-    let records =
-        source.range(Table::Keys, id.as_bytes(), &[], limits::MAX_IMPORT_CLAIMANTS + 1)?;
-    decode_records(Table::Keys, &records)
-}
-
-/// Returns the devices that may have the drive that an imported key opens, because they have
-/// reported the key's id or its host name, or have escrowed a key with that id. The result has more
-/// than [`limits::MAX_IMPORT_CLAIMANTS`] entries if it is incomplete.
-pub(crate) fn possible_holders(
-    source: &impl Source,
-    key: &KeyRecord,
-) -> Result<BTreeSet<DeviceId>, StoreError> {
-    let mut found = BTreeSet::new();
-    for claim in Claim::host_name(&key.host_name).into_iter().chain([Claim::key(key.at.protector)])
-    {
-        found.extend(claimants(source, claim, limits::MAX_IMPORT_CLAIMANTS + 1)?);
-    }
-    // An import may name the machine by its firmware UUID.
-    let same_firmware =
-        volume_holders(source, key.device.as_bytes(), limits::MAX_IMPORT_CLAIMANTS + 1)?;
-    found.extend(same_firmware.into_iter().map(|(_, device)| device));
-    let escrowed = keys_with_id(source, key.at.protector)?;
-    found.extend(escrowed.iter().filter(|one| !one.is_imported()).map(|one| one.device));
-    Ok(found)
 }
 
 /// Returns the groups that give access to a key: those of its device. A key that an automatic merge
@@ -142,8 +97,7 @@ pub fn covers_key(store: &impl Store, scope: &DeviceScope, at: KeyRef) -> Result
     Ok(!scope.is_limited() || is_in_scope(store, &referenced_key(store, at)?, scope)?)
 }
 
-/// Returns true if the key's device, or one of its certificates, is on the deny-list. For
-/// an imported key, the same is checked for every device that may have its drive.
+/// Returns true if a holder of the key, or one of its certificates, is on the deny-list.
 pub(in crate::query) fn is_device_denied(
     source: &impl Source,
     key: &KeyRecord,
@@ -151,11 +105,9 @@ pub(in crate::query) fn is_device_denied(
     if source.range(Table::Denials, &[], &[], 1)?.is_empty() {
         return Ok(false);
     }
-    let mut holders =
-        if key.is_imported() { possible_holders(source, key)? } else { BTreeSet::new() };
-    holders.insert(key.device);
+
     let mut entries = Vec::from_iter(key.certificate.as_ref().map(keys::denied_certificate));
-    for device in holders {
+    for device in key_holders(source, key, limits::MAX_RELATED_DEVICES)?.devices {
         entries.push(keys::denied_identity(&Actor::Agent(device)));
         if let Some(known) = enrolment_from(source, device)? {
             let newest = Fingerprint::of(&known.certificate.der);

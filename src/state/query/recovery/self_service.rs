@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{DeviceId, GroupName, Text, Timestamp, User, UserDomains};
+use holdfast_core::domain::{GroupName, Text, Timestamp, User, UserDomains};
 
-use crate::query::escrow::ownership::{claimants, is_device_denied};
+use crate::query::devices::links::Related;
+use crate::query::escrow::ownership::{claimants, is_device_denied, users_under};
 use crate::query::{
     BootLayout, SCAN_RECORDS, Source, device_from, key_record, referenced_key, restrictions,
     setting_from, summary_of, trusted_user_domains_from, users_and_removals,
 };
-use crate::records::{Claim, KeyRecord, KeyRef};
+use crate::records::{Claim, DeviceUsers, KeyRecord, KeyRef};
 use crate::{KeySummary, StateMeta, Store, StoreError};
 
 /// Maximum number of devices whose keys self-service lists for one user account.
@@ -35,9 +36,11 @@ pub fn self_service_keys(
     for account in accounts {
         let (only, mut count) = (std::slice::from_ref(account), 0);
         for device in claimants(store, Claim::user(account), MAX_CANDIDATES)? {
-            if count < MAX_DEVICES
-                && entitled_account(store, device, u64::MAX, only, &domains, now)?.is_some()
-            {
+            if count == MAX_DEVICES {
+                break;
+            }
+            let (claims, _) = users_and_removals(store, device)?;
+            if entitled_account(store, &claims.users, u64::MAX, only, &domains, now)?.is_some() {
                 devices.insert(device);
                 count += 1;
             }
@@ -108,7 +111,9 @@ impl<'a> SelfServiceUser<'a> {
     }
 
     /// Returns the account that entitles the person to a key: one that has self-service on the
-    /// device which escrowed the key. Returns `None` for an imported key, because only a
+    /// device which escrowed the key, under the removals of all its holders.
+    ///
+    /// Returns `None` for an imported key, because only a
     /// device's own claims connect such a key to a user.
     fn account(
         &self,
@@ -118,9 +123,10 @@ impl<'a> SelfServiceUser<'a> {
         if key.is_imported() {
             return Ok(None);
         }
+        let (claims, _) = users_under(source, key.device, &Related::of_key(source, key)?)?;
         entitled_account(
             source,
-            key.device,
+            &claims.users,
             key.position.index,
             self.accounts,
             self.domains,
@@ -141,13 +147,12 @@ impl<'a> SelfServiceUser<'a> {
 /// key that was escrowed at the log index `key_index`.
 fn entitled_account<'a>(
     source: &impl Source,
-    device: DeviceId,
+    users: &DeviceUsers,
     key_index: u64,
     accounts: &'a [User],
     domains: &UserDomains,
     now: Timestamp,
 ) -> Result<Option<&'a User>, StoreError> {
-    let users = users_and_removals(source, device)?.0.users;
     let who = setting_from(source, "self_service.users")?;
     Ok(accounts.iter().find(|account| {
         users.with_self_service(who, now).any(|entry| {

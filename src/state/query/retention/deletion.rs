@@ -2,17 +2,17 @@
 //! these functions, so that the leader proposes only steps that have an effect.
 
 use holdfast_core::domain::{
-    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, KeyVersion, Mode, ProtectorId,
-    Timestamp, limits,
+    AuditCode, AuditDetails, Detail, DeviceId, DeviceScope, ProtectorId, Timestamp, limits,
 };
 
-use crate::query::controls::mode::{RestrictionKind, kinds_of, restriction_kinds};
-use crate::query::devices::dependants::{dependant_blocker, key_holders};
+use crate::bounds::MAX_EXAMINED_LINKS;
+use crate::query::devices::dependants::dependant_blocker;
 use crate::query::{
-    Source, all_keys_of, decode_records, device_from, device_restrictions, is_still_administrator,
-    key_successor, keys, merge_family, read_record, setting_days_from, with_merged,
+    Source, all_keys_of, decode_records, device_from, device_restrictions, is_cloned,
+    is_still_administrator, key_holders, key_successor, keys, read_record, users_and_removals,
+    with_merged,
 };
-use crate::records::{CancelledDeletion, DeletedKey, Deletion, Device, DeviceState};
+use crate::records::{DeletedKey, Deletion, DeviceState, KeyRecord};
 use crate::{Rejection, StateMeta, Store, StoreError, Table};
 
 impl Deletion {
@@ -114,115 +114,55 @@ pub(crate) fn deletion_blocker(
         return Ok(Some(Rejection::DeletionNotRetired));
     }
     let own = device_restrictions(source, id)?;
-    if own.hold.is_some() || has_held_import(source, &records)? {
+    if own.hold.is_some() {
         return Ok(Some(Rejection::DeletionHeld));
     }
-    if let Some(blocker) = dependant_blocker(source, &records, &own)? {
+
+    let (_, removals) = users_and_removals(source, id)?;
+    if let Some(blocker) = dependant_blocker(source, &records, &own, &removals)? {
         return Ok(Some(blocker));
     }
-    let holders = key_holders(source, &records)?;
-    for holder in holders.devices {
-        if source.device(holder)?.is_some_and(|other| other.state() == DeviceState::Active) {
-            return Ok(Some(Rejection::DeletionKeyInUse(holder)));
+
+    for record in &records {
+        for key in all_keys_of(source, record, usize::MAX)? {
+            if let Some(blocker) = holder_blocker(source, &key)? {
+                return Ok(Some(blocker));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Returns why another holder prevents the deletion of a key, or `None` if none does.
+fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Rejection>, StoreError> {
+    // All devices from one image may have its key, and must not keep each other permanently. Once an
+    // administrator has declared the image, all holders are therefore examined.
+    let limit = if is_cloned(source, key.volume)? { usize::MAX } else { MAX_EXAMINED_LINKS };
+    let holders = key_holders(source, key, limit)?;
+
+    for id in holders.devices.into_iter().filter(|id| *id != key.device) {
+        let Some(holder) = source.device(id)? else { continue };
+        if device_restrictions(source, id)?.hold.is_some() {
+            return Ok(Some(Rejection::DeletionHeld));
+        }
+        // A reinstalled machine relies on the key until it has replaced it.
+        if holder.state() == DeviceState::Active && holder.volume_with(key.at.protector).is_some() {
+            return Ok(Some(Rejection::DeletionKeyInUse(id)));
         }
     }
     Ok(holders.is_incomplete.then_some(Rejection::DeletionTooManyLinks))
 }
 
-/// Returns true if an imported key of these records is under the hold of another device.
-fn has_held_import(source: &impl Source, records: &[Device]) -> Result<bool, StoreError> {
-    for record in records {
-        for key in all_keys_of(source, record, usize::MAX)? {
-            if key.at.version == KeyVersion::IMPORTED
-                && crate::query::restrictions(source, &key)?.hold.is_some()
-            {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
-}
-
-/// Returns whether `days` have passed at `now` since the device and the records
-/// in it were retired or merged, and since its deletion was last cancelled.
-fn has_outlived_retention(
-    source: &impl Source,
-    days: u32,
-    device: &Device,
-    now: Timestamp,
-) -> Result<bool, StoreError> {
-    let Some(retired) = device.retired.as_ref() else {
-        return Ok(false);
-    };
-    if now < retired.at.plus_days(days) {
-        return Ok(false);
-    }
-    // Otherwise one administrator could skip the period by merging a device into an old record.
-    for record in with_merged(source, device.clone())? {
-        let retired_at = record.retired.map(|mark| mark.at).unwrap_or_default();
-        // The machines of a shared record cannot report the keys on which they still rely.
-        if record.is_shared || now < retired_at.max(record.merged_at).plus_days(days) {
-            return Ok(false);
-        }
-    }
-    let cancelled: Option<CancelledDeletion> =
-        read_record(source, Table::Deletions, &keys::cancelled_deletion(device.id))?;
-    Ok(cancelled.is_none_or(|cancelled| now >= cancelled.at.plus_days(days)))
-}
-
-/// Returns whether only administrators may delete a device, because one of its keys is restricted
-/// or opens a volume of a restricted device. One administrator can retire any device, and could
-/// otherwise destroy such a key, or end the restrictions that other keys have from the device, by
-/// waiting. An exclusion from self-service counts only in two-person mode.
-fn is_kept_from_retention(
-    source: &impl Source,
-    mode: Mode,
-    device: DeviceId,
-) -> Result<bool, StoreError> {
-    let mut kinds = restriction_kinds(source, device)?;
-    for holder in key_holders(source, &merge_family(source, device)?)?.devices {
-        kinds.extend(kinds_of(source, [device_restrictions(source, holder)?])?);
-    }
-    Ok(kinds.iter().any(|kind| mode.is_two_person() || *kind != RestrictionKind::NoSelfService))
-}
-
-/// Returns whether the retention period of a retired device has ended at `now`, and its deletion is
-/// permitted and not yet scheduled. `now` must be from [`StateMeta::verified_days`].
-pub fn is_deletion_wanted(
-    store: &impl Store,
-    mode: Mode,
-    days: u32,
-    device: &Device,
-    now: Timestamp,
-) -> Result<bool, StoreError> {
-    is_deletion_wanted_from(store, mode, days, device, now)
-}
-
-pub(crate) fn is_deletion_wanted_from(
-    source: &impl Source,
-    mode: Mode,
-    days: u32,
-    device: &Device,
-    now: Timestamp,
-) -> Result<bool, StoreError> {
-    Ok(has_outlived_retention(source, days, device, now)?
-        && deletion_from(source, device.id)?.is_none()
-        && !is_kept_from_retention(source, mode, device.id)?
-        && deletion_blocker(source, device.id)?.is_none())
-}
-
 /// Returns why a scheduled deletion must be cancelled, or `None` if it remains valid.
 pub fn cancellation_cause(
     store: &impl Store,
-    meta: &StateMeta,
     deletion: &Deletion,
 ) -> Result<Option<AuditDetails>, StoreError> {
-    cancellation_cause_from(store, meta, deletion)
+    cancellation_cause_from(store, deletion)
 }
 
 pub(crate) fn cancellation_cause_from(
     source: &impl Source,
-    meta: &StateMeta,
     deletion: &Deletion,
 ) -> Result<Option<AuditDetails>, StoreError> {
     let cause = |code| AuditDetails::of(Detail::Cause, code);
@@ -235,19 +175,6 @@ pub(crate) fn cancellation_cause_from(
             || crate::query::denied_by(source, actor, certificate)?.is_some()
         {
             return Ok(Some(cause(AuditCode::AdministratorRevoked).with(Detail::Identity, actor)));
-        }
-    }
-    if deletion.administrators.is_empty()
-        && let Some(device) = device_from(source, deletion.device)?
-    {
-        let days = setting_days_from(source, "retention.retired_device_days")?;
-        let has_outlived = |days| {
-            has_outlived_retention(source, days, &device, meta.verified_days(meta.time, days))
-        };
-        if !days.map_or(Ok(false), has_outlived)?
-            || is_kept_from_retention(source, meta.mode, device.id)?
-        {
-            return Ok(Some(cause(AuditCode::RetentionExtended)));
         }
     }
     Ok(None)

@@ -148,7 +148,7 @@ fn restore_needs_confirmation_before_unseal_and_counts_new_keys() {
     rig.accept(agent(1), CommandBody::Escrow(escrow_of(1, 1, 4, 2, 4)));
     rig.accept(agent(3), CommandBody::Escrow(escrow_of(3, 1, 5, 0, 5)));
     assert_eq!(counts(&rig), (2, 1));
-    let changed = |rig: &mut Rig| rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    let changed = |rig: &mut Rig| rig.accept(operator(ROOT), confirm_restore());
     assert_eq!(changed(&mut rig), Accepted::Done { changed: true });
     assert_eq!(changed(&mut rig), Accepted::Done { changed: false });
     assert_eq!(rig.accept(operator(ROOT), unseal(seals)), Accepted::Done { changed: true });
@@ -219,7 +219,7 @@ fn device_whose_enrolment_is_lost_needs_approvals_until_it_is_placed() {
     let CommandBody::RegisterDevice(lost) = register(5, "berlin") else { unreachable!() };
     let certificate = Some(Fingerprint::of(&[5]));
     rig.accept(operator(ROOT), CommandBody::RegisterDevice(Registration { certificate, ..lost }));
-    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    rig.accept(operator(ROOT), confirm_restore());
     rig.accept(operator(ROOT), register(3, "berlin"));
     // Device 1 is known, 4 never had an enrolment, and 5 was placed before the confirmation.
     for (d, agent_ca) in [(1, 1), (2, 1), (4, 0), (5, 1)] {
@@ -235,7 +235,7 @@ fn device_whose_enrolment_is_lost_needs_approvals_until_it_is_placed() {
     assert_eq!(rig.refuse(node(1), enrol_of(2, 2, 2, 2)), Rejection::DeviceIdTaken);
     restore(&mut rig);
     assert!(needs_approval(&mut rig, 2));
-    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    rig.accept(operator(ROOT), confirm_restore());
     rig.accept(operator(ROOT), add_to_group(2, "munich"));
     rig.accept(operator(ROOT), add_to_group(3, "berlin"));
     escrow_with(&mut rig, 3, 1);
@@ -268,7 +268,7 @@ fn second_restore_keeps_the_time_of_an_unconfirmed_one() {
     restore(&mut rig);
     restore(&mut rig);
     assert_eq!(rig.machine.meta().unconfirmed_restore().unwrap().state_time, first);
-    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    rig.accept(operator(ROOT), confirm_restore());
     restore(&mut rig);
     assert!(rig.machine.meta().unconfirmed_restore().unwrap().state_time > first);
 }
@@ -348,6 +348,10 @@ fn rollback_begins_a_term_seals_and_lets_a_node_add_one_epoch() {
     let meta = rig.machine.meta();
     assert_eq!(meta.unconfirmed_restore().unwrap().state_time, before);
     assert_eq!((meta.sealed, meta.rollbacks.len()), (true, DiscardedLog::MAX_REMEMBERED));
+    let periods = &meta.lost_periods;
+    assert_eq!(periods.len(), LostPeriod::MAX_REMEMBERED);
+    assert_eq!((periods[0].from, periods.last().unwrap().until), (before, meta.time));
+    assert!(periods.windows(2).all(|pair| pair[0].until == pair[1].from), "{periods:?}");
     for (epoch, changed) in [(7, true), (8, false)] {
         assert_eq!(run_in_term(&mut rig, 40, rotate(epoch)), Ok(Accepted::Done { changed }));
     }

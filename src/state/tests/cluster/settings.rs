@@ -238,13 +238,13 @@ fn history_is_bounded() {
 }
 
 #[test]
-fn other_edits_cannot_carry_a_deletion_of_keys_past_the_approval() {
+fn other_edits_cannot_carry_a_shorter_retention_past_the_approval() {
     let mut rig = rig_with("mail.server=a");
-    held(&mut rig, "mail.server=b retention.retired_device_days=30 portal.notice=x");
+    held(&mut rig, "mail.server=b retention.audit_days=90 portal.notice=x");
     rig.now += 7 * DAY_MS;
     rig.accept(node(1), ApplyDueChanges);
     assert_eq!(query::pending_changes(rig.store(), 0, 1).unwrap(), []);
-    assert_eq!(value(&rig, "retention.retired_device_days"), "off");
+    assert_eq!(value(&rig, "retention.audit_days"), "off");
     assert_eq!(value(&rig, "mail.server"), "a");
 }
 

@@ -284,28 +284,19 @@ fn way_back_needs_a_second_administrator_who_sees_the_same_clock() {
 #[test]
 fn accepted_step_shortens_no_retention_period() {
     let mut rig = running();
-    for setting in ["retention.audit_days=90", "retention.retired_device_days=90"] {
-        rig.enact(crate::tests::cluster::settings::edit(setting));
-    }
-    let (transition, reason) = (Transition::Retire, name("sold"));
-    let retire = StateChange { device: device(1), transition, reason };
-    rig.accept(operator(ROOT), CommandBody::ChangeDeviceState(retire));
-    let has_ended = |rig: &mut Rig| {
-        let schedule = CommandBody::Retention(RetentionStep::ScheduleDeletion(device(1)));
-        let is_scheduled = rig.accept(node(1), schedule) == Accepted::Done { changed: true };
+    rig.enact(crate::tests::cluster::settings::edit("retention.audit_days=90"));
+    let has_ended = |rig: &Rig| {
         let old = query::droppable_prefix(rig.store(), &Default::default(), at(rig.now)).unwrap();
-        [is_scheduled, !old.records.is_empty()]
+        !old.records.is_empty()
     };
     jump(&mut rig, days(365));
-    assert_eq!(has_ended(&mut rig), [false; 2]);
+    assert!(!has_ended(&rig));
     accept_by_both(&mut rig);
-    // The oldest records precede the two waiting times of the settings.
-    pass(&mut rig, 76 * DAY - 1);
-    assert_eq!(has_ended(&mut rig), [false; 2]);
-    pass(&mut rig, 14 * DAY);
-    assert_eq!(has_ended(&mut rig), [false, true]);
-    pass(&mut rig, 1);
-    assert_eq!(has_ended(&mut rig), [true; 2]);
+    // The oldest records precede the waiting time of the setting.
+    pass(&mut rig, 83 * DAY - 1);
+    assert!(!has_ended(&rig));
+    pass(&mut rig, DAY);
+    assert!(has_ended(&rig));
 }
 
 #[test]

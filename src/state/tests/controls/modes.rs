@@ -301,6 +301,73 @@ fn the_root_key_approves_one_administrator_and_only_while_one_is_missing() {
     rig.accept(operator("rita"), ApproveChange(id));
 }
 
+/// Returns a cluster in which only root has a certificate. Ann's login is an administrator by its
+/// own grant, and Bob's through a group.
+fn rig_with_logins() -> Rig {
+    let mut rig = Rig::ready();
+    rig.enact(edit("oidc.issuer=https://idp.example/realm"));
+    rig.enact(link(&[operator(ROOT), person("root")]));
+    rig.enact(grant(&person("ann").to_string(), Role::Administrator));
+    rig.enact(grant_to_group(Role::Administrator));
+    let claims = in_groups([Role::Administrator]);
+    rig.run_with_claims(person("bob"), claims, CommandBody::RecordLogin).unwrap();
+    rig
+}
+
+#[test]
+fn the_switch_needs_two_people_whose_certificates_have_the_role_and_a_login_approves_it() {
+    let mut rig = rig_with_logins();
+    assert!(query::setup_progress(rig.store(), 0).unwrap().has_colleague);
+    for insufficient in [
+        link(&[operator("bob"), person("bob")]),
+        link(&[operator(ROOT), operator("spare"), person("root")]),
+        deny("operator/ruth"),
+        grant(RUTH, Role::Administrator),
+    ] {
+        rig.accept(operator(ROOT), insufficient.clone());
+        let refused = rig.refuse(operator(ROOT), SetMode(Mode::TwoPerson));
+        assert_eq!(refused, Rejection::TooFewAdministrators, "{insufficient:?}");
+    }
+
+    for sufficient in [grant("bob", Role::Administrator), link(&[operator("ann"), person("ann")])] {
+        let mut rig = rig.fork();
+        rig.accept(operator(ROOT), sufficient);
+        let id = held(&mut rig, ROOT, SetMode(Mode::TwoPerson));
+        assert_eq!(rig.accept(person("ann"), ApproveChange(id)), APPLIED);
+    }
+}
+
+#[test]
+fn logins_do_not_prevent_one_appointment_of_another_persons_certificate() {
+    let mut rig = rig_with_logins();
+    rig.enter_two_person_mode();
+    rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
+    let state_time = rig.machine.meta().time;
+    let restore = CommandBody::Restore { details: note("from a backup"), state_time, devices: 0 };
+    rig.accept(operator(ROOT), restore);
+    assert_eq!(rig.machine.meta().mode, Mode::TwoPerson);
+    assert!(!query::has_two_administrators(rig.store()).unwrap());
+
+    let root_check = query::keyring(rig.store()).unwrap().unwrap().root_check;
+    let login = Appointment { administrator: person("puppet"), link: [].into(), root_check };
+    let refused = rig.refuse(operator(ROOT), CommandBody::AppointAdministrator(login));
+    assert_eq!(refused, Rejection::NotAppointable(person("puppet")));
+
+    let ann = |check| appoint("ann", &[operator("ann"), person("ann")], check);
+    assert_eq!(rig.refuse(operator(ROOT), ann([0xee; 32])), Rejection::WrongRootKey);
+    assert_eq!(
+        rig.refuse(person("ann"), ann(root_check)),
+        Rejection::NotAppointable(person("ann"))
+    );
+    assert_eq!(rig.accept(operator(ROOT), ann(root_check)), APPLIED);
+    let refused = rig.refuse(operator(ROOT), appoint("third", &[], root_check));
+    assert_eq!(refused, Rejection::AdministratorsRemain);
+
+    let id = held(&mut rig, "ann", grant("puppet", Role::Administrator));
+    assert_eq!(rig.refuse(person("ann"), ApproveChange(id)), Rejection::SecondPersonRequired);
+    assert_eq!(rig.accept(operator(ROOT), ApproveChange(id)), APPLIED);
+}
+
 #[test]
 fn inviter_can_immediately_allow_only_a_joined_servers_certificate() {
     let mut rig = rig_with_controls(with_dual_control);
@@ -359,6 +426,7 @@ fn a_colleague_with_the_last_certificate_does_not_block_an_appointment() {
     rig.enact(edit("oidc.issuer=https://idp.example/realm"));
     rig.enact(link(&[operator(ROOT), person("root")]));
     rig.enact(grant(&person("ann").to_string(), Role::Administrator));
+    rig.enact(link(&[operator("ann"), person("ann")]));
     rig.enter_two_person_mode();
     rig.accept(operator(ROOT), revoke(RUTH, Role::Administrator));
     assert_eq!(rig.refuse(person("ann"), deny("operator/root")), Rejection::LastAdministrator);
@@ -383,18 +451,4 @@ fn a_newer_key_does_not_hide_a_restricted_key_that_an_operator_escrowed() {
         rig.accept(operator(MIA), CommandBody::Escrow(escrow));
         held(&mut rig, ROOT, add_to_group(8, "berlin"));
     }
-}
-
-#[test]
-fn retention_keeps_a_device_without_self_service_only_in_two_person_mode() {
-    let mut rig = rig_with_controls(|_| {});
-    rig.escrow(escrow_of(3, 3, 6, 0, 1));
-    rig.enact(add_to_group(3, "lab"));
-    rig.enact(edit("self_service.without=lab"));
-    rig.enact(change_state(3, Transition::Retire));
-    let retired = query::device(rig.store(), device(3)).unwrap().unwrap();
-    let later = at(rig.now + 31 * DAY_MS);
-    let is_wanted =
-        |mode| query::is_deletion_wanted(rig.store(), mode, 30, &retired, later).unwrap();
-    assert_eq!([Mode::Standard, Mode::TwoPerson].map(is_wanted), [true, false]);
 }

@@ -49,7 +49,7 @@ fn cluster(mode: Mode, is_linked: bool) -> Rig {
         CommandBody::ImportKeys(vec![imported(DeviceId::of_name("pc-1"), 12, 1)]),
     );
     let set_up = [
-        edit("oidc.issuer=https://idp.example/realm retention.retired_device_days=30"),
+        edit("oidc.issuer=https://idp.example/realm"),
         merge(4, 2, false),
         change_state(5, Transition::MarkLost),
         grant(SERVICE, Role::AdvancedHelpDesk),
@@ -111,6 +111,7 @@ fn command(rig: &Rig, (kind, _, a, b): Step) -> CommandBody {
         14 | 15 => change_state(d, [MarkFound, Retire, MarkLost, PlaceHold, LiftHold][pick % 5]),
         16 => merge(d, other, a > b),
         17 => CommandBody::UnmergeDevice { old: device(d) },
+        18 if b % 2 == 0 => CommandBody::EndClaim { claimant: device(d), device: None },
         18 => CommandBody::EndInheritance { volume: volume(1), device: (a > b).then(|| device(d)) },
         19 => CommandBody::DeleteDevice { device: device(d), reason: name("x") },
         20 => crate::tests::retention::erasure::erase("eve", &[own(a)]),
@@ -153,9 +154,7 @@ fn wait(rig: &mut Rig, days: u8) {
     }
     rig.run(node(1), CommandBody::ApplyDueChanges);
     for id in (2..=7).map(device) {
-        for step in [RetentionStep::AdvanceDeletion(id), RetentionStep::ScheduleDeletion(id)] {
-            rig.run(node(1), CommandBody::Retention(step));
-        }
+        rig.run(node(1), CommandBody::Retention(RetentionStep::AdvanceDeletion(id)));
     }
 }
 

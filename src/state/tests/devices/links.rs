@@ -5,6 +5,8 @@ use holdfast_core::domain::*;
 use crate::testing::*;
 use crate::*;
 
+mod disks;
+mod holders;
 mod inheritance;
 mod merge;
 mod model;

@@ -177,7 +177,7 @@ fn assignment_waits_and_the_other_users_are_still_notified() {
         domains: vec![name("CORP")],
     };
     send_with_roles(&mut rig, person("root"), &[], 1, CommandBody::DiscloseOwn(own)).unwrap();
-    let notified = query::users_to_notify(rig.store(), protector(1), KeyVersion::NONE).unwrap();
+    let notified = query::users_to_notify(rig.store(), protector(1), KeyVersion::NONE).unwrap().own;
     assert_eq!(notified, [user("ivan"), user("root")]);
 }
 

@@ -115,7 +115,7 @@ fn registration_takes_no_reserved_id_and_changes_no_firmware_uuid() {
 fn unknown_device_is_denied_only_until_a_restore_is_confirmed() {
     let mut rig = restored();
     rig.accept(operator(ROOT), deny(&agent(2).to_string()));
-    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    rig.accept(operator(ROOT), confirm_restore());
     assert_eq!(rig.refuse(operator(ROOT), deny(&agent(3).to_string())), Rejection::UnknownDevice);
 }
 
@@ -169,7 +169,7 @@ fn unlisted_certificate_of_a_chosen_id_escrows_but_describes_nothing_until_it_is
 #[test]
 fn unlisted_certificate_does_not_describe_a_device_of_the_configured_ca() {
     let mut rig = restored();
-    rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+    rig.accept(operator(ROOT), confirm_restore());
     rig.accept(agent(2), CommandBody::ReportCompliance(report_of(2, Vec::new())));
     rig.now += 1;
     let (details, state_time) = (note("from a backup"), at(rig.now));
@@ -202,7 +202,7 @@ fn restrictions_on_a_repeated_enrolment_apply_to_the_keys_that_arrive_later() {
     let mut rig = restored();
     let removal = CommandBody::RemoveUser(UserRemoval { device: device(2), user: user("eve") });
     let order = CommandBody::OrderRotation { device: device(2), volume: Some(volume(2)) };
-    for body in [place(2, GENUINE), removal, order, CommandBody::ConfirmRestore] {
+    for body in [place(2, GENUINE), removal, order, confirm_restore()] {
         assert_eq!(rig.accept(operator(ROOT), body), Accepted::Done { changed: true });
     }
     let users =

@@ -58,7 +58,7 @@ fn missing_values_are_filled_in_and_no_ciphertext_is_replaced() {
     rig.accept(operator(ROOT), amend(&rig, &other, true));
     assert_eq!(stored(&rig, 1).summary.host_name, name("pc-2"));
     let at = KeyRef { protector: protector(1), version: KeyVersion::IMPORTED };
-    let notified = query::users_to_notify(rig.store(), at.protector, at.version).unwrap();
+    let notified = query::users_to_notify(rig.store(), at.protector, at.version).unwrap().own;
     assert_eq!(notified, [user("bob")]);
     let kept = query::sealed_key(rig.store(), at).unwrap().unwrap();
     assert_eq!(kept.device, DeviceId::of_name(""));

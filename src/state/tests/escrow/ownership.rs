@@ -185,7 +185,7 @@ fn a_renewal_continues_the_device_and_its_new_users_get_its_next_key() {
     site.send(renewed, CommandBody::Escrow(escrow_of(1, 1, 2, 1, 2))).unwrap();
     assert!(site.self_service("bob", 2) && !site.self_service("bob", 1));
     let notified = query::users_to_notify(site.rig.store(), protector(1), KeyVersion::NONE);
-    assert_eq!(notified.unwrap(), [user("bob"), user("alice")]);
+    assert_eq!(notified.unwrap().own, [user("bob"), user("alice")]);
 }
 
 #[test]
@@ -320,21 +320,6 @@ fn an_imported_key_is_under_dual_control_if_a_device_with_its_name_or_its_id_is(
         let other = ReportCompliance { host_name: name("other"), ..report_of(d, Vec::new()) };
         site.send(laptop, CommandBody::ReportCompliance(other)).unwrap();
         assert_eq!(site.help_desk(HUGO, 6), Err(Rejection::ApprovalRequired));
-    }
-}
-
-#[test]
-fn the_first_64_former_claims_of_a_device_are_kept() {
-    for (earlier_names, expected) in [(63, Err(Rejection::ApprovalRequired)), (64, Ok(()))] {
-        let mut site = Site::new();
-        site.import(6);
-        let laptop = site.enrol(BOARD, 2, 0x11);
-        let earlier = (0..earlier_names).map(|n| format!("earlier-{n}"));
-        for host in earlier.chain(["pc-1", "later", "last"].map(String::from)) {
-            let report = ReportCompliance { host_name: name(&host), ..report_of(2, Vec::new()) };
-            site.send(laptop, CommandBody::ReportCompliance(report)).unwrap();
-        }
-        assert_eq!(site.help_desk(HUGO, 6), expected);
     }
 }
 

@@ -197,11 +197,14 @@ impl Model {
         let newest: Vec<_> = newest.collect();
         let mut rotation_due = self.rotation_due(device);
         rotation_due.retain(|due| !has_clones && newest.iter().any(|(volume, _)| volume == due));
+        let mut exposed =
+            self.devices.get(&device).map(|known| known.exposed.clone()).unwrap_or_default();
+        exposed.retain(|(on, _)| newest.iter().any(|(volume, _)| volume == on));
         Accepted::Reported {
             rotation_due,
             newest,
             tpm_orders: Vec::new(),
-            exposed: Vec::new(),
+            exposed: exposed.into_iter().map(|(_, id)| id).collect(),
             digest: None,
             in_use: Vec::new(),
             replaceable: Vec::new(),
@@ -239,13 +242,13 @@ impl Model {
         self.store_volumes(&mut device, report);
         self.check_keys(&mut device, report);
         let key_ids = report.volumes.iter().flat_map(|volume| volume.recovery_keys.clone());
-        // The claim to a key that an operator has escrowed for another device is never withdrawn.
-        let earlier = device.reported.take().into_iter().flat_map(|(_, ids)| ids);
-        let kept = earlier.filter(|id| {
-            let mut imported = self.keys.iter().filter(|key| key.importer.is_some());
-            imported.any(|key| key.escrow.protector == *id && key.escrow.device != report.device)
-        });
-        device.reported = Some((report.host_name.to_string(), key_ids.chain(kept).collect()));
+        device.reported.get_or_insert_default().extend(key_ids);
+        device.reported_names.insert(report.host_name.to_string());
+        for listed in &report.volumes {
+            device.exposed.retain(|(volume, id)| {
+                *volume != listed.volume || listed.recovery_keys.contains(id)
+            });
+        }
         if let Some(action) = device.track_run(report.run, now) {
             self.log(position, command, action, "ok", None, None);
         }
@@ -292,17 +295,36 @@ impl Model {
         }
     }
 
-    /// An imported key also counts as denied if a device that may have its drive is.
+    /// A key counts as denied if any of its holders is.
     fn is_key_denied(&self, key: &ModelKey) -> bool {
+        let id = key.escrow.protector;
+        let imports = || {
+            self.keys.iter().filter(|copy| copy.escrow.protector == id && copy.importer.is_some())
+        };
+        let firmware = Device::new(key.escrow.device, Timestamp::default()).firmware();
+        let has_no_id =
+            key.importer.is_some() && key.escrow.protector_kind == ProtectorKind::Luks2RecoveryKey;
+
         let mut holders = vec![key.escrow.device];
-        for (d, device) in self.devices.iter().filter(|_| key.importer.is_some()) {
+        for (d, device) in &self.devices {
             // Firmware UUIDs share the index of volume ids, and the fixtures use equal bytes.
-            if device.volumes.keys().any(|id| id.as_bytes() == key.escrow.device.as_bytes()) {
-                holders.push(*d);
-            }
-            let Some((host_name, key_ids)) = &device.reported else { continue };
-            let has_name = !host_name.is_empty() && *host_name == key.described.0;
-            if has_name || key_ids.contains(&key.escrow.protector) {
+            let has_firmware =
+                firmware.is_some_and(|uuid| device.volumes.contains_key(&uuid.as_volume()));
+            let has_name = |name: &String| {
+                !name.is_empty()
+                    && (device.host_name == *name
+                        || device.former_host_names.contains(name)
+                        || device.reported_names.contains(name))
+            };
+            if device.reported.as_ref().is_some_and(|ids| ids.contains(&id))
+                || device
+                    .volumes
+                    .get(&key.escrow.volume)
+                    .and_then(|(_, last)| last.as_ref())
+                    .is_some_and(|(report, _)| !report.recovery_keys_complete)
+                || has_no_id && device.volumes.contains_key(&key.escrow.volume)
+                || imports().any(|copy| has_firmware || has_name(&copy.described.0))
+            {
                 holders.push(*d);
             }
         }
@@ -435,11 +457,29 @@ impl Model {
     fn mark_disclosed(&mut self, n: usize) {
         let key = &mut self.keys[n];
         key.disclosed_at = Some(self.time);
-        let is_luks2 = key.escrow.protector_kind == ProtectorKind::Luks2RecoveryKey;
-        if key.newest && !key.rotation_due && is_luks2 && key.importer.is_none() {
-            key.deferred_at = Some(0);
+        let is_deferrable =
+            key.escrow.protector_kind == ProtectorKind::Luks2RecoveryKey && key.importer.is_none();
+        let Escrow { device: owner, volume, protector, .. } = key.escrow;
+
+        let mut affected = Vec::from_iter(key.newest.then_some((owner, volume)));
+        for (id, holder) in self.devices.iter_mut().filter(|(id, _)| **id != owner) {
+            let mut reports = holder.volumes.values().flat_map(|(_, last)| last);
+            if let Some((report, _)) =
+                reports.find(|(report, _)| report.recovery_keys.contains(&protector))
+            {
+                holder.exposed.insert((report.volume, protector));
+                affected.push((*id, report.volume));
+            }
         }
-        key.rotation_due = key.newest;
+
+        for key in self.keys.iter_mut().filter(|key| key.newest) {
+            if affected.contains(&(key.escrow.device, key.escrow.volume))
+                && !(key.rotation_due && is_deferrable)
+            {
+                key.rotation_due = true;
+                key.deferred_at = is_deferrable.then_some(0);
+            }
+        }
     }
 }
 

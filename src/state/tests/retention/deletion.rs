@@ -1,8 +1,12 @@
 //! Tests of the deletion of a device.
 
-use RetentionStep::{AdvanceDeletion, CountDay, ScheduleDeletion};
+use RetentionStep::{AdvanceDeletion, CountDay};
+use holdfast_proto::store::v1 as pb;
+use prost::Message as _;
 
 use super::*;
+use crate::records::keys;
+use crate::txn::Txn;
 
 fn schedule(rig: &mut Rig, d: u8) {
     rig.accept(operator(ROOT), mark(d, Transition::Retire));
@@ -209,30 +213,54 @@ fn a_restore_cancels_deletions_and_suspends_retention() {
     assert_eq!(refused, Rejection::RestoreUnconfirmed(at(1)));
 }
 
-#[test]
-fn retention_schedules_a_deletion_and_a_cancellation_restarts_the_period() {
+/// Returns a preview's state in which automatic deletion is on, has scheduled device 1, has
+/// postponed device 2, and is about to be shortened.
+fn preview_with_automatic_deletion() -> Rig {
     let mut rig = rig_with_keys();
-    let propose = |rig: &mut Rig, d| step(rig, ScheduleDeletion(device(d)));
-    rig.accept(operator(ROOT), mark(2, Transition::MarkLost));
-    for d in [1, 2] {
-        rig.accept(operator(ROOT), mark(d, Transition::Retire));
-    }
-    rig.now += (99 - 7) * DAY_MS;
-    assert_eq!(propose(&mut rig, 1), UNCHANGED);
-    rig.enact(set("retention.retired_device_days", "100"));
-    assert_eq!(propose(&mut rig, 1), UNCHANGED);
-    rig.now += DAY_MS;
-    let forged = CommandBody::Retention(ScheduleDeletion(device(1)));
-    assert!(matches!(rig.refuse(operator(ROOT), forged), Rejection::NotGranted { .. }));
-    assert_eq!([1, 1, 2].map(|d| propose(&mut rig, d)), [CHANGED, UNCHANGED, UNCHANGED]);
-    rig.accept(operator(RUTH), CommandBody::CancelDeletion(device(1)));
-    assert_eq!(propose(&mut rig, 1), UNCHANGED);
+    schedule(&mut rig, 1);
+    rig.accept(operator(ROOT), mark(2, Transition::Retire));
+    let change_key = keys::pending_change(held(&mut rig, set("retention.audit_days", "90")).id);
+    let setting = |key: &str, value: &str| pb::Setting { key: key.into(), value: value.into() };
+    let mut txn = Txn::new(rig.store());
+
+    let values = vec![setting("retention.audit_days", "400"), setting(REMOVED_SETTING, "60")];
+    let settings = pb::Settings { values }.encode_to_vec();
+    txn.put(Table::Controls, &keys::settings(SettingGroup::Retention), settings.into()).unwrap();
+
+    let mut deletion = query::deletion(rig.store(), device(1)).unwrap().unwrap();
+    deletion.administrators.clear();
+    txn.put(Table::Deletions, &keys::deletion(device(1)), codec::encode(&deletion)).unwrap();
+    let postponed = [keys::PREVIEW_RETENTION_PREFIX, device(2).as_bytes()].concat();
+    txn.put(Table::Deletions, &postponed.into(), Default::default()).unwrap();
+
+    let stored = txn.get(Table::Controls, &change_key).unwrap().unwrap();
+    let mut change = pb::PendingChange::decode(stored).unwrap();
+    let mut command = pb::Command::decode(change.command).unwrap();
+    let edits =
+        pb::EditSettings { values: vec![setting(REMOVED_SETTING, "30")], ..Default::default() };
+    let body = pb::CommandBody { body: Some(pb::command_body::Body::EditSettings(edits)) };
+    command.body = body.encode_to_vec().into();
+    change.command = command.encode_to_vec().into();
+    txn.put(Table::Controls, &change_key, change.encode_to_vec().into()).unwrap();
+
+    txn.commit(&mut rig.machine.meta().clone()).unwrap();
+    rig.fork()
+}
+
+#[test]
+fn a_restore_leaves_nothing_of_a_previews_automatic_deletion() {
+    let mut rig = preview_with_automatic_deletion();
+    assert!(query::has_removed_setting(rig.store()).unwrap());
+
     rig.now += 100 * DAY_MS;
-    assert_eq!(propose(&mut rig, 1), CHANGED);
-    rig.accept(operator(ROOT), set("retention.retired_device_days", "off"));
-    wait(&mut rig, 30);
-    step(&mut rig, AdvanceDeletion(device(1)));
-    assert!(has_key(&rig, 2) && !is_scheduled(&rig, 1));
+    let restore = CommandBody::Restore { details: note("backup"), state_time: at(1), devices: 2 };
+    rig.accept(operator(ROOT), restore);
+
+    assert!(!query::has_removed_setting(rig.store()).unwrap());
+    assert_eq!(settings(&rig).days("retention.audit_days"), Some(400));
+    assert_eq!(query::pending_changes(rig.store(), 0, 9).unwrap(), []);
+    assert!(rig.store().scan(Table::Deletions, &[], &[], 9).unwrap().is_empty());
+    assert!(has_key(&rig, 2) && has_key(&rig, 4));
 }
 
 #[test]
@@ -276,6 +304,34 @@ fn a_report_after_an_unmerge_cancels_no_deletion_however_the_log_is_batched() {
 }
 
 #[test]
+fn a_disclosure_voids_a_proposed_deletion() {
+    let mut rig = rig_with_keys();
+    rig.accept(operator(ROOT), mark(1, Transition::Retire));
+    rig.enter_two_person_mode();
+    let id = held(&mut rig, delete(1)).id;
+
+    rig.disclose(2, 0);
+    assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
+}
+
+#[test]
+fn proposed_deletions_leave_room_for_other_proposals() {
+    let mut rig = rig_with_keys();
+    rig.enter_two_person_mode();
+    for d in [1, 2] {
+        rig.accept(operator(ROOT), mark(d, Transition::Retire));
+    }
+    let limit = limits::MAX_PENDING_CHANGES_FOR_DELETION;
+    for n in 1..limit {
+        held(&mut rig, grant(&format!("user{n}"), Role::Auditor));
+    }
+
+    held(&mut rig, delete(1));
+    assert_eq!(rig.refuse(operator(ROOT), delete(2)), Rejection::TooManyChanges(limit));
+    held(&mut rig, grant("urgent", Role::HelpDesk));
+}
+
+#[test]
 fn a_merge_adds_no_keys_to_a_proposed_deletion() {
     let mut rig = rig_with_keys();
     rig.accept(operator(ROOT), mark(2, Transition::Retire));
@@ -283,38 +339,6 @@ fn a_merge_adds_no_keys_to_a_proposed_deletion() {
     let id = held(&mut rig, delete(2)).id;
     merge(&mut rig, 1, 2);
     assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
-}
-
-#[test]
-fn a_merge_restarts_the_retention_period() {
-    let mut rig = rig_with_keys();
-    rig.enact(set("retention.retired_device_days", "100"));
-    rig.accept(operator(ROOT), mark(2, Transition::Retire));
-    rig.now += 100 * DAY_MS;
-    merge(&mut rig, 1, 2);
-    assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), UNCHANGED);
-    rig.now += 100 * DAY_MS;
-    assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), CHANGED);
-}
-
-#[test]
-fn a_key_that_a_correction_moves_restarts_the_retention_period() {
-    let mut rig = rig_with_keys();
-    let key = |host: &str, p| ImportedKey {
-        host_name: name(host),
-        ..imported(DeviceId::of_name(host), p, p)
-    };
-    let [old, used] = ["old", "used"].map(DeviceId::of_name);
-    rig.enact(set("retention.retired_device_days", "100"));
-    rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key("old", 8), key("used", 9)]));
-    let retire = StateChange { device: old, transition: Transition::Retire, reason: name("x") };
-    rig.accept(operator(ROOT), CommandBody::ChangeDeviceState(retire));
-    rig.now += 100 * DAY_MS;
-    let keys = vec![key("old", 9).amendment(protector(9), used)];
-    rig.accept(operator(ROOT), CommandBody::AmendImports { keys, correct: true });
-    assert_eq!(step(&mut rig, ScheduleDeletion(old)), UNCHANGED);
-    rig.now += 100 * DAY_MS;
-    assert_eq!(step(&mut rig, ScheduleDeletion(old)), CHANGED);
 }
 
 #[test]
@@ -338,7 +362,6 @@ fn deletion_keeps_a_key_that_an_active_device_reports_and_ends_no_removal() {
         };
         rig.accept(agent(3), CommandBody::ReportCompliance(report_of(3, vec![disk])));
     };
-    rig.enact(set("retention.retired_device_days", "100"));
     rig.accept(operator(ROOT), add_to_group(1, "lab"));
     rig.enact(set("self_service.without", "lab"));
     report(&mut rig, 2);
@@ -347,14 +370,11 @@ fn deletion_keeps_a_key_that_an_active_device_reports_and_ends_no_removal() {
         CommandBody::RemoveUser(UserRemoval { device: device(1), user: user("eve") }),
     );
     rig.accept(operator(ROOT), mark(1, Transition::Retire));
-    rig.now += 100 * DAY_MS;
-    assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), UNCHANGED);
     assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionKeyInUse(device(3)));
     // The key returns during the first waiting period, and not during the second.
     for listed in [2, 9] {
         report(&mut rig, 9);
-        rig.now += 100 * DAY_MS;
-        assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), CHANGED);
+        assert_eq!(rig.accept(operator(ROOT), delete(1)), CHANGED);
         report(&mut rig, listed);
         wait(&mut rig, 30);
         step(&mut rig, AdvanceDeletion(device(1)));
@@ -423,27 +443,6 @@ fn report_with_key(device: DeviceId, volume: VolumeId) -> (Actor, CommandBody) {
 }
 
 #[test]
-fn retention_keeps_the_old_key_of_a_restricted_device_that_is_retired_too() {
-    for is_scheduled_first in [false, true] {
-        let mut rig = rig_with_keys();
-        rig.enact(set("retention.retired_device_days", "100"));
-        assert!(rig.batch([report_with_key(device(3), volume(1))])[0].is_ok());
-        for d in [1, 3] {
-            rig.accept(operator(ROOT), mark(d, Transition::Retire));
-        }
-        rig.now += 100 * DAY_MS;
-        if is_scheduled_first {
-            assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), CHANGED);
-        }
-        rig.accept(operator(ROOT), mark(3, Transition::MarkLost));
-        assert_eq!(step(&mut rig, ScheduleDeletion(device(1))), UNCHANGED);
-        step(&mut rig, AdvanceDeletion(device(1)));
-        assert!(has_key(&rig, 2) && !is_scheduled(&rig, 1));
-        assert_eq!(rig.accept(operator(ROOT), delete(1)), CHANGED);
-    }
-}
-
-#[test]
 fn more_than_1000_claims_to_a_key_prevent_a_deletion_unless_its_volume_is_cloned() {
     let mut rig = rig_with_keys();
     let claim = |n: u128| {
@@ -465,23 +464,20 @@ fn more_than_1000_claims_to_a_key_prevent_a_deletion_unless_its_volume_is_cloned
 }
 
 #[test]
-fn a_key_that_a_person_adds_restarts_retention_and_voids_a_proposed_deletion() {
+fn a_key_that_a_person_adds_voids_a_proposed_deletion() {
     let import = |d| CommandBody::ImportKeys(vec![imported(device(d), 9, 9)]);
     for body in [import(1), import(2), CommandBody::Escrow(escrow_of(1, 9, 9, 0, 9))] {
         let mut rig = rig_with_keys();
-        rig.enact(set("retention.retired_device_days", "100"));
         merge(&mut rig, 1, 2);
         rig.accept(operator(ROOT), mark(2, Transition::Retire));
         rig.enter_two_person_mode();
-        rig.now += 100 * DAY_MS;
         let id = held(&mut rig, delete(2)).id;
         rig.accept(operator(MIA), body.clone());
         assert_eq!(rig.refuse(operator(RUTH), ApproveChange(id)), Rejection::UnknownChange(id));
-        assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), UNCHANGED);
-        rig.now += 100 * DAY_MS;
         // A repetition adds no key.
+        let id = held(&mut rig, delete(2)).id;
         rig.accept(operator(MIA), body);
-        assert_eq!(step(&mut rig, ScheduleDeletion(device(2))), CHANGED);
+        assert_eq!(rig.accept(operator(RUTH), ApproveChange(id)), CHANGED);
     }
 }
 

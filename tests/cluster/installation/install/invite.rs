@@ -129,9 +129,15 @@ impl Hosts {
         self.repair_start(hosts[0]);
         self.ok(hosts[0], start).await;
         let confirm = line_with(&mut inviter.stderr, "  holdfast cluster confirm-restore").await;
-        let unseal = confirm.trim().replace("cluster confirm-restore", "root-key unseal --auto");
+        let (_, connection) = confirm.trim().split_once(" --addr ").unwrap();
+        let unseal = format!("holdfast root-key unseal --auto --addr {connection}");
         assert_eq!(self.run(by, &unseal).await.0, 6);
-        self.ok(by, confirm.trim()).await;
+        // Root on the restored server's host needs no copy of the root key.
+        let confirm = match by == hosts[0] {
+            true => format!("holdfast cluster confirm-restore --yes --addr {connection}"),
+            false => format!("{} --yes", confirm.trim()),
+        };
+        self.ok(by, &confirm).await;
         for host in &hosts[1..] {
             let invitation = line_with(&mut inviter.stdout, "holdfast-invitation:").await;
             let joiner = Terminal::join(self, *host, &format!("keys{host}"), &invitation).await;

@@ -63,6 +63,10 @@ class Terminal:
         elif "cluster invite" in line:
             self.type_secret("Passphrase of .*: ", "mistyped")
             self.type_secret("is wrong. Passphrase of .*: ", CA_PASSPHRASE)
+        elif "confirm-restore" in line:
+            self.type_secret("Passphrase of .*: ", CA_PASSPHRASE)
+            self.expect("Type yes")
+            self.type("yes\n")
         elif "root-key decrypt" in line:
             self.type_secret("Passphrase of .*: ", CA_PASSPHRASE)
 

@@ -396,7 +396,7 @@ impl Model {
         self.rig.now = now;
         let (details, state_time) = (note("from a backup"), self.rig.machine.meta().time);
         self.rig.accept(operator(ROOT), CommandBody::Restore { details, state_time, devices: 0 });
-        self.rig.accept(operator(ROOT), CommandBody::ConfirmRestore);
+        self.rig.accept(operator(ROOT), confirm_restore());
     }
 
     fn enrol(&mut self, token: Group, uuid: u8) {

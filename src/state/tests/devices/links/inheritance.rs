@@ -17,14 +17,14 @@ fn dual_control_follows_the_disk_over_several_mainboards_from_the_first_escrow()
     assert_pending(&mut rig, add_to_group(3, "berlin"));
     let sources = query::restriction_sources(rig.store(), &record(&rig, 3)).unwrap().devices;
     let sources: Vec<_> = sources.iter().map(|one| (one.device.id, one.dual_control)).collect();
-    assert_eq!(sources, [(device(2), false), (device(1), true)]);
+    assert_eq!(sources, [(device(1), true), (device(2), false)]);
 }
 
 #[test]
-fn a_claim_never_restricts_the_claimed_device() {
+fn a_claim_to_a_volume_never_restricts_the_claimed_device() {
     let mut rig = with_vip();
     rig.escrow(escrow_of(2, 2, 2, 0, 2));
-    report(&mut rig, 1, vec![disk(2, 2)]);
+    report(&mut rig, 1, vec![disk(2, 9)]);
     rig.accept(operator(ROOT), mark(1, Transition::MarkLost));
     report(&mut rig, 2, vec![disk(2, 2)]);
     assert_eq!(restrictions(&rig, 2), query::Restrictions::default());

@@ -1,0 +1,190 @@
+//! Orders the commands so that a device's marks and removed users do not wait for its placement.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{AuditAction, AuditDetails, AuditRecord, Detail, DeviceId};
+use holdfast_state::{Store, StoreError, query};
+use serde::Serialize;
+
+use super::remedy::Remedy;
+use super::reversals::Reversals;
+
+/// One change that has to be repeated.
+#[derive(Debug, Serialize)]
+pub(super) struct LostChange {
+    pub(super) sequence: u64,
+    pub(super) time_ms: u64,
+    pub(super) actor: String,
+    pub(super) action: &'static str,
+    device_id: String,
+    details: AuditDetails,
+    /// The command line that repeats the change or makes up for its loss, quoted for a POSIX shell.
+    pub(super) command: String,
+    /// For each `<PLACEHOLDER>` in the command, what has to be put in its place.
+    pub(super) missing: Vec<String>,
+}
+
+impl LostChange {
+    fn new(record: &AuditRecord, remedy: Remedy<'_>) -> Self {
+        Self {
+            sequence: record.sequence,
+            time_ms: record.time.as_millis(),
+            actor: record.actor.as_ref().map(ToString::to_string).unwrap_or_default(),
+            action: record.action.as_str(),
+            device_id: record.device.map(|device| device.to_string()).unwrap_or_default(),
+            details: record.details.clone(),
+            command: remedy.to_string(),
+            missing: remedy.missing,
+        }
+    }
+}
+
+/// The commands for the lost records so far.
+pub(super) struct Plan<'a, S> {
+    state: &'a S,
+    reversals: Reversals,
+    rows: Vec<LostChange>,
+    /// The additions of the `unplaced` devices to groups. They follow all other rows, so that the
+    /// keys need an approval until the marks and the removals of users are back.
+    placements: Vec<LostChange>,
+    /// The groups that are under dual control in the state or in a lost change.
+    dual_control: BTreeSet<String>,
+    /// The devices that the rows register and leave unplaced.
+    unplaced: BTreeSet<DeviceId>,
+    /// The groups that the state has or that the rows create.
+    groups: BTreeSet<String>,
+    /// The devices that the rows name.
+    devices: BTreeSet<DeviceId>,
+    /// The devices that the rows mark as lost.
+    lost: BTreeSet<DeviceId>,
+    /// The devices that the rows put under a legal hold.
+    held: BTreeSet<DeviceId>,
+}
+
+impl<'a, S: Store> Plan<'a, S> {
+    /// Creates an empty plan for the restored `state`.
+    pub(super) fn new(state: &'a S, reversals: Reversals) -> Result<Self, StoreError> {
+        let policy = query::disclosure_policy(state)?;
+        let dual_control = policy.into_iter().flat_map(|record| record.policy.parts().dual_control);
+
+        Ok(Self {
+            state,
+            dual_control: dual_control.map(|group| group.to_string()).collect(),
+            reversals,
+            rows: Vec::new(),
+            placements: Vec::new(),
+            unplaced: BTreeSet::new(),
+            groups: query::created_groups(state)?.iter().map(ToString::to_string).collect(),
+            devices: BTreeSet::new(),
+            lost: BTreeSet::new(),
+            held: BTreeSet::new(),
+        })
+    }
+
+    /// Returns the commands in the order in which they have to run.
+    pub(super) fn into_rows(mut self) -> Vec<LostChange> {
+        // The first group places a device, so its dual control must not come later.
+        self.placements.sort_by_key(|row| {
+            !row.details.get(Detail::Group).is_some_and(|group| self.dual_control.contains(group))
+        });
+        self.rows.into_iter().chain(self.placements).collect()
+    }
+
+    /// Appends a command that has no prerequisites.
+    pub(super) fn push(&mut self, record: &AuditRecord, remedy: Remedy<'_>) {
+        self.rows.push(LostChange::new(record, remedy));
+    }
+
+    /// Adds the commands that repeat the next lost record.
+    pub(super) fn repeat(
+        &mut self,
+        record: &AuditRecord,
+        remedy: Remedy<'_>,
+    ) -> Result<(), StoreError> {
+        use AuditAction::{DeviceRegister, Enrol, GroupAdd};
+        let has_certificate = record.details.has(Detail::Certificate);
+        let registers = matches!(record.action, Enrol | DeviceRegister)
+            || record.action == GroupAdd && has_certificate;
+        if !registers && self.reversals.is_reversed(record) || self.is_marked_already(record)? {
+            return Ok(());
+        }
+        self.add_prerequisites(record)?;
+        self.dual_control
+            .extend(record.details.all(Detail::DualControl).iter().map(ToString::to_string));
+
+        match record.device {
+            Some(id) if registers => {
+                let is_known = query::device(self.state, id)?.is_some();
+                if record.action == Enrol && is_known && !id.is_assigned() {
+                    self.push(record, Remedy::register_unplaced(record, id));
+                    return Ok(());
+                }
+                if has_certificate && (!is_known || query::is_device_unplaced(self.state, id)?) {
+                    self.unplaced.insert(id);
+                }
+                self.push(record, remedy);
+                self.add_to_group(record, id);
+            }
+            Some(id) if record.action == GroupAdd => self.add_to_group(record, id),
+            Some(_) | None => self.push(record, remedy),
+        }
+        Ok(())
+    }
+
+    /// Notes the mark that a record sets. Returns true if the device still has that mark, because
+    /// its lifting was reversed and is not repeated. The servers would refuse a second mark.
+    fn is_marked_already(&mut self, record: &AuditRecord) -> Result<bool, StoreError> {
+        Ok(match (record.action, record.device) {
+            (AuditAction::DeviceLost, Some(id)) => {
+                !self.lost.insert(id)
+                    || query::device(self.state, id)?.is_some_and(|device| device.lost.is_some())
+            }
+            (AuditAction::HoldPlace, Some(id)) => {
+                !self.held.insert(id)
+                    || query::device(self.state, id)?.is_some_and(|device| device.hold.is_some())
+            }
+            _ => false,
+        })
+    }
+
+    /// Adds a device to the record's group, unless the device has left that group again.
+    fn add_to_group(&mut self, record: &AuditRecord, device: DeviceId) {
+        if record.details.has(Detail::Group) && !self.reversals.is_reversed(record) {
+            let rows =
+                if self.unplaced.contains(&device) { &mut self.placements } else { &mut self.rows };
+            rows.push(LostChange::new(record, Remedy::add_to_group(record)));
+        }
+    }
+
+    /// Creates the groups and the devices that a record names, if nothing else creates them.
+    fn add_prerequisites(&mut self, record: &AuditRecord) -> Result<(), StoreError> {
+        // The files may lack the creation of a group, and 0.1.0 needed none.
+        let named = [Detail::Group, Detail::Groups, Detail::DualControl];
+        for group in named.into_iter().flat_map(|detail| record.details.all(detail)) {
+            if self.groups.insert(group.to_string()) && record.action != AuditAction::GroupCreate {
+                self.push(record, Remedy::create_group(record, group.as_str()));
+            }
+        }
+
+        // A device of the configured agent CA gets its record without any enrolment.
+        let other =
+            record.details.get(Detail::OtherDevice).and_then(|id| id.parse::<DeviceId>().ok());
+        let creates_record = matches!(
+            record.action,
+            AuditAction::Enrol | AuditAction::DeviceRegister | AuditAction::Escrow
+        );
+        for id in record.device.into_iter().chain(other) {
+            let is_first_mention = self.devices.insert(id);
+            let is_reserved =
+                id.is_assigned() || id.is_name_derived() || id == DeviceId::SETUP_CHECK;
+            if is_first_mention
+                && !creates_record
+                && !is_reserved
+                && query::device(self.state, id)?.is_none()
+            {
+                self.push(record, Remedy::register(record, id));
+            }
+        }
+        Ok(())
+    }
+}

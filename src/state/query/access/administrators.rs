@@ -1,0 +1,101 @@
+//! The administrators who count for two-person mode, and the tokens of former administrators.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::{Actor, Fingerprint, Role, SettingGroup, Timestamp};
+
+use super::denials::denied_by;
+use super::grants::{grants_from, is_still_administrator};
+use super::people::{can_authenticate, credentials_from, has_two_people};
+use super::service_tokens::service_tokens;
+use crate::query::{SCAN_RECORDS, Source, settings_from, tokens};
+use crate::records::{ServiceToken, Token};
+use crate::{Store, StoreError};
+
+/// Returns whether two people can act as administrators while the login provider is down.
+pub fn has_two_administrators(store: &impl Store) -> Result<bool, StoreError> {
+    has_two_people(store, &administrator_certificates(store)?)
+}
+
+/// Returns the certificate names that have the administrator role and are not denied. The role of
+/// a provider's group does not apply to a certificate, even if that is linked to a member's login.
+pub(crate) fn administrator_certificates(
+    source: &impl Source,
+) -> Result<BTreeSet<Actor>, StoreError> {
+    let mut found = BTreeSet::new();
+    for grant in grants_from(source, &[])? {
+        if grant.role == Role::Administrator
+            && let Some(grantee) = grant.grantee.credential()
+            && denied_by(source, &grantee, None)?.is_none()
+        {
+            found.extend(credentials_from(source, &grantee)?);
+        }
+    }
+
+    found.retain(|credential| matches!(credential, Actor::Operator(_)));
+    Ok(found)
+}
+
+/// The valid tokens whose creator is denied or is no longer an administrator, ordered by id.
+#[derive(Debug, Default)]
+pub struct OrphanedTokens {
+    /// The tokens of service accounts.
+    pub service: Vec<ServiceToken>,
+    /// The enrolment tokens.
+    pub enrolment: Vec<Token>,
+}
+
+/// Returns the orphaned tokens that still work at `now`. This reads all tokens, so it is not for
+/// the state machine.
+pub fn orphaned_tokens(store: &impl Store, now: Timestamp) -> Result<OrphanedTokens, StoreError> {
+    // Thousands of enrolment tokens have only a few creators.
+    let mut verdicts = BTreeMap::new();
+    let mut is_orphaned = |creator: &Actor, certificate| -> Result<bool, StoreError> {
+        let credential = (creator.clone(), certificate);
+        if let Some(verdict) = verdicts.get(&credential) {
+            return Ok(*verdict);
+        }
+        let verdict = has_lost_access(store, creator, certificate)?;
+        verdicts.insert(credential, verdict);
+        Ok(verdict)
+    };
+
+    let mut found = OrphanedTokens::default();
+    for token in service_tokens(store)? {
+        if now < token.expires_at && is_orphaned(&token.issued_by, token.certificate)? {
+            found.service.push(token);
+        }
+    }
+
+    let mut after = None;
+    loop {
+        let page = tokens(store, after, SCAN_RECORDS)?;
+        let Some(last) = page.last() else { return Ok(found) };
+        after = Some(last.id);
+        for token in page {
+            if token.admits(now).is_ok() && is_orphaned(&token.issued_by, token.certificate)? {
+                found.enrolment.push(token);
+            }
+        }
+    }
+}
+
+/// Returns whether the certificate that created a token is denied, or whether its creator can no
+/// longer act as an administrator with any credential.
+fn has_lost_access(
+    store: &impl Store,
+    creator: &Actor,
+    certificate: Option<Fingerprint>,
+) -> Result<bool, StoreError> {
+    if denied_by(store, creator, certificate.map(Into::into))?.is_some() {
+        return Ok(true);
+    }
+
+    let settings = settings_from(store, &[SettingGroup::Login])?;
+    for credential in credentials_from(store, creator)? {
+        if can_authenticate(&settings, &credential) && is_still_administrator(store, &credential)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}

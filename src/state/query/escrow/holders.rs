@@ -1,0 +1,314 @@
+//! The devices that have a key, and the keys that a device has.
+//!
+//! A key opens a disk, and several records can describe the machine that has that disk. Any device
+//! can claim any key id or name, so being a holder restricts a key and never gives access to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use holdfast_core::domain::limits::{MAX_HELD_KEYS, MAX_RELATED_DEVICES};
+use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text};
+
+use crate::query::escrow::ownership::{claimants, claims_from};
+use crate::query::{
+    Source, all_keys_of, decode_records, device_from, is_cloned, key_record, merge_family,
+    volume_holders,
+};
+use crate::records::{Claim, Device, KeyRecord, KeyRef, keys};
+use crate::{StoreError, Table};
+
+/// The devices that may have a disk which a key opens.
+pub(crate) struct KeyHolders {
+    /// The holders, including the key's own record. Some may have been deleted.
+    pub(crate) devices: BTreeSet<DeviceId>,
+    /// The devices that are no holders, because an administrator has ended their claims.
+    pub(crate) ended: BTreeSet<DeviceId>,
+    /// Whether the key has more holders than the search's limit, so that some may be missing.
+    pub(crate) is_incomplete: bool,
+}
+
+impl KeyHolders {
+    /// Returns true if a device is a holder, or may be among those that were not read.
+    fn may_include(&self, device: DeviceId) -> bool {
+        self.devices.contains(&device) || self.is_incomplete && !self.ended.contains(&device)
+    }
+}
+
+/// Returns the holders of a key: the records that store its id, and those that report or have
+/// reported it. If the key was imported, they include the records from which it was moved, and those
+/// with the name or firmware UUID of any of its computers. A device that has the key's volume
+/// is also a holder if its report cannot show whether the key is there.
+///
+/// The result is complete if there are at most `limit` holders besides the key's own record.
+pub(crate) fn key_holders(
+    source: &impl Source,
+    key: &KeyRecord,
+    limit: usize,
+) -> Result<KeyHolders, StoreError> {
+    let ended = claimants(source, Claim::ended(key.at), usize::MAX)?;
+    let ended = BTreeSet::from_iter(ended);
+    // Without the ended claims and the key's own record, a full page still exceeds the limit.
+    let page_size = limit.saturating_add(ended.len() + 2);
+
+    let copies = copies_of(source, key.at.protector, page_size)?;
+    let mut devices: BTreeSet<_> = copies.iter().map(|copy| copy.device).collect();
+    for id in BTreeSet::from_iter(copies.iter().map(|copy| copy.at.protector)) {
+        devices.extend(claimants(source, Claim::key(id), page_size)?);
+    }
+
+    if !is_cloned(source, key.volume)? {
+        for (_, id) in volume_holders(source, key.volume.as_bytes(), page_size)? {
+            // The claims lack a disconnected drive if a preview wrote them, or if they are full.
+            if !devices.contains(&id)
+                && let Some(device) = source.device(id)?
+                && (!key.is_reportable()
+                    || device.may_have_unlisted_keys(key.volume)
+                    || device.volume_with(key.at.protector).is_some())
+            {
+                devices.insert(id);
+            }
+        }
+    }
+
+    for imported in copies.iter().filter(|copy| copy.is_imported()) {
+        for name in imported.host_names() {
+            devices.extend(devices_with_name(source, name, page_size)?);
+        }
+        for record in imported.records() {
+            devices.extend(devices_with_firmware_of(source, record, page_size)?);
+        }
+    }
+
+    devices.retain(|device| !ended.contains(device));
+    devices.insert(key.device);
+    let is_incomplete = devices.len() - 1 > limit;
+    Ok(KeyHolders { devices, ended, is_incomplete })
+}
+
+/// Returns [`keys_with_id`], together with those of the password's other id if it has one.
+fn copies_of(
+    source: &impl Source,
+    id: ProtectorId,
+    limit: usize,
+) -> Result<Vec<KeyRecord>, StoreError> {
+    let mut copies = keys_with_id(source, id, limit)?;
+    if let Some(other_id) = copies.iter().find_map(|copy| copy.other_id) {
+        copies.extend(keys_with_id(source, other_id, limit)?);
+    }
+    Ok(copies)
+}
+
+/// Returns the first `limit` stored keys with an id, which are the foreign copies and then the
+/// newest versions, and in any case the imported key.
+pub(crate) fn keys_with_id(
+    source: &impl Source,
+    id: ProtectorId,
+    limit: usize,
+) -> Result<Vec<KeyRecord>, StoreError> {
+    let records = source.range(Table::Keys, id.as_bytes(), &[], limit)?;
+    let mut copies: Vec<KeyRecord> = decode_records(Table::Keys, &records)?;
+
+    if copies.len() == limit {
+        copies.retain(|copy| copy.at.version != KeyVersion::IMPORTED);
+        copies.extend(key_record(source, id, KeyVersion::IMPORTED)?);
+    }
+    Ok(copies)
+}
+
+/// Returns the records that have or had a host name, in any domain. There may be more if the result
+/// has at least `limit` entries.
+fn devices_with_name(
+    source: &impl Source,
+    name: &Text,
+    limit: usize,
+) -> Result<Vec<DeviceId>, StoreError> {
+    let Some(claim) = Claim::host_name(name) else { return Ok(Vec::new()) };
+    let mut devices = claimants(source, claim, limit)?;
+
+    // Records that never reported are only in the search index, which also lists serial numbers.
+    let term = Claim::search(name.as_str());
+    let candidates = claimants(source, term, limit)?;
+    let is_full = candidates.len() == limit;
+    let has_name =
+        |device: &Device| device.host_names().any(|own| Claim::search(own.as_str()) == term);
+    for id in candidates {
+        if is_full || source.device(id)?.is_some_and(|device| has_name(&device)) {
+            devices.push(id);
+        }
+    }
+    Ok(devices)
+}
+
+/// Returns a record, which need not exist any more, and at most `limit` others with its firmware UUID.
+fn devices_with_firmware_of(
+    source: &impl Source,
+    record: DeviceId,
+    limit: usize,
+) -> Result<Vec<DeviceId>, StoreError> {
+    let firmware = match source.device(record)? {
+        Some(device) => device.firmware(),
+        None => Some(FirmwareUuid::new(record.uuid())),
+    };
+
+    let mut devices = vec![record];
+    if let Some(uuid) = firmware
+        && !is_cloned(source, uuid.as_volume())?
+    {
+        let holders = volume_holders(source, uuid.as_bytes(), limit)?;
+        devices.extend(holders.into_iter().map(|(_, device)| device));
+    }
+    Ok(devices)
+}
+
+/// The keys of other records that some devices hold.
+#[derive(Default)]
+pub(crate) struct HeldKeys {
+    pub(crate) keys: Vec<KeyRecord>,
+    /// The keys that they would hold if an administrator had not ended their claims.
+    pub(crate) ended: Vec<KeyRecord>,
+    /// Whether the search has stopped at its limit.
+    pub(crate) is_incomplete: bool,
+}
+
+/// Returns the keys of other records among whose holders is one of `records`. The indexes only
+/// provide about `limit` candidates, and [`key_holders`] decides.
+pub(crate) fn held_keys(
+    source: &impl Source,
+    records: &[Device],
+    limit: usize,
+) -> Result<HeldKeys, StoreError> {
+    let ids: BTreeSet<_> = records.iter().map(|record| record.id).collect();
+    let mut candidates = Candidates { source, records: &ids, keys: BTreeMap::new(), limit };
+    for record in records {
+        candidates.add_claimed_by(record)?;
+        candidates.add_unreported_by(record)?;
+    }
+
+    let mut held = HeldKeys { is_incomplete: candidates.is_full(), ..HeldKeys::default() };
+    for key in candidates.keys.into_values() {
+        let holders = key_holders(source, &key, MAX_RELATED_DEVICES)?;
+        if ids.iter().any(|id| holders.may_include(*id)) {
+            held.keys.push(key);
+        } else if !ids.is_disjoint(&holders.ended) {
+            held.ended.push(key);
+        }
+    }
+    Ok(held)
+}
+
+/// Returns the keys that `claimant` holds of the record `owner`, or else of any other record.
+pub(crate) fn claimed_keys(
+    source: &impl Source,
+    claimant: DeviceId,
+    owner: Option<DeviceId>,
+) -> Result<Vec<KeyRecord>, StoreError> {
+    let Some(owner) = owner else {
+        let record = device_from(source, claimant)?;
+        return Ok(held_keys(source, record.as_slice(), MAX_HELD_KEYS)?.keys);
+    };
+
+    // The search starts at the owner, so that the claimant cannot hide a claim among many others.
+    let mut claimed = Vec::new();
+    if let Some(record) = &device_from(source, owner)?.filter(|_| owner != claimant) {
+        for key in all_keys_of(source, record, MAX_HELD_KEYS)? {
+            if key_holders(source, &key, MAX_RELATED_DEVICES)?.may_include(claimant) {
+                claimed.push(key);
+            }
+        }
+    }
+    Ok(claimed)
+}
+
+/// Returns the ids among the record keys of `table` that a device reports or has reported.
+pub(in crate::query) fn claimed_ids(
+    source: &impl Source,
+    table: Table,
+    device: &Device,
+    limit: usize,
+) -> Result<BTreeSet<ProtectorId>, StoreError> {
+    let mut claims = claims_from(source, device.id)?.kept_claims;
+    claims.extend(device.listed_key_ids().map(Claim::key));
+
+    // The claim of a key begins with the first four bytes of the key's id.
+    let prefixes: BTreeSet<_> = claims.iter().map(|claim| claim.0.split_at(4).0).collect();
+    let mut ids = BTreeSet::new();
+    for prefix in prefixes {
+        for (key, _) in source.range(table, prefix, &[], limit)? {
+            ids.extend(keys::key_id(&key).filter(|id| claims.contains(&Claim::key(*id))));
+        }
+    }
+    Ok(ids)
+}
+
+/// The keys of other records that `records` may hold.
+struct Candidates<'a, S> {
+    source: &'a S,
+    records: &'a BTreeSet<DeviceId>,
+    keys: BTreeMap<KeyRef, KeyRecord>,
+    limit: usize,
+}
+
+impl<S: Source> Candidates<'_, S> {
+    fn is_full(&self) -> bool {
+        self.keys.len() >= self.limit
+    }
+
+    /// Adds the keys whose ids a record stores or has reported.
+    fn add_claimed_by(&mut self, record: &Device) -> Result<(), StoreError> {
+        let mut ids = claimed_ids(self.source, Table::Keys, record, self.limit)?;
+        let stored = all_keys_of(self.source, record, self.limit)?;
+        ids.extend(stored.iter().map(|key| key.at.protector));
+        ids.into_iter().try_for_each(|id| self.add(id))
+    }
+
+    /// Adds the keys that have or had a name, a volume or the firmware UUID of a record.
+    fn add_unreported_by(&mut self, record: &Device) -> Result<(), StoreError> {
+        let mut owners = devices_with_firmware_of(self.source, record.id, MAX_RELATED_DEVICES)?;
+        owners.extend(record.firmware().map(|uuid| DeviceId::new(uuid.uuid())));
+
+        let mut origins: Vec<_> = owners.iter().copied().map(Claim::import_of_device).collect();
+        for name in record.host_names() {
+            owners.extend(devices_with_name(self.source, name, self.limit)?);
+            origins.extend(Claim::import_of_name(name));
+        }
+        for volume in &record.volumes {
+            let holders = volume_holders(self.source, volume.id.as_bytes(), MAX_RELATED_DEVICES)?;
+            owners.extend(holders.into_iter().map(|(_, holder)| holder));
+            origins.push(Claim::import_of_volume(volume.id));
+        }
+        for origin in origins {
+            owners.extend(claimants(self.source, origin, self.limit)?);
+        }
+
+        for owner in BTreeSet::from_iter(owners) {
+            // A merge moves imported keys to another record.
+            for merged in merge_family(self.source, owner)? {
+                self.add_keys_of(merged, record)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the keys of `owner` that `holder` may have without reporting their ids.
+    fn add_keys_of(&mut self, mut owner: Device, holder: &Device) -> Result<(), StoreError> {
+        // A whole fleet may have had one name, so the histories that agents have continued are skipped.
+        owner
+            .volumes
+            .retain(|volume| volume.key_imported || holder.may_have_unlisted_keys(volume.id));
+        for key in all_keys_of(self.source, &owner, self.limit)? {
+            if key.is_imported() || holder.may_have_unlisted_keys(key.volume) {
+                self.add(key.at.protector)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds all stored copies of the key with this id.
+    fn add(&mut self, id: ProtectorId) -> Result<(), StoreError> {
+        if !self.is_full() {
+            let mut copies = copies_of(self.source, id, self.limit)?;
+            copies.retain(|copy| !self.records.contains(&copy.device));
+            self.keys.extend(copies.into_iter().map(|copy| (copy.at, copy)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,293 @@
+//! Tests that restrictions, removals, rotation, mail and evidence follow a key to all its holders.
+
+use super::*;
+
+pub(super) fn data_disk(v: u8, keys: &[u8]) -> VolumeCompliance {
+    let recovery_keys = keys.iter().copied().map(protector).collect();
+    VolumeCompliance { recovery_keys, ..compliance(v, EncryptionState::Encrypted) }
+}
+
+pub(super) fn key_named(host: &str, p: u8) -> ImportedKey {
+    ImportedKey { host_name: name(host), ..imported(DeviceId::of_name(host), p, p) }
+}
+
+pub(super) fn import(rig: &mut Rig, key: ImportedKey) {
+    rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
+}
+
+pub(super) fn correct(rig: &mut Rig, key: &ImportedKey) {
+    let stored = query::key(rig.store(), key.protector, KeyVersion::IMPORTED).unwrap().unwrap();
+    let keys = vec![key.amendment(key.protector, stored.summary.device)];
+    rig.enact(CommandBody::AmendImports { keys, correct: true });
+}
+
+pub(super) fn lose(device: DeviceId) -> CommandBody {
+    let change = StateChange { device, transition: Transition::MarkLost, reason: name("case 7") };
+    CommandBody::ChangeDeviceState(change)
+}
+
+pub(super) fn foreign_copy(d: u8, v: u8, p: u8) -> Escrow {
+    escrow_of(d, v, p, KeyVersion::before_foreign(d.into()).get(), p)
+}
+
+pub(super) fn evidence(rig: &Rig, id: DeviceId) -> query::DeviceEvidence {
+    query::device_evidence(rig.store(), id).unwrap().unwrap()
+}
+
+fn end_claim(claimant: u8, owner: Option<u8>) -> CommandBody {
+    CommandBody::EndClaim { claimant: device(claimant), device: owner.map(device) }
+}
+
+fn delete(d: u8) -> CommandBody {
+    CommandBody::DeleteDevice { device: device(d), reason: name("scrapped") }
+}
+
+fn has_self_service(rig: &Rig) -> bool {
+    !query::self_service_keys(rig.store(), &[user("eve")], &[], &[]).unwrap().is_empty()
+}
+
+/// Returns a state in which device 2 has reported key 1 of device 1, and no longer does.
+fn reinstalled() -> Rig {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    report(&mut rig, 1, vec![data_disk(1, &[1])]);
+    for keys in [&[1][..], &[]] {
+        let report =
+            ReportCompliance { users: vec![user("bob")], ..report_of(2, vec![data_disk(1, keys)]) };
+        rig.accept(agent(2), CommandBody::ReportCompliance(report));
+    }
+    rig
+}
+
+#[test]
+fn old_record_does_not_bypass_a_restriction_of_the_reinstalled_machine() {
+    for restriction in [mark(2, Transition::MarkLost), add_to_group(2, "vip")] {
+        let mut rig = reinstalled();
+        rig.enact(set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
+        rig.enact(mark(1, Transition::Retire));
+        assert!(has_self_service(&rig) && !needs_approval(&mut rig, 1));
+
+        rig.enact(restriction);
+        assert!(!has_self_service(&rig) && needs_approval(&mut rig, 1));
+        assert_eq!(evidence(&rig, device(2)).disclosures.len(), 1);
+
+        rig.enact(mark(2, Transition::Retire));
+        assert_eq!(rig.refuse(operator(ROOT), delete(2)), Rejection::DeletionInherited(device(1)));
+    }
+}
+
+#[test]
+fn removal_from_a_holder_ends_self_service_and_survives_a_deletion() {
+    let mut rig = reinstalled();
+    rig.enact(CommandBody::RemoveUser(UserRemoval { device: device(2), user: user("eve") }));
+    assert!(!has_self_service(&rig));
+
+    rig.enact(mark(2, Transition::Retire));
+    assert_eq!(rig.refuse(operator(ROOT), delete(2)), Rejection::DeletionInherited(device(1)));
+}
+
+#[test]
+fn false_claim_gives_no_access_is_shown_and_is_ended_by_two_administrators() {
+    for owner in [Some(1), None] {
+        let mut rig = reinstalled();
+        rig.disclose(1, 0);
+        rig.enact(add_to_group(2, "berlin"));
+        rig.enact(grant_for("bea", Role::HelpDesk, &["berlin"]));
+        assert_eq!(disclose(&mut rig, "bea", 1), Err(Rejection::OutsideGroups));
+
+        rig.enact(mark(2, Transition::MarkLost));
+        assert_eq!(restrictions(&rig, 1).lost.unwrap().by, operator("withheld"));
+        let sources = query::restriction_sources(rig.store(), &record(&rig, 1)).unwrap().devices;
+        assert_eq!(sources[0].link, query::Link::Key { id: protector(1), holder: device(2) });
+
+        assert_pending(&mut rig, end_claim(2, owner));
+        assert!(needs_approval(&mut rig, 1));
+        approve_last(&mut rig);
+        assert!(has_self_service(&rig));
+        assert_eq!(rig.agree(end_claim(2, owner)), Accepted::Done { changed: false });
+
+        let evidence = evidence(&rig, device(2));
+        assert_eq!(evidence.disclosures.len(), 1);
+        assert_eq!(evidence.ended_claims.len(), 1);
+    }
+}
+
+#[test]
+fn ended_claim_stays_ended_and_does_not_count_towards_the_limit() {
+    let mut rig = with_vip();
+    rig.escrow(escrow_of(2, 2, 2, 0, 2));
+    for d in 10..75 {
+        assert!(!restrictions(&rig, 2).truncated);
+        report(&mut rig, d, vec![data_disk(d, &[2])]);
+    }
+    assert!(needs_approval(&mut rig, 2));
+
+    rig.enact(end_claim(74, Some(2)));
+    report(&mut rig, 74, Vec::new());
+    report(&mut rig, 74, vec![data_disk(74, &[2])]);
+    assert!(!needs_approval(&mut rig, 2));
+}
+
+#[test]
+fn first_1024_claims_of_a_device_are_kept() {
+    // The host name is one of the claims.
+    for (earlier, is_kept) in [(1022, true), (1023, false)] {
+        let mut rig = with_vip();
+        rig.escrow(escrow_of(2, 2, 2, 0, 2));
+        let ids: Vec<_> = (1..=earlier).map(uuid::Uuid::from_u128).map(ProtectorId::new).collect();
+        for chunk in ids.chunks(32).chain([&[protector(2)][..], &[]]) {
+            let recovery_keys = chunk.iter().copied().collect();
+            report(&mut rig, 1, vec![VolumeCompliance { recovery_keys, ..data_disk(1, &[]) }]);
+        }
+        assert_eq!(needs_approval(&mut rig, 2), is_kept);
+    }
+}
+
+#[test]
+fn search_for_held_keys_reports_that_it_has_reached_its_limit() {
+    let rig = reinstalled();
+    let search = |limit| query::held_keys(rig.store(), &[record(&rig, 2)], limit).unwrap();
+    assert!(search(1).is_incomplete);
+    assert!(!search(limits::MAX_HELD_KEYS).is_incomplete);
+}
+
+#[test]
+fn import_under_another_spelling_of_the_name_is_restricted_and_in_the_evidence() {
+    let chair = DeviceId::of_name("chair.corp.example");
+    let mut rig = Rig::ready();
+    import(&mut rig, key_named("chair.corp.example", 1));
+    import(&mut rig, key_named("CHAIR", 2));
+    import(&mut rig, ImportedKey { serial_number: name("chair"), ..key_named("other", 3) });
+    rig.enact(lose(DeviceId::of_name("other")));
+    assert!(!needs_approval(&mut rig, 2), "a serial number is not a name");
+
+    rig.enact(lose(chair));
+    assert!(needs_approval(&mut rig, 2));
+    assert_eq!(evidence(&rig, chair).disclosures.len(), 1);
+}
+
+#[test]
+fn corrected_key_stays_with_the_record_and_the_name_that_it_was_moved_from() {
+    for lost in [DeviceId::of_name("pc-1"), device(1), device(2)] {
+        let mut rig = Rig::ready();
+        import(&mut rig, key_named("pc-1", 9));
+        rig.disclose(9, 0);
+        correct(&mut rig, &key_named("pc-2", 9));
+        correct(&mut rig, &key_named("pc-3", 9));
+        report(&mut rig, 1, Vec::new());
+        report(&mut rig, 2, Vec::new());
+
+        rig.enact(lose(lost));
+        assert!(needs_approval(&mut rig, 9));
+        assert_eq!(evidence(&rig, lost).disclosures.len(), 1);
+    }
+}
+
+#[test]
+fn disclosed_import_is_replaced_on_the_volume_that_reports_it_without_a_merge() {
+    for is_reported_first in [true, false] {
+        let mut rig = Rig::ready();
+        import(&mut rig, key_named("pc-2", 9));
+        for d in [1, 2] {
+            rig.escrow(escrow_of(d, d, d, 0, d));
+            report(&mut rig, d, vec![data_disk(d, &[d])]);
+        }
+
+        if is_reported_first {
+            report(&mut rig, 1, vec![data_disk(1, &[1, 9])]);
+            rig.escrow(foreign_copy(1, 1, 9));
+        }
+        assert_eq!(rig.disclose(9, 0).version, KeyVersion::IMPORTED);
+        report(&mut rig, 1, vec![data_disk(1, &[1, 9])]);
+
+        assert_eq!(record(&rig, 1).rotation_due(), [volume(1)]);
+        assert_eq!(record(&rig, 1).volumes[0].exposed, [protector(9)].into());
+        assert_eq!(record(&rig, 2).rotation_due(), [], "device 2 has only the name");
+    }
+}
+
+#[test]
+fn copy_without_an_id_has_the_holders_of_the_real_id() {
+    let mut rig = Rig::ready();
+    import(&mut rig, key_named("old-name", 8));
+    import(&mut rig, ImportedKey { derived_id: Some(protector(8)), ..key_named("old-name", 9) });
+    report(&mut rig, 1, vec![data_disk(1, &[9])]);
+
+    rig.disclose(8, 0);
+    assert_eq!(record(&rig, 1).volumes[0].exposed, [protector(9)].into());
+    assert_eq!(evidence(&rig, device(1)).disclosures.len(), 1);
+
+    rig.enact(lose(device(1)));
+    assert!(needs_approval(&mut rig, 8));
+}
+
+#[test]
+fn users_of_a_claimant_learn_the_requester_only_after_a_confirmed_merge() {
+    let mut rig = Rig::ready();
+    import(&mut rig, key_named("pc-1", 9));
+    report(&mut rig, 1, vec![data_disk(1, &[9])]);
+
+    for automatic in [None, Some(true), Some(false)] {
+        if let Some(automatic) = automatic {
+            let old = DeviceId::of_name("pc-1");
+            rig.enact(CommandBody::MergeDevice { old, new: device(1), automatic });
+        }
+        let users = query::users_to_notify(rig.store(), protector(9), KeyVersion::NONE).unwrap();
+        let is_confirmed = automatic == Some(false);
+        assert_eq!(users.own.contains(&user("eve")), is_confirmed);
+        assert_eq!(users.others[0].users.contains(&user("eve")), !is_confirmed);
+    }
+}
+
+#[test]
+fn end_of_a_claim_to_a_false_copy_leaves_the_real_key_restricted() {
+    let mut rig = reinstalled();
+    rig.enact(lose(device(2)));
+    import(&mut rig, imported(device(7), 1, 7));
+
+    rig.enact(end_claim(2, Some(7)));
+    assert!(needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn key_whose_id_no_agent_can_report_follows_its_volume() {
+    let protector_kind = ProtectorKind::Luks2RecoveryKey;
+    let escrow = Escrow { protector_kind, ..escrow_of(1, 5, 9, 0, 9) };
+    let key = ImportedKey { protector_kind, source_volume: Some(volume(5)), ..key_named("old", 9) };
+
+    for stored in [CommandBody::Escrow(escrow), CommandBody::ImportKeys(vec![key])] {
+        let mut rig = Rig::ready();
+        rig.accept(operator(MIA), stored);
+        report(&mut rig, 2, vec![data_disk(5, &[])]);
+        assert!(!needs_approval(&mut rig, 9));
+
+        rig.enact(lose(device(2)));
+        assert!(needs_approval(&mut rig, 9));
+        assert_eq!(evidence(&rig, device(2)).disclosures.len(), 1);
+    }
+}
+
+#[test]
+fn device_that_cannot_list_the_keys_of_a_volume_holds_them_all() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    let unlisted = VolumeCompliance { recovery_keys_complete: false, ..data_disk(1, &[]) };
+    report(&mut rig, 2, vec![unlisted]);
+    assert!(!needs_approval(&mut rig, 1));
+
+    rig.enact(lose(device(2)));
+    assert!(needs_approval(&mut rig, 1));
+    assert_eq!(evidence(&rig, device(2)).disclosures.len(), 1);
+}
+
+#[test]
+fn proposal_to_end_a_claim_is_discarded_when_a_key_is_moved_to_its_device() {
+    let mut rig = reinstalled();
+    import(&mut rig, key_named("pc-2", 9));
+    assert_pending(&mut rig, end_claim(2, Some(1)));
+    let id = rig.machine.meta().changes_proposed;
+
+    correct(&mut rig, &imported(device(1), 9, 9));
+    let refused = rig.refuse(operator(RUTH), CommandBody::ApproveChange(id));
+    assert_eq!(refused, Rejection::UnknownChange(id));
+}
