@@ -161,7 +161,7 @@ impl Server {
     fn open(&self, shared: &Shared, files: &IdentityFiles) -> anyhow::Result<Client> {
         let mut connection =
             ClientConnection::new(shared.options.ca.clone(), files.clone(), Some(0), 0);
-        Ok(connection.client(&self.endpoints)?.1)
+        Ok(connection.setup_client(&self.endpoints)?)
     }
 
     /// Returns an operator's client.
