@@ -41,8 +41,9 @@ systemctl daemon-reload
 expect 1 'runs as before' holdfast root-key protect --copy /media/safe/root.key
 [ ! -e $credential ]
 cmp /etc/holdfast/root.key /media/safe/root.key
-# This test restarts the server more often than systemd permits.
-printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestartSec=1\n' >/etc/systemd/system/holdfast.service.d/test.conf
+# This test restarts the server more often than systemd permits. An automatic restart must not begin
+# by chance: without a resource manager, an interrupted start leaves objects that fill the TPM.
+printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestartSec=1h\n' >/etc/systemd/system/holdfast.service.d/test.conf
 systemctl daemon-reload
 
 expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key
@@ -81,6 +82,8 @@ bash -euc "$(block sh 'root-key wrap')"
 { block toml auto_unseal_command && grep -v ^auto_unseal_key_file /etc/holdfast/server.toml; } >server.toml
 cat server.toml >/etc/holdfast/server.toml
 rm $credential
+sed -i s/=1h/=1/ /etc/systemd/system/holdfast.service.d/test.conf
+systemctl daemon-reload
 systemctl restart holdfast
 discloses
 expect 7 'node 1: command' holdfast cluster status
