@@ -6,6 +6,7 @@ mod audit;
 mod cluster;
 mod compliance;
 mod controls;
+mod device_cache;
 mod devices;
 mod enrolment;
 mod escrow;
@@ -85,6 +86,7 @@ pub(super) use controls::{
     all_approvals, approval_from, mass_recovery_from, pending_changes_from, policy_from,
 };
 pub use controls::{approval, approvals, disclosure_policy, mass_recovery, pending_changes};
+use device_cache::DeviceCache;
 pub(super) use devices::dependants::heirs;
 pub use devices::groups::{created_groups, devices_in, groups_of};
 pub(super) use devices::groups::{created_groups_from, device_groups_from, groups_from};
@@ -348,6 +350,7 @@ fn own_key_history(
     limit: usize,
     scope: &DeviceScope,
 ) -> Result<Vec<KeySummary>, StoreError> {
+    let store = &DeviceCache::new(store);
     let Some(device) = device_from(store, device)? else {
         return Ok(Vec::new());
     };
@@ -418,7 +421,8 @@ pub fn is_key_reportable(store: &impl Store, at: KeyRef) -> Result<bool, StoreEr
 
 /// Returns the first [`SCAN_RECORDS`] imported keys of a device, and as many of its foreign keys.
 pub fn imported_keys(store: &impl Store, device: &Device) -> Result<Vec<KeySummary>, StoreError> {
-    let all = &holdfast_core::domain::DeviceScope::ALL;
+    let store = &DeviceCache::new(store);
+    let all = &DeviceScope::ALL;
     let mut keys = summaries_of_imports(store, device, |_| true, None, SCAN_RECORDS, all)?;
     keys.extend(foreign_summaries(store, device, None, device.foreign_key, SCAN_RECORDS, all)?);
     Ok(keys)

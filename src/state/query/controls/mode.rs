@@ -7,7 +7,7 @@ use holdfast_core::domain::{Actor, DeviceId, Mode, limits};
 use super::restrictions::{Restrictions, device_restrictions, restrictions};
 use crate::query::access::people::{credentials_from, two_people_refusal};
 use crate::query::devices::named_groups::groups_without_self_service;
-use crate::query::{Source, all_keys_of, merge_family, policy_from};
+use crate::query::{DeviceCache, Source, all_keys_of, merge_family, policy_from};
 use crate::{Rejection, StoreError};
 
 /// Returns why `approver` cannot approve a disclosure to `requester`, or `None` if they can.
@@ -44,6 +44,7 @@ pub(crate) fn restriction_kinds(
     source: &impl Source,
     id: DeviceId,
 ) -> Result<BTreeSet<RestrictionKind>, StoreError> {
+    let source = &DeviceCache::new(source);
     let mut all = vec![device_restrictions(source, id)?];
     let mut kinds = BTreeSet::new();
 

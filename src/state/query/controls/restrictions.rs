@@ -12,8 +12,8 @@ use holdfast_core::domain::{Actor, DeviceId, GroupName, Text, limits};
 
 use crate::query::devices::links::{Link, Related, malformed_key};
 use crate::query::{
-    Source, all_keys_of, codec, corruption_error, device_from, device_groups_from, keys,
-    policy_from, referenced_key,
+    DeviceCache, Source, all_keys_of, codec, corruption_error, device_from, device_groups_from,
+    keys, policy_from, referenced_key,
 };
 use crate::records::{Device, KeyRecord, KeyRef, Mark, MarkKind};
 use crate::{Store, StoreError, Table};
@@ -231,6 +231,7 @@ pub fn restriction_sources(
     store: &impl Store,
     device: &Device,
 ) -> Result<RestrictionSources, StoreError> {
+    let store = &DeviceCache::new(store);
     let policy = policy_from(store)?.map(|record| record.policy).unwrap_or_default();
     let stored = all_keys_of(store, device, limits::MAX_EXAMINED_KEYS)?;
     let of_keys = stored.iter().map(|key| Related::of_key(store, key)?.with_removable(store, key));

@@ -10,8 +10,8 @@ use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Tex
 
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
-    Source, all_keys_of, decode_records, device_from, is_cloned, key_record, merge_family,
-    volume_holders,
+    DeviceCache, Source, all_keys_of, decode_records, device_from, is_cloned, key_record,
+    merge_family, volume_holders,
 };
 use crate::records::{Claim, Device, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
@@ -176,6 +176,7 @@ pub(crate) fn held_keys(
     records: &[Device],
     limit: usize,
 ) -> Result<HeldKeys, StoreError> {
+    let source = &DeviceCache::new(source);
     let ids: BTreeSet<_> = records.iter().map(|record| record.id).collect();
     let mut candidates = Candidates { source, records: &ids, keys: BTreeMap::new(), limit };
     for record in records {

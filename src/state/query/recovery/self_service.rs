@@ -7,8 +7,8 @@ use holdfast_core::domain::{GroupName, Text, Timestamp, User, UserDomains};
 use crate::query::devices::links::Related;
 use crate::query::escrow::ownership::{claimants, is_device_denied, users_under};
 use crate::query::{
-    BootLayout, SCAN_RECORDS, Source, device_from, key_record, referenced_key, restrictions,
-    setting_from, summary_of, trusted_user_domains_from, users_and_removals,
+    BootLayout, DeviceCache, SCAN_RECORDS, Source, device_from, key_record, referenced_key,
+    restrictions, setting_from, summary_of, trusted_user_domains_from, users_and_removals,
 };
 use crate::records::{Claim, DeviceUsers, KeyRecord, KeyRef};
 use crate::{KeySummary, StateMeta, Store, StoreError};
@@ -46,6 +46,8 @@ pub fn self_service_keys(
             }
         }
     }
+
+    let store = &DeviceCache::new(store);
     let user = SelfServiceUser { accounts, excluded_groups, domains: &domains, now };
     let mut found = Vec::new();
     for id in devices {

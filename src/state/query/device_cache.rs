@@ -1,0 +1,52 @@
+//! A cache of decoded device records for the duration of one query.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use holdfast_core::domain::DeviceId;
+
+use super::Source;
+use crate::{Device, Record, StoreError, Table};
+
+/// A source that decodes each device record once.
+///
+/// The restrictions of a key depend on its device's record, whose size grows with the number of
+/// volumes. Without this cache, a query of all keys of a file server would take quadratic time.
+pub(super) struct DeviceCache<'a, S> {
+    source: &'a S,
+    devices: RefCell<BTreeMap<DeviceId, Option<Arc<Device>>>>,
+}
+
+impl<'a, S> DeviceCache<'a, S> {
+    pub(super) fn new(source: &'a S) -> Self {
+        Self { source, devices: RefCell::default() }
+    }
+}
+
+impl<S: Source> Source for DeviceCache<'_, S> {
+    fn value(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        self.source.value(table, key)
+    }
+
+    fn range(
+        &self,
+        table: Table,
+        prefix: &[u8],
+        from: &[u8],
+        limit: usize,
+    ) -> Result<Vec<Record>, StoreError> {
+        self.source.range(table, prefix, from, limit)
+    }
+
+    fn device(&self, id: DeviceId) -> Result<Option<Arc<Device>>, StoreError> {
+        if let Some(cached) = self.devices.borrow().get(&id) {
+            return Ok(cached.clone());
+        }
+
+        let device = self.source.device(id)?;
+        self.devices.borrow_mut().insert(id, device.clone());
+        Ok(device)
+    }
+}
