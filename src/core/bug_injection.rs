@@ -1,5 +1,5 @@
 //! Injected bugs that prove that the test harnesses detect them: `holdfast-chaos controls`
-//! (docs/develop/reliability.md).
+//! (docs/develop/injected-bugs.md).
 //!
 //! Only a build with the `inject-bugs` feature contains them, and only the one named in
 //! `HOLDFAST_INJECT_BUG` is active. Such a build is marked in its version and in the first line of

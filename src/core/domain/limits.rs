@@ -298,6 +298,8 @@ pub const DISCLOSED_BINDING_DAYS: u64 = 7;
 pub const UNLOCK_ANSWER_WINDOW_MS: u64 = 30_000;
 /// Time for which equal refusals for one binding and address share an audit record, in milliseconds.
 pub const UNLOCK_REFUSAL_WINDOW_MS: u64 = 3_600_000;
-/// Maximum number of source addresses that get an audit record for one binding and outcome within
-/// such a window. Further addresses share those records, so that no caller can fill the audit log.
-pub const MAX_AUDITED_UNLOCK_ADDRESSES: usize = 4;
+/// Time after which a binding gets an audit record despite [`MAX_UNLOCK_RECORDS`], in milliseconds.
+pub const UNLOCK_BINDING_WINDOW_MS: u64 = UNLOCK_REFUSAL_WINDOW_MS;
+/// Number of a device's audit records with one outcome, within that outcome's window, after which
+/// further bindings and addresses share those records, so that no caller can fill the audit log.
+pub const MAX_UNLOCK_RECORDS: usize = 4;

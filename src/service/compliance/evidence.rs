@@ -239,6 +239,11 @@ fn unlock_lines(unlock: &UnlockOverview) -> Vec<String> {
         "  An answer unlocks a volume without a secret of the user or a recovery key.".to_owned(),
         "  It need not come from a boot, because the agent also tests its bindings.".to_owned(),
         format!("  Further answers within {window_s} seconds may share its audit record."),
+        format!(
+            "  Beyond {} records in that time, each binding gets only one in {} minutes.",
+            limits::MAX_UNLOCK_RECORDS,
+            limits::UNLOCK_BINDING_WINDOW_MS / 60_000
+        ),
     ];
     lines.extend(unlock.notes().iter().map(|note| format!("  {note}")));
     let answers = unlock.linked.iter().filter_map(|(id, one)| Some((id, one.last_answer()?)));

@@ -178,7 +178,7 @@ impl Batch<'_> {
         }
         self.device(device)?.ok_or(Rejection::UnknownDevice)?;
         if let Some(id) = binding {
-            bindings_from(&self.txn, device)?.get_mut(id).ok_or(Rejection::UnknownBinding)?;
+            bindings_from(&self.txn, device)?.get(id).ok_or(Rejection::UnknownBinding)?;
         }
         let is_named = |one: &BindingKey| binding.is_none_or(|id| id == one.id);
         let changed = self.revoke_bindings(context, device, None, is_named)?;
@@ -196,13 +196,15 @@ impl Batch<'_> {
     ) -> RuleResult<Accepted> {
         require_node(context)?;
         let (mut all, address) = (bindings_from(&self.txn, device)?, context.command.address);
-        let Some(binding) = all.get_mut(id) else { return Ok(Accepted::Nothing) };
-        let decision = decide_unlock(&self.txn, &self.meta, device, binding, address)?;
+        let Some(binding) = all.get(id) else { return Ok(Accepted::Nothing) };
+        let decision = decide_unlock(&self.txn, &self.meta, device, &all, binding, address)?;
         if decision.is_audited {
             return Ok(Accepted::Nothing);
         }
         let fields = binding_fields(device, &binding.key, AuditDetails::default());
         self.record(context, AuditAction::NetworkUnlock, decision.outcome(), fields);
+
+        let binding = all.get_mut(id).ok_or(Rejection::UnknownBinding)?;
         binding.requests.push(AuditedRequest {
             at: self.meta.time,
             verified_ms: self.meta.verified_ms(),

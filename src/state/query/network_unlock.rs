@@ -36,15 +36,16 @@ pub fn unlock_decision(
     (device, binding): (DeviceId, BindingId),
     address: IpAddr,
 ) -> Result<Option<UnlockDecision>, StoreError> {
-    let mut all = bindings_from(store, device)?;
-    let decide = |binding: &mut _| decide_unlock(store, meta, device, binding, Some(address));
-    all.get_mut(binding).map(decide).transpose()
+    let all = bindings_from(store, device)?;
+    let decide = |binding| decide_unlock(store, meta, device, &all, binding, Some(address));
+    all.get(binding).map(decide).transpose()
 }
 
 pub(crate) fn decide_unlock(
     source: &impl Source,
     meta: &StateMeta,
     device: DeviceId,
+    all: &DeviceBindings,
     binding: &NetworkBinding,
     address: Option<IpAddr>,
 ) -> Result<UnlockDecision, StoreError> {
@@ -57,11 +58,29 @@ pub(crate) fn decide_unlock(
         .or(meta.sealed.then_some(Rejection::Sealed));
     let mut decision =
         UnlockDecision { result: refusal.map_or(Ok(binding.key), Err), is_audited: false };
-    let outcome = decision.outcome();
-    let similar = binding.requests.iter().filter(|it| it.outcome == outcome && it.is_recent(meta));
-    decision.is_audited = similar.clone().any(|request| request.address == address)
-        || similar.count() >= limits::MAX_AUDITED_UNLOCK_ADDRESSES;
+    decision.is_audited = is_audited(meta, all, binding, address, &decision.outcome());
     Ok(decision)
+}
+
+/// Returns true if a request shares an earlier audit record: one for the same binding and address,
+/// or any of the device's once those have reached their limit.
+fn is_audited(
+    meta: &StateMeta,
+    all: &DeviceBindings,
+    binding: &NetworkBinding,
+    address: Option<IpAddr>,
+    outcome: &AuditOutcome,
+) -> bool {
+    let of_device = all.bindings.iter().flat_map(|other| &other.requests);
+    let recent = of_device.filter(|request| request.outcome == *outcome && request.is_recent(meta));
+    let mut own = binding.requests.iter().filter(|request| request.outcome == *outcome);
+
+    if recent.count() < limits::MAX_UNLOCK_RECORDS {
+        own.any(|request| request.address == address && request.is_recent(meta))
+    } else {
+        // Each binding still gets a record, so that the evidence shows which volumes were unlocked.
+        own.any(|request| request.is_younger_than(limits::UNLOCK_BINDING_WINDOW_MS, meta))
+    }
 }
 
 impl UnlockDecision {

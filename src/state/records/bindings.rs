@@ -49,6 +49,11 @@ impl AuditedRequest {
             true => limits::UNLOCK_ANSWER_WINDOW_MS,
             false => limits::UNLOCK_REFUSAL_WINDOW_MS,
         };
+        self.is_younger_than(window_ms, meta)
+    }
+
+    /// Returns true if less than `window_ms` has passed, by the clock and in verified time.
+    pub(crate) fn is_younger_than(&self, window_ms: u64, meta: &StateMeta) -> bool {
         meta.time.as_millis().abs_diff(self.at.as_millis()) < window_ms
             && meta.verified_ms().abs_diff(self.verified_ms) < window_ms
     }
@@ -56,7 +61,7 @@ impl AuditedRequest {
 
 impl NetworkBinding {
     /// Returns the last audited request that was answered. Later requests may have shared its
-    /// record for [`limits::UNLOCK_ANSWER_WINDOW_MS`].
+    /// record, or that of another binding: see [`limits::MAX_UNLOCK_RECORDS`].
     pub fn last_answer(&self) -> Option<&AuditedRequest> {
         self.requests.iter().rfind(|request| request.outcome == AuditOutcome::Ok)
     }
@@ -78,6 +83,10 @@ pub(crate) struct DeviceBindings {
 }
 
 impl DeviceBindings {
+    pub(crate) fn get(&self, id: BindingId) -> Option<&NetworkBinding> {
+        self.bindings.iter().find(|binding| binding.key.id == id)
+    }
+
     pub(crate) fn get_mut(&mut self, id: BindingId) -> Option<&mut NetworkBinding> {
         self.bindings.iter_mut().find(|binding| binding.key.id == id)
     }

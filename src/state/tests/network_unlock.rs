@@ -142,6 +142,24 @@ fn requests_share_a_record_within_the_window_and_unknown_ids_get_none() {
 }
 
 #[test]
+fn many_bindings_share_the_records_of_their_device_but_each_gets_one_an_hour() {
+    let mut rig = rig();
+    for binding in 2..=10 {
+        rig.accept(agent(1), create(1, binding));
+    }
+
+    let mut records_after = |elapsed_ms| -> u64 {
+        rig.now += elapsed_ms;
+        (1..=10).map(|binding| ask_from(&mut rig, binding, INSIDE).1).sum()
+    };
+    let window_ms = limits::UNLOCK_ANSWER_WINDOW_MS;
+    assert_eq!(records_after(0), 10);
+    assert_eq!(records_after(window_ms), 4);
+    assert_eq!(records_after(limits::UNLOCK_BINDING_WINDOW_MS - window_ms - 1), 4);
+    assert_eq!(records_after(1), 6);
+}
+
+#[test]
 fn found_device_needs_a_new_binding() {
     let mut rig = rig();
     [MarkLost, MarkFound].into_iter().for_each(|step| rig.enact(change_state(1, step)));

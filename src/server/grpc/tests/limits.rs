@@ -375,10 +375,8 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
             format!("{} seconds", UNLOCK_ANSWER_WINDOW_MS / 1000),
         ),
         ("Time in which equal refusals of a binding share one", time(UNLOCK_REFUSAL_WINDOW_MS)),
-        (
-            "Addresses that get their own record in those times",
-            MAX_AUDITED_UNLOCK_ADDRESSES.to_string(),
-        ),
+        ("Such records of one device in those times", MAX_UNLOCK_RECORDS.to_string()),
+        ("Time after which a binding gets a record nevertheless", time(UNLOCK_BINDING_WINDOW_MS)),
     ]
 }
 
