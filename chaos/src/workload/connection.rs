@@ -14,6 +14,8 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1500);
 const PINNED_CALL_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Deadline of a call that fails over between all servers.
 pub(super) const FAILOVER_CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time allowed for one of several servers in a call that must succeed.
+const SETUP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Deadline of a call that must succeed.
 pub(super) const SETUP_CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -108,7 +110,10 @@ impl ClientConnection {
 
     /// Returns a client with a long deadline.
     pub(super) fn setup_client(&mut self, endpoints: &Endpoints) -> Result<Client, ClientError> {
-        self.connect(&endpoints.get().1, SETUP_CALL_TIMEOUT, Duration::from_secs(5))
+        let servers = endpoints.get().1;
+        // With only one server, an early retry would only add to the load that made it slow.
+        let attempt = if servers.len() == 1 { SETUP_CALL_TIMEOUT } else { SETUP_ATTEMPT_TIMEOUT };
+        self.connect(&servers, SETUP_CALL_TIMEOUT, attempt)
     }
 
     fn connect(

@@ -32,7 +32,7 @@ const WORKERS: usize = 4;
 /// Maximum number of disclosures per operator. The servers allow 200 per hour.
 const MAX_DISCLOSURES_PER_OPERATOR: u32 = 195;
 /// Time for which an operation with an unknown outcome is retried before its worker gives up.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Delay between attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(400);
 
