@@ -454,6 +454,8 @@ pub(super) struct KeyRecord {
     pub(super) former_devices: BTreeSet<DeviceId>,
     /// The host names that an imported key had before corrections.
     pub(super) former_host_names: Vec<Text>,
+    /// The volumes that an imported key had before a correction.
+    pub(super) former_volumes: BTreeSet<VolumeId>,
     /// The other id of a password that was imported both without and with its own id.
     pub(super) other_id: Option<ProtectorId>,
     /// Whether, since its last disclosure, an imported key was replaced on its device or stored
@@ -505,6 +507,14 @@ impl KeyRecord {
     /// Returns all host names under which the key is or was stored.
     pub(super) fn host_names(&self) -> impl Iterator<Item = &Text> {
         std::iter::once(&self.host_name).chain(&self.former_host_names)
+    }
+
+    /// Returns the volumes for which the key is or was stored.
+    pub(super) fn volumes(&self) -> BTreeSet<VolumeId> {
+        let mut volumes = self.former_volumes.clone();
+        volumes.insert(self.volume);
+        volumes.extend(self.source_volume.map(|volume| volume.id));
+        volumes
     }
 
     /// Returns all records under which the key is or was stored.

@@ -517,8 +517,8 @@ rejections! {
     /// Deleting the device would end the restrictions of another record or of its keys.
     #[error("device {0} has a disk or a key of this device, and would lose the restrictions that it has from it: merge the two, give it the same groups, marks and removed users, delete it first, or end the inheritance or the claim")]
     DeletionInherited(heir: DeviceId) => "DELETION_INHERITED", Precondition("device_id");
-    /// An active device has last reported one of the keys that would be deleted.
-    #[error("device {0} still reports a key of this device on a volume: let its agent replace the key, retire that device first, or end a false claim (`holdfast device end-claim`)")]
+    /// An active device may rely on one of the keys that would be deleted.
+    #[error("device {0} may still need a key of this device for a volume: let its agent replace the key, retire that device first, or end a false claim (`holdfast device end-claim`)")]
     DeletionKeyInUse(holder: DeviceId) => "DELETION_KEY_IN_USE", Precondition("device_id");
     /// Too many records are linked to the device to show that its deletion ends no restriction.
     #[error("too many devices share a volume, a name or a key id with this device: end the inheritance of a cloned volume for all devices, or lift this device's restrictions first")]

@@ -215,6 +215,7 @@ impl Batch<'_> {
             corrected_to: None,
             former_devices: Default::default(),
             former_host_names: Vec::new(),
+            former_volumes: Default::default(),
             other_id: None,
             is_replaced: false,
             is_undated: false,

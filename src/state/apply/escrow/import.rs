@@ -94,6 +94,7 @@ impl Batch<'_> {
             corrected_to: None,
             former_devices: Default::default(),
             former_host_names: Vec::new(),
+            former_volumes: Default::default(),
             other_id: imported.derived_id,
             is_replaced: false,
             is_undated: created.is_none(),
@@ -119,8 +120,9 @@ impl Batch<'_> {
         let id = key.imported_as().unwrap_or(key.device);
         let mut origins: BTreeSet<_> = key.host_names().filter_map(Claim::import_of_name).collect();
         origins.extend(key.former_devices.iter().copied().map(Claim::import_of_device));
-        let volume = key.source_volume.filter(|_| !key.is_reportable());
-        origins.extend(volume.map(|volume| Claim::import_of_volume(volume.id)));
+        if key.source_volume.is_some() && !key.is_reportable() {
+            origins.extend(key.volumes().into_iter().map(Claim::import_of_volume));
+        }
 
         // The record's own name is in the search index.
         let own_name = self.device(id)?.and_then(|record| Claim::import_of_name(&record.host_name));

@@ -108,6 +108,10 @@ impl Batch<'_> {
                 }
             }
         }
+
+        // The correction may be wrong, so the devices with the previous volume remain holders.
+        let previous = old.source_volume.map(|previous| previous.id);
+        key.former_volumes.extend(previous.filter(|_| previous != volume));
         key.source_volume = volume.map(|id| SourceVolume { id, created: time, superseded: false });
         if key.device != old.device || old.volume == old.unreported_volume() {
             key.volume = key.unreported_volume();

@@ -55,21 +55,11 @@ pub(crate) fn key_holders(
         devices.extend(claimants(source, Claim::key(id), page_size)?);
     }
 
-    if !is_cloned(source, key.volume)? {
-        for (_, id) in volume_holders(source, key.volume.as_bytes(), page_size)? {
-            // The claims lack a disconnected drive if a preview wrote them, or if they are full.
-            if !devices.contains(&id)
-                && let Some(device) = source.device(id)?
-                && (!key.is_reportable()
-                    || device.may_have_unlisted_keys(key.volume)
-                    || device.volume_with(key.at.protector).is_some())
-            {
-                devices.insert(id);
-            }
-        }
-    }
-
+    add_volume_holders(source, key, page_size, &mut devices)?;
     for imported in copies.iter().filter(|copy| copy.is_imported()) {
+        if imported.at != key.at {
+            add_volume_holders(source, imported, page_size, &mut devices)?;
+        }
         for name in imported.host_names() {
             devices.extend(devices_with_name(source, name, page_size)?);
         }
@@ -82,6 +72,34 @@ pub(crate) fn key_holders(
     devices.insert(key.device);
     let is_incomplete = devices.len() - 1 > limit;
     Ok(KeyHolders { devices, ended, is_incomplete })
+}
+
+/// Adds the devices that have a volume of the key, and whose reports cannot rule out that the key
+/// is there. Examines at most `limit` devices for each volume.
+fn add_volume_holders(
+    source: &impl Source,
+    key: &KeyRecord,
+    limit: usize,
+    holders: &mut BTreeSet<DeviceId>,
+) -> Result<(), StoreError> {
+    for volume in key.volumes() {
+        if is_cloned(source, volume)? {
+            continue;
+        }
+
+        for (_, id) in volume_holders(source, volume.as_bytes(), limit)? {
+            // The claims lack a disconnected drive if a preview wrote them, or if they are full.
+            if !holders.contains(&id)
+                && let Some(device) = source.device(id)?
+                && (!key.is_reportable()
+                    || device.may_have_unlisted_keys(volume)
+                    || device.volume_with(key.at.protector).is_some())
+            {
+                holders.insert(id);
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns [`keys_with_id`], together with those of the password's other id if it has one.

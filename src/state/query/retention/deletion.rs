@@ -12,7 +12,7 @@ use crate::query::{
     is_still_administrator, key_holders, key_successor, keys, read_record, users_and_removals,
     with_merged,
 };
-use crate::records::{DeletedKey, Deletion, DeviceState, KeyRecord};
+use crate::records::{DeletedKey, Deletion, Device, DeviceState, KeyRecord};
 use crate::{Rejection, StateMeta, Store, StoreError, Table};
 
 impl Deletion {
@@ -146,11 +146,23 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
             return Ok(Some(Rejection::DeletionHeld));
         }
         // A reinstalled machine relies on the key until it has replaced it.
-        if holder.state() == DeviceState::Active && holder.volume_with(key.at.protector).is_some() {
+        if holder.state() == DeviceState::Active && may_rely_on(&holder, key) {
             return Ok(Some(Rejection::DeletionKeyInUse(id)));
         }
     }
     Ok(holders.is_incomplete.then_some(Rejection::DeletionTooManyLinks))
+}
+
+/// Returns true if a device reports a key. If it cannot, having the key's volume without a key of
+/// its own suffices.
+fn may_rely_on(device: &Device, key: &KeyRecord) -> bool {
+    let has_only_this_key = |id| {
+        let cannot_report = !key.is_reportable() || device.may_have_unlisted_keys(id);
+        cannot_report
+            && device.volume(id).is_some_and(|volume| !volume.gone && !volume.has_own_key())
+    };
+    device.volume_with(key.at.protector).is_some()
+        || key.volumes().into_iter().any(has_only_this_key)
 }
 
 /// Returns why a scheduled deletion must be cancelled, or `None` if it remains valid.

@@ -267,6 +267,52 @@ fn key_whose_id_no_agent_can_report_follows_its_volume() {
     }
 }
 
+/// Imports key 9, whose id no agent can report, for a volume of device 2 under another name.
+fn import_unreportable(rig: &mut Rig) -> ImportedKey {
+    let protector_kind = ProtectorKind::Luks2RecoveryKey;
+    let key = ImportedKey { protector_kind, source_volume: Some(volume(5)), ..key_named("old", 9) };
+    import(rig, key.clone());
+    report(rig, 2, vec![data_disk(5, &[])]);
+    key
+}
+
+#[test]
+fn corrected_key_stays_with_its_previous_volume() {
+    let mut rig = Rig::ready();
+    let protector_kind = import_unreportable(&mut rig).protector_kind;
+    rig.disclose(9, 0);
+
+    let source_volume = Some(volume(6));
+    correct(&mut rig, &ImportedKey { protector_kind, source_volume, ..key_named("other", 9) });
+    rig.enact(lose(device(2)));
+    assert!(needs_approval(&mut rig, 9));
+    assert_eq!(evidence(&rig, device(2)).disclosures.len(), 1);
+}
+
+#[test]
+fn second_copy_without_a_volume_follows_the_volume_of_the_first() {
+    let mut rig = Rig::ready();
+    let protector_kind = import_unreportable(&mut rig).protector_kind;
+    rig.enact(lose(device(2)));
+
+    let derived_id = Some(protector(9));
+    import(&mut rig, ImportedKey { protector_kind, derived_id, ..key_named("old", 8) });
+    assert!(needs_approval(&mut rig, 8));
+}
+
+#[test]
+fn unreportable_key_is_not_deleted_until_its_volume_has_another() {
+    let mut rig = Rig::ready();
+    let old = import_unreportable(&mut rig).device;
+    let retire = StateChange { device: old, transition: Transition::Retire, reason: name("old") };
+    rig.enact(CommandBody::ChangeDeviceState(retire));
+
+    let delete = CommandBody::DeleteDevice { device: old, reason: name("scrapped") };
+    assert_eq!(rig.refuse(operator(ROOT), delete.clone()), Rejection::DeletionKeyInUse(device(2)));
+    rig.escrow(escrow_of(2, 5, 2, 0, 2));
+    rig.accept(operator(ROOT), delete);
+}
+
 #[test]
 fn device_that_cannot_list_the_keys_of_a_volume_holds_them_all() {
     let mut rig = Rig::ready();
