@@ -9,9 +9,7 @@ spec:
   ordinals: {start: 1}
   # No pod is ready until all three are running and the cluster is initialised.
   podManagementPolicy: Parallel
-  # An upgrade restarts one server at a time. Each has this many seconds to load its root key before
-  # the next one stops. If the root key is in shares, set peer_unseal in server.toml; otherwise all
-  # servers are sealed after the upgrade.
+  # A rollout restarts one server at a time, and waits until that server can disclose keys again.
   minReadySeconds: 10
   selector: {matchLabels: {app: holdfast}}
   template:
@@ -69,9 +67,10 @@ spec:
             httpGet: {path: /livez, port: 7403}
             timeoutSeconds: 10
             failureThreshold: 6
-          # Checks that the server can accept writes: it knows a leader and has a recent quorum.
+          # Checks that the server can disclose keys, so that rollouts and evictions wait until it is
+          # unsealed. /readyz would accept a sealed server.
           readinessProbe:
-            httpGet: {path: /readyz, port: 7403}
+            httpGet: {path: /healthz, port: 7404, scheme: HTTPS}
             periodSeconds: 5
             timeoutSeconds: 5
       volumes:
@@ -96,15 +95,26 @@ spec:
   selector: {app: holdfast}
   ports: [{port: 7402}]
 ---
-# Endpoint for agents, users and browsers. Do not add port 7406 (network unlock): this service hides
-# the addresses of callers, and skips servers that wait for a quorum.
+# Endpoint for agents and commands, which fail over by connecting again. It includes servers that are
+# not ready, because a sealed server accepts escrows and must be reachable to be unsealed. Do not add
+# port 7406 (network unlock): this service hides the addresses of callers.
 apiVersion: v1
 kind: Service
 metadata: {name: holdfast}
 spec:
   type: LoadBalancer
+  publishNotReadyAddresses: true
   selector: {app: holdfast}
-  ports: [{name: client, port: 7401}, {name: portal, port: 443, targetPort: 7404}]
+  ports: [{name: client, port: 7401}]
+---
+# Endpoint for browsers. It includes only servers that can disclose keys.
+apiVersion: v1
+kind: Service
+metadata: {name: holdfast-portal}
+spec:
+  type: LoadBalancer
+  selector: {app: holdfast}
+  ports: [{name: portal, port: 443, targetPort: 7404}]
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

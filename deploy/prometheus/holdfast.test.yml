@@ -10,8 +10,8 @@ tests:
       - { series: 'holdfast_raft_is_leader{job="holdfast", instance="c"}', values: "0x19" }
       - { series: 'holdfast_fault{job="holdfast", instance="a", kind="server_unreachable", severity="warning", node="3"}', values: "1x19" }
       - { series: 'holdfast_fault{job="holdfast", instance="a", kind="mail_server", severity="warning", node="1"}', values: "0 1 0x17" }
-      - { series: 'holdfast_fault{job="holdfast", instance="c", kind="server_unreachable", severity="warning", node="1"}', values: "1x19" }
-      - { series: 'holdfast_fault{job="holdfast", instance="c", kind="no_quorum", severity="critical"}', values: "1x19" }
+      - { series: 'holdfast_fault{job="holdfast", instance="c", kind="sealed", severity="warning", node="3"}', values: "1x19" }
+      - { series: 'holdfast_fault{job="holdfast", instance="c", kind="no_quorum", severity="critical", node="3"}', values: "1x19" }
     alert_rule_test:
       - { eval_time: 4m, alertname: HoldfastFault }
       - { eval_time: 9m, alertname: HoldfastCriticalFault }
@@ -26,9 +26,9 @@ tests:
       - eval_time: 12m
         alertname: HoldfastCriticalFault
         exp_alerts:
-          - exp_labels: { severity: page, job: holdfast, kind: no_quorum }
+          - exp_labels: { severity: page, job: holdfast, kind: no_quorum, node: "3" }
             exp_annotations:
-              summary: "The cluster has the fault no_quorum (holdfast cluster status gives the remedy)."
+              summary: "The cluster has the fault no_quorum on server 3 (holdfast cluster status gives the remedy)."
               runbook: "troubleshoot/alerts.html#holdfastcriticalfault"
               remedy: "reference/faults.html#no_quorum"
 

@@ -244,11 +244,17 @@ impl Config {
         learned: Option<&LearnedAddresses>,
         identity: Option<IdentityFiles>,
     ) -> ClientOptions {
-        let endpoints = in_call_order(&self.servers, learned, &mut rand::rng());
-        let timeouts = endpoints.len().div_ceil(ADDRESSES_PER_CALL_TIMEOUT);
-        let proxy = self.proxy_for(&endpoints);
+        let lists = in_call_order(&self.servers, learned, &mut rand::rng());
+        let mut addresses = lists.concat();
+        addresses.sort();
+        addresses.dedup();
+        let timeouts = addresses.len().div_ceil(ADDRESSES_PER_CALL_TIMEOUT);
+        let proxy = self.proxy_for(&addresses);
+
+        let mut lists = lists.into_iter();
         ClientOptions {
-            endpoints,
+            endpoints: lists.next().unwrap_or_default(),
+            fallbacks: lists.collect(),
             ca: self.node_ca.clone(),
             identity,
             access_token: None,

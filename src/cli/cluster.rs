@@ -36,9 +36,9 @@ pub enum ClusterCommand {
     Init(InitArgs),
     /// Show the status of every server in the cluster
     ///
-    /// The exit code is 7 if anything needs attention, such as an unreachable or sealed server,
-    /// fewer than three voters or a failing backup, 3 if there is no leader, and 1 if the servers'
-    /// states have diverged.
+    /// Asks every address of --addr, and prefers the leader's answer. The exit code is 7 if
+    /// anything needs attention, such as an unreachable or sealed server, fewer than three voters
+    /// or a failing backup, 3 if no leader is found, and 1 if the servers' states have diverged.
     ///
     /// Example: `holdfast cluster status`
     Status {
@@ -176,7 +176,7 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
     let change = match command {
         ClusterCommand::Init(args) => return init(context, client, args).await,
         ClusterCommand::Status { safe_to_stop } => {
-            return status::run(context, client, safe_to_stop).await;
+            return status::run(context, safe_to_stop).await;
         }
         ClusterCommand::Mode(args) => return mode::run(context, client, args).await,
         ClusterCommand::AcceptClock => {

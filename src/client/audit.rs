@@ -10,7 +10,6 @@ use futures::TryStreamExt as _;
 use holdfast_core::domain::AuditPosition;
 use holdfast_proto::v1;
 
-use super::call::stream_error;
 use super::error::ClientError;
 use super::evidence::Checkpoint;
 use super::rpc::ResponseStream;
@@ -180,11 +179,8 @@ impl AuditListing {
     }
 
     fn handle_stream_error(&mut self, status: &tonic::Status) -> Result<(), ClientError> {
-        let Some(endpoint) = self.client.pool().preferred() else {
-            return Err(ClientError::BadResponse("there is no endpoint to call".to_owned()));
-        };
-        let (error, again) = stream_error(status, endpoint);
-        let error = error.for_read_only_call();
+        let error = self.client.pool().stream_error(status);
+        let again = matches!(error, ClientError::Unreachable { .. });
         self.reopens_without_progress = self.reopens_without_progress.saturating_add(1);
         if again && self.reopens_without_progress <= MAX_REOPENS_WITHOUT_PROGRESS {
             Ok(())

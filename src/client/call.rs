@@ -6,6 +6,7 @@
 
 mod backoff;
 mod retry_state;
+mod search;
 
 use std::future::Future;
 use std::time::Duration;
@@ -18,7 +19,10 @@ use tonic::{Code, Request, Response, Status};
 
 use self::backoff::RetrySchedule;
 use self::retry_state::{ConnectionState, Failure, LastErrors, RetryState, ServerError};
-use super::endpoint::{Connection, Endpoint, LocalFailure, local_failure};
+use self::search::{OtherServer, Search};
+use super::endpoint::{
+    Connection, Endpoint, FAILOVER_TIMEOUT, LocalFailure, ServerCertificate, local_failure,
+};
 use super::error::{ClientError, Refusal};
 use crate::reason::ErrorReason;
 
@@ -66,9 +70,14 @@ impl Pool {
         self.endpoints.get(self.preferred.lock().index)
     }
 
-    /// Returns the preferred endpoint with its index and its connection.
-    fn connection(&self) -> Option<(usize, &Endpoint, Connection)> {
+    /// Returns the preferred endpoint with its index and its connection. A server that a search has
+    /// `found` becomes the preferred one.
+    fn connection(&self, found: Option<OtherServer>) -> Option<(usize, &Endpoint, Connection)> {
         let mut preferred = self.preferred.lock();
+        if let Some(OtherServer { index, connection }) = found {
+            *preferred = Preferred { index, connection: Some(connection) };
+        }
+
         let endpoint = self.endpoints.get(preferred.index)?;
         let next_endpoints = self.endpoints.iter().cycle().skip(preferred.index);
         let connection = preferred.connection.get_or_insert_with(|| {
@@ -84,15 +93,44 @@ impl Pool {
         self.preferred.lock().connection = None;
     }
 
-    /// Prefers the next endpoint, unless another call has already failed over from `failed`. The
-    /// old connection closes as soon as no call uses it, so that a fleet that fails over does not
-    /// fill the ports of both servers.
-    fn fail_over_from(&self, failed: usize) {
-        let next = failed.saturating_add(1).checked_rem(self.endpoints.len()).unwrap_or(0);
+    /// Prefers a new connection to the next endpoint, which may be the same one. Returns false if
+    /// another call has already failed over from `failed`. The old connection closes as soon as no
+    /// call uses it, so that a fleet that fails over does not fill the ports of both servers.
+    fn fail_over_from(&self, failed: Connection) -> bool {
         let mut preferred = self.preferred.lock();
-        if preferred.index == failed && next != failed {
-            *preferred = Preferred { index: next, connection: None };
+        let is_current =
+            preferred.connection.as_ref().is_some_and(|current| current.is_same(&failed));
+        if is_current {
+            self.advance(&mut preferred);
         }
+        is_current
+    }
+
+    fn advance(&self, preferred: &mut Preferred) {
+        if let Some(endpoint) = self.endpoints.get(preferred.index) {
+            endpoint.rotate();
+        }
+
+        let next = preferred.index.saturating_add(1).checked_rem(self.endpoints.len());
+        *preferred = Preferred { index: next.unwrap_or(0), connection: None };
+    }
+
+    /// Returns the error for a broken read-only stream. It is [`ClientError::Unreachable`] if
+    /// another server may succeed, and the next call then fails over.
+    pub(super) fn stream_error(&self, status: &Status) -> ClientError {
+        let mut preferred = self.preferred.lock();
+        let Some(endpoint) = self.endpoints.get(preferred.index) else { return no_endpoint() };
+
+        classify(status, endpoint).unwrap_or_else(|(what, _, retry_after)| {
+            self.advance(&mut preferred);
+            ClientError::Unreachable {
+                waited: Duration::ZERO,
+                attempts: 1,
+                answers: format!("{}: {what}", endpoint.address()),
+                outcome_unknown: false,
+                retry_after,
+            }
+        })
     }
 
     /// Formats each server's last error, grouping servers that returned the same error.
@@ -132,11 +170,13 @@ impl Pool {
         let mut attempts: u32 = 0;
         let mut retry_state = RetryState::new(self.endpoints.len());
         let mut backoff = RetrySchedule::new(self.endpoints.len());
+        let remaining = || end.saturating_duration_since(Instant::now());
+        let mut found = None;
+
         loop {
-            let Some((index, endpoint, connection)) = self.connection() else {
-                return Err(ClientError::BadResponse("there is no endpoint to call".to_owned()));
-            };
-            let limit = timeouts.attempt.min(end.saturating_duration_since(Instant::now()));
+            let (index, endpoint, connection) =
+                self.connection(found.take()).ok_or_else(no_endpoint)?;
+            let limit = timeouts.attempt.min(remaining());
             attempts = attempts.saturating_add(1);
             let mut request = Request::new(message.clone());
             if let Some(bearer) = &self.bearer {
@@ -145,39 +185,103 @@ impl Pool {
             if send_timeout {
                 request.set_timeout(limit);
             }
+
+            let attempted_at = Instant::now();
             let sending = attempt(connection.channel.clone(), request);
-            let failure = match attempt_once(endpoint, connection, limit, sending).await {
+            let failure = match attempt_once(endpoint, &connection, limit, sending).await {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let after = retry_state.record_failure(index, failure, Instant::now() >= end)?;
-            self.fail_over_from(index);
-            let pause = backoff.next(after);
-            let rest = end.saturating_duration_since(Instant::now());
-            if pause >= rest {
-                let waited = started.elapsed();
-                return Err(ClientError::Unreachable {
-                    waited,
-                    attempts,
-                    answers: self.summarise_errors(&retry_state.last_errors),
-                    outcome_unknown: retry_state.outcome_unknown,
-                    retry_after: retry_state
-                        .last_errors
-                        .values()
-                        .filter_map(|reported| reported.retry_after)
-                        .max(),
-                });
+
+            let server = connection.server();
+            // A silent address has already had parallel connections, so a search would add nothing.
+            let is_silent =
+                server.is_none() && attempted_at.elapsed() >= FAILOVER_TIMEOUT.min(limit);
+            let is_final = matches!(failure, Failure::Final(_));
+            let is_first_failure = retry_state.record_server(index, server, &failure);
+            let has_failed_over = !is_final && self.fail_over_from(connection);
+            let after = match retry_state.record_failure(index, failure, remaining().is_zero()) {
+                Ok(after) => after,
+                Err(error) if is_final => return Err(error),
+                Err(error) => {
+                    let search = self.search_before_giving_up(&retry_state, remaining());
+                    found = Some(search.await.ok_or(error)?);
+                    continue;
+                }
+            };
+
+            // Of the calls that have shared the connection, only one searches.
+            if endpoint.is_shared() && has_failed_over && is_first_failure && !is_silent {
+                let failed = &retry_state.failed_servers;
+                found = Search::SHORT.run(&self.endpoints, &[index], failed, remaining()).await;
+            }
+
+            let pause = if found.is_some() { Duration::ZERO } else { backoff.next(after) };
+            if pause >= remaining() {
+                return Err(self.deadline_error(&retry_state, started.elapsed(), attempts));
             }
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
         }
     }
+
+    /// Searches the addresses that have refused a call for a server that has not.
+    async fn search_before_giving_up(
+        &self,
+        retry_state: &RetryState,
+        remaining: Duration,
+    ) -> Option<OtherServer> {
+        let servers = &retry_state.skipped_servers;
+        let mut indexes = retry_state.skipped_indexes();
+
+        // In a list that can name every server, only a repeated server reveals a shared address.
+        let has_repeated_server = (1..indexes.len()).contains(&servers.len());
+        if !has_repeated_server {
+            indexes.retain(|index| self.endpoints.get(*index).is_some_and(Endpoint::is_shared));
+        }
+
+        // If no certificate was trusted, the cause is probably on this side, such as a wrong clock.
+        let search = if servers.is_empty() { Search::SHORT } else { Search::THOROUGH };
+        search.run(&self.endpoints, &indexes, servers, remaining).await
+    }
+
+    /// Makes the next call use a server at the first address that is not among `visited`, and adds
+    /// the present server to that list before. Returns false if the search finds none.
+    pub(super) async fn visit_other_server(
+        &self,
+        visited: &mut Vec<ServerCertificate>,
+        remaining: Duration,
+    ) -> bool {
+        visited.extend(self.preferred.lock().connection.as_ref().and_then(Connection::server));
+        let found = Search::THOROUGH.run(&self.endpoints, &[0], visited, remaining).await;
+        found.is_some() && self.connection(found).is_some()
+    }
+
+    fn deadline_error(
+        &self,
+        retry_state: &RetryState,
+        waited: Duration,
+        attempts: u32,
+    ) -> ClientError {
+        let errors = &retry_state.last_errors;
+        ClientError::Unreachable {
+            waited,
+            attempts,
+            answers: self.summarise_errors(errors),
+            outcome_unknown: retry_state.outcome_unknown,
+            retry_after: errors.values().filter_map(|reported| reported.retry_after).max(),
+        }
+    }
+}
+
+fn no_endpoint() -> ClientError {
+    ClientError::BadResponse("there is no endpoint to call".to_owned())
 }
 
 async fn attempt_once<R>(
     endpoint: &Endpoint,
-    connection: Connection,
+    connection: &Connection,
     limit: Duration,
     attempt: impl Future<Output = Result<Response<R>, Status>>,
 ) -> Result<R, Failure> {
@@ -185,7 +289,7 @@ async fn attempt_once<R>(
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(failure_of(&status, endpoint)),
         Err(_) => {
-            let (what, connection) = match endpoint.unfinished_step(&connection) {
+            let (what, connection) = match endpoint.unfinished_step(connection) {
                 Some(step) => (step, ConnectionState::Unreachable),
                 None => (format!("no answer within {limit:.1?}"), ConnectionState::Healthy),
             };
@@ -263,25 +367,6 @@ fn classify(
                 }
                 _ => Ok(ClientError::Refused(refusal)),
             }
-        }
-    }
-}
-
-/// Returns the error for a broken stream, and whether the stream is worth reopening.
-pub(super) fn stream_error(status: &Status, endpoint: &Endpoint) -> (ClientError, bool) {
-    match classify(status, endpoint) {
-        Ok(error) => (error, false),
-        Err((what, outcome_unknown, retry_after)) => {
-            let answers = format!("{}: {what}", endpoint.address());
-            let (waited, attempts) = (Duration::ZERO, 1);
-            let error = ClientError::Unreachable {
-                waited,
-                attempts,
-                answers,
-                outcome_unknown,
-                retry_after,
-            };
-            (error, true)
         }
     }
 }

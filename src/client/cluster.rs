@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 mod settings;
+pub(crate) mod survey;
 
 use std::time::Duration;
 
@@ -22,6 +23,15 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Copies a secret into `Bytes` that are zeroised when the last copy of the message is dropped.
 pub(super) fn zeroizing_bytes(secret: &[u8]) -> Bytes {
     Bytes::from_owner(Zeroizing::new(secret.to_vec()))
+}
+
+/// Rejects a status of 0.1.0, which has its faults in other fields, and would appear to have none.
+fn reject_preview(status: v1::GetStatusResponse) -> Result<v1::GetStatusResponse, ClientError> {
+    if status.members.iter().any(|member| member.version == "0.1.0") {
+        let refusal = tonic::Status::failed_precondition(MixedVersions.to_string());
+        return Err(ClientError::Refused(Refusal::from_status(&refusal)));
+    }
+    Ok(status)
 }
 
 impl Client {
@@ -80,13 +90,16 @@ impl Client {
     /// Returns the responding node's status. With `all_members`, also returns each member's status
     /// or the reason why it is missing.
     pub async fn status(&self, all_members: bool) -> Result<v1::GetStatusResponse, ClientError> {
-        let status = self.read(v1::GetStatusRequest { all_members }).await?;
-        // The status of 0.1.0 has its faults in other fields, and would appear to have none.
-        if status.members.iter().any(|member| member.version == "0.1.0") {
-            let refusal = tonic::Status::failed_precondition(MixedVersions.to_string());
-            return Err(ClientError::Refused(Refusal::from_status(&refusal)));
-        }
-        Ok(status)
+        self.status_within(self.timeouts(), all_members).await
+    }
+
+    async fn status_within(
+        &self,
+        timeouts: CallTimeouts,
+        all_members: bool,
+    ) -> Result<v1::GetStatusResponse, ClientError> {
+        let status = self.call_with(timeouts, v1::GetStatusRequest { all_members }).await;
+        reject_preview(status.map_err(ClientError::for_read_only_call)?)
     }
 
     /// Has the cluster record that a new server receives the root key and the certificate with this

@@ -1,4 +1,4 @@
-//! The connection to one server: TCP, TLS 1.3 and HTTP/2. It is established on first use and again
+//! The connection to one address: TCP, TLS 1.3 and HTTP/2. It is established on first use and again
 //! after a failure.
 
 mod non_vectored;
@@ -7,17 +7,19 @@ mod tunnel;
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use futures::future::{BoxFuture, select_ok};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::{FieldError, Timestamp};
 use holdfast_core::net::{self, BackgroundAttempt, ConnectError, Progress, Step};
 use holdfast_core::proxy::ProxySettings;
 use holdfast_core::tls::{self, ClientStream};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use rustls::CertificateError;
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{CertificateDer, ServerName};
 use tonic::Status;
 use tonic::transport::{Channel, Uri};
 
@@ -28,13 +30,22 @@ use tunnel::ProxyRoute;
 
 /// How long a call waits for a connection before it fails over. The attempt to connect continues,
 /// and the call finds its result when it returns to this server.
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The times at which a shared address gets further connections while the first is not established.
+/// A load balancer may have passed the first one to a frozen server.
+const PARALLEL_CONNECTION_DELAYS_SECS: [u64; 4] = [1, 2, 4, 7];
+/// The usual number of servers in a cluster.
+pub(super) const SERVERS_PER_CLUSTER: usize = 3;
 /// Interval between HTTP/2 pings while calls are open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time to wait for a ping acknowledgement before the connection is considered dead.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A server's address and TLS configuration.
+/// The certificate of a server, which distinguishes it from the others behind the same address.
+pub(super) type ServerCertificate = CertificateDer<'static>;
+
+/// An address and its TLS configuration. Clones share the attempt to connect.
+#[derive(Clone)]
 pub(super) struct Endpoint {
     address: Address,
     grpc: tonic::transport::Endpoint,
@@ -42,6 +53,10 @@ pub(super) struct Endpoint {
     /// The route through a proxy; `None` for a direct connection.
     route: Option<ProxyRoute>,
     attempt: Arc<BackgroundAttempt<ClientStream>>,
+    /// Whether the address is likely to lead to several servers.
+    is_shared: bool,
+    /// Selects the address record at which the next connection starts.
+    rotation: Arc<AtomicUsize>,
 }
 
 /// A gRPC channel to one server. Clones share the connection.
@@ -50,6 +65,19 @@ pub(super) struct Connection {
     pub(super) channel: Channel,
     /// The furthest stage that the channel has reached: 0, [`CONNECTING`] or [`CONNECTED`].
     stage: Arc<AtomicU8>,
+    server: Arc<Mutex<Option<ServerCertificate>>>,
+}
+
+impl Connection {
+    /// Returns the server that the channel's latest attempt to connect has reached, if any.
+    pub(super) fn server(&self) -> Option<ServerCertificate> {
+        self.server.lock().clone()
+    }
+
+    /// Returns true if `other` is a clone of this connection.
+    pub(super) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.stage, &other.stage)
+    }
 }
 
 const CONNECTING: u8 = 1;
@@ -79,7 +107,30 @@ impl Endpoint {
             .map_err(|_| bad(format!("{address} has no valid host name")))?;
         let grpc = super::rpc::endpoint(format!("http://{address}"))
             .map_err(|_| bad(format!("{address} is not an address")))?;
-        Ok(Self { address, grpc, tls, route: None, attempt: Arc::default() })
+        Ok(Self {
+            address,
+            grpc,
+            tls,
+            route: None,
+            attempt: Arc::default(),
+            is_shared: false,
+            rotation: Arc::default(),
+        })
+    }
+
+    /// Sets the length of the list that has this address. A list that cannot name every server is
+    /// assumed to consist of shared addresses.
+    pub(super) fn in_list_of(self, addresses: usize) -> Self {
+        Self { is_shared: addresses < SERVERS_PER_CLUSTER, ..self }
+    }
+
+    pub(super) const fn is_shared(&self) -> bool {
+        self.is_shared
+    }
+
+    /// Makes the next connection start at the name's next address record.
+    pub(super) fn rotate(&self) {
+        self.rotation.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Makes the endpoint connect through `proxy`, unless its settings exempt this server.
@@ -110,22 +161,49 @@ impl Endpoint {
     /// Creates a gRPC channel to the server that connects on its first call. Clones share the
     /// connection, which closes once the last clone is dropped and all calls have ended.
     pub(super) fn connection(&self) -> Connection {
+        self.connection_over(None)
+    }
+
+    /// Connects once, and returns the connection if it has reached a server that is not among
+    /// `failed`. An error is not returned, because the call reports the failure of its request.
+    pub(super) async fn connect_to_other(
+        &self,
+        failed: &[ServerCertificate],
+    ) -> Option<Connection> {
+        match self.stream().await {
+            Ok(stream) if server_of(&stream).is_some_and(|server| !failed.contains(server)) => {
+                Some(self.connection_over(Some(stream)))
+            }
+            Ok(_) | Err(_) => {
+                self.rotate();
+                None
+            }
+        }
+    }
+
+    /// Creates a channel that starts with the `established` stream, if there is one.
+    fn connection_over(&self, mut established: Option<ClientStream>) -> Connection {
         let stage = Arc::<AtomicU8>::default();
-        let (tls, target) = (Arc::clone(&self.tls), self.address.clone());
-        let shared = (Arc::clone(&self.attempt), Arc::clone(&stage), self.route.clone());
+        let server = Arc::<Mutex<Option<ServerCertificate>>>::default();
+
+        let shared = (self.clone(), Arc::clone(&stage), Arc::clone(&server));
         let connect = tower::service_fn(move |_: Uri| {
-            let (tls, target) = (Arc::clone(&tls), target.clone());
-            let (attempt, stage, route) = shared.clone();
+            let (endpoint, stage, server) = shared.clone();
+            let established = established.take();
             async move {
                 stage.fetch_max(CONNECTING, Ordering::SeqCst);
-                let start =
-                    |progress| connect(Arc::clone(&tls), target.clone(), route.clone(), progress);
-                let stream = attempt.connection(FAILOVER_TIMEOUT, start).await;
-                let stream = stream.map_err(|error| via(route.as_ref(), error))?;
+                *server.lock() = None;
+                let stream = match established {
+                    Some(stream) => stream,
+                    None => endpoint.stream().await?,
+                };
+
+                *server.lock() = server_of(&stream).cloned();
                 stage.store(CONNECTED, Ordering::SeqCst);
                 Ok::<_, ConnectError>(TokioIo::new(NonVectoredStream(stream)))
             }
         });
+
         let channel = self
             .grpc
             .clone()
@@ -134,20 +212,64 @@ impl Endpoint {
             .initial_connection_window_size(4 * 1024 * 1024)
             .initial_stream_window_size(1024 * 1024)
             .connect_with_connector_lazy(connect);
-        Connection { channel, stage }
+        Connection { channel, stage, server }
     }
+
+    /// Waits for the running attempt to connect, or for a new one.
+    async fn stream(&self) -> Result<ClientStream, ConnectError> {
+        let stream = self.attempt.connection(FAILOVER_TIMEOUT, |progress| self.dial(&progress));
+        stream.await.map_err(|error| via(self.route.as_ref(), error))
+    }
+
+    /// Returns an attempt to connect. It ends with its first connection, unless a parallel one is
+    /// established earlier, so a slow link keeps all of its time.
+    fn dial(&self, progress: &Progress) -> BoxFuture<'static, Result<ClientStream, ConnectError>> {
+        let rotation = self.rotation.load(Ordering::Relaxed);
+        let connect_once = || {
+            let tls = Arc::clone(&self.tls);
+            connect(tls, self.address.clone(), self.route.clone(), rotation, progress.clone())
+        };
+
+        let first = Box::pin(connect_once());
+        if !self.is_shared {
+            return first;
+        }
+
+        let parallel = PARALLEL_CONNECTION_DELAYS_SECS.map(|delay| {
+            let connecting = connect_once();
+            Box::pin(async move {
+                tokio::time::sleep(Duration::from_secs(delay)).await;
+                connecting.await
+            })
+        });
+        Box::pin(async move {
+            tokio::select! {
+                biased;
+                ended = first => ended,
+                Ok((stream, _)) = select_ok(parallel) => Ok(stream),
+            }
+        })
+    }
+}
+
+fn server_of(stream: &ClientStream) -> Option<&ServerCertificate> {
+    stream.get_ref().1.peer_certificates()?.first()
 }
 
 async fn connect(
     config: Arc<rustls::ClientConfig>,
     target: Address,
     route: Option<ProxyRoute>,
+    rotation: usize,
     progress: Progress,
 ) -> Result<ClientStream, ConnectError> {
     let handshake = |tcp| tls::handshake(&config, target.host(), tcp, &progress);
     let stream = match &route {
         Some(route) => handshake(route.connect(&progress).await?).await?,
-        None => net::connect_with(target.host(), target.port(), &progress, handshake).await?,
+        None => {
+            net::connect_rotated(target.host(), target.port(), rotation, &progress, handshake)
+                .await?
+        }
     };
     if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
         Ok(stream)

@@ -50,6 +50,7 @@ pub use address::Address;
 pub use audit::chain::{ChainVerifier, encode_record, parse_details};
 pub use audit::{AuditFilter, AuditListing};
 pub use cluster::backup::IncomingBackup;
+pub use cluster::survey::StatusSurvey;
 pub use compliance::report::{ExportStream, ReportStream};
 pub use controls::ApprovalRequest;
 pub use enrolment::{IssuedToken, NewCertificate, NewToken};
@@ -133,12 +134,20 @@ impl Client {
             ClientError::File { path: options.ca.clone(), what: with_causes(&error) }
         })?;
         let config = tls_config(&options, &anchors)?;
-        let endpoints = options.endpoints.into_iter();
-        let endpoints = endpoints.map(|address| {
-            Endpoint::new(address, Arc::clone(&config))?.through(options.proxy.as_ref())
-        });
+
+        let mut endpoints: Vec<Endpoint> = Vec::new();
+        for list in std::iter::once(&options.endpoints).chain(&options.fallbacks) {
+            for address in list {
+                if endpoints.iter().all(|known| known.address() != address) {
+                    let endpoint = Endpoint::new(address.clone(), Arc::clone(&config))?;
+                    endpoints
+                        .push(endpoint.in_list_of(list.len()).through(options.proxy.as_ref())?);
+                }
+            }
+        }
+
         let bearer = options.access_token.as_deref().map(access::bearer::read).transpose()?;
-        let pool = Pool::new(endpoints.collect::<Result<_, _>>()?, bearer);
+        let pool = Pool::new(endpoints, bearer);
         let timeouts = CallTimeouts { deadline: options.deadline, attempt: options.attempt };
         let (clock, seen): (SharedClock, _) = (Arc::new(SystemClock), options.escrow_epoch);
         let inner = Inner {

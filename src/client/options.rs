@@ -23,6 +23,9 @@ pub struct IdentityFiles {
 pub struct ClientOptions {
     /// The addresses of the cluster's servers, in the order in which the client first tries them.
     pub endpoints: Vec<Address>,
+    /// Further lists of addresses, which are tried after `endpoints`. Each list is another route to
+    /// the same cluster, such as the servers' own addresses behind a load balancer.
+    pub fallbacks: Vec<Vec<Address>>,
     /// Path of the pinned node CA's PEM file. Servers, receipts and the escrow key must chain to
     /// this CA.
     pub ca: PathBuf,
@@ -49,6 +52,7 @@ impl ClientOptions {
     pub fn new(addresses: &str, ca: impl Into<PathBuf>) -> Result<Self, FieldError> {
         Ok(Self {
             endpoints: Address::parse_list(addresses)?,
+            fallbacks: Vec::new(),
             ca: ca.into(),
             identity: None,
             access_token: None,

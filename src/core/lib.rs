@@ -20,6 +20,7 @@ pub mod fs;
 #[cfg(any(test, feature = "testing"))]
 pub mod fuzzing;
 pub mod hardening;
+pub mod hash;
 pub mod net;
 pub mod process;
 pub mod proxy;

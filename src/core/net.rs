@@ -16,7 +16,7 @@ mod step;
 pub use background::BackgroundAttempt;
 pub use host::{host_and_port, host_of, parse_host, without_brackets};
 pub use listen::{all_addresses, listen, listen_with_backlog};
-pub use race::{connect, connect_with, probe, reconnect};
+pub use race::{connect, connect_rotated, connect_with, probe, reconnect};
 pub use resolver::{check_names, prefetch, resolve};
 pub use saved::SavedAddresses;
 pub use step::{ConnectError, Progress, Step, describe_connect_error};

@@ -20,6 +20,7 @@ use serde::Serialize;
 use crate::backup_file::RootKeyArgs;
 use crate::custody::configured_root_key;
 use crate::custody::offline_copy::RootKeyCopy;
+use crate::question::require_yes;
 use crate::setup::etc;
 
 /// Arguments of `holdfast cluster confirm-restore`.
@@ -58,7 +59,11 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
     let root = root_key(context, &client, &args).await?;
     let mut is_accepted = args.yes;
     while !is_accepted {
-        ask(printer)?;
+        require_yes(
+            printer,
+            "Type yes if these changes are intended, and the changes since the backup are repeated:",
+            "the restore is not confirmed",
+        )?;
         let current = Review::read(&client).await?;
         is_accepted = current == review;
         if !is_accepted {
@@ -76,17 +81,6 @@ pub(crate) async fn run(context: &Context, args: ConfirmArgs) -> CommandResult {
 
 fn failed(error: impl std::error::Error) -> CliError {
     CliError::failed(with_causes(&error))
-}
-
-/// Fails unless the user types `yes`.
-fn ask(printer: Printer) -> Result<(), CliError> {
-    printer.progress(
-        "Type yes if these changes are intended, and the changes since the backup are repeated:",
-    );
-    match std::io::stdin().lines().next().transpose().map_err(failed)? {
-        Some(line) if line.trim().eq_ignore_ascii_case("yes") => Ok(()),
-        Some(_) | None => Err(CliError::new(Exit::Conflict, "the restore is not confirmed")),
-    }
 }
 
 /// Obtains the root key from the given file, from this host's server, or from its shares.

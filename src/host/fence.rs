@@ -1,6 +1,7 @@
 //! `holdfast cluster fence`, which orders the servers from before a restore to stop, and the
 //! commands for the host of a fenced server.
 
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::backup_file::{RootKeyArgs, work_directory};
+use crate::question::require_yes;
 use crate::restore::own_identity;
 
 /// Maximum wait until the cluster has checked every former server.
@@ -50,6 +52,9 @@ pub(crate) struct FenceArgs {
     /// Accept another root key than the backup's, because those servers were rekeyed after it
     #[arg(long, requires = "nodes")]
     rekeyed: bool,
+    /// Stop the servers without being asked
+    #[arg(long, requires = "nodes")]
+    yes: bool,
 }
 
 fn failed(error: impl std::error::Error) -> CliError {
@@ -91,7 +96,7 @@ fn sign(
     args: FenceArgs,
     former: &v1::ListFormerServersResponse,
 ) -> Result<Vec<FenceOrder>, CliError> {
-    let FenceArgs { nodes, key_file, share_files, rekeyed } = args;
+    let FenceArgs { nodes, key_file, share_files, rekeyed, yes } = args;
     let names = |name: &NamedNode, server: &v1::FormerServer| {
         name.matches(NodeId::new(server.node_id), &server.addresses)
     };
@@ -109,6 +114,10 @@ fn sign(
     let named = former.servers.iter().filter(|server| nodes.iter().any(|name| names(name, server)));
     let Some(first) = named.clone().next() else { return Ok(Vec::new()) };
     let (identity, cluster) = (own_identity(context)?, former.cluster_id.parse().map_err(failed)?);
+    if !yes {
+        confirm(context.printer, named.clone())?;
+    }
+
     let root = RootKeyArgs { key_file, share_files }
         .load(context, first.root_key_id.parse().map_err(failed)?)?;
     let given = RootKeyId::of(&root.check_value(cluster).map_err(failed)?);
@@ -137,6 +146,36 @@ fn sign(
         FenceOrder::sign(fields, &root, chain, identity.private_key().expose_secret()).map_err(failed)
     });
     orders.collect()
+}
+
+/// Fails unless the user confirms that `servers` are to be stopped. That includes those which do not
+/// respond, because they may be running behind a firewall, and an order cannot be withdrawn.
+fn confirm<'a>(
+    printer: Printer,
+    servers: impl Iterator<Item = &'a v1::FormerServer>,
+) -> Result<(), CliError> {
+    for server in servers {
+        let effect = match server.state() {
+            State::Running => "is RUNNING, and will be stopped now",
+            State::Unspecified | State::Unreachable | State::Ordered | State::Fenced => {
+                "will be stopped as soon as it responds"
+            }
+        };
+        let addresses = server.addresses.join(", ");
+        printer.progress(format!("Server {} ({addresses}) {effect}.", server.node_id));
+    }
+    printer.progress("A fenced server does not start again until the fence is undone on its host.");
+    printer.progress(
+        "If the restore was a test, these are your PRODUCTION servers: stop the test server instead.",
+    );
+
+    if !std::io::stdin().is_terminal() {
+        let what =
+            "no server was fenced: pass --yes if the restored cluster replaces these servers";
+        return Err(CliError::new(Exit::Conflict, what));
+    }
+    let question = "Type yes if the restored cluster replaces these servers:";
+    require_yes(printer, question, "no server was fenced")
 }
 
 fn data_dir(sources: ConfigSources) -> Result<PathBuf, CliError> {

@@ -13,6 +13,7 @@ mod freeze;
 mod help;
 mod lost_changes;
 mod missing;
+mod question;
 mod rehearse;
 mod restore;
 mod root_key;
@@ -204,9 +205,9 @@ enum ClusterCommand {
     ConfirmRestore(confirm_restore::ConfirmArgs),
     /// Stop servers from before a restore, now or when they return
     ///
-    /// Run this against the restored cluster. It signs an order for each named server with your
-    /// certificate and with that server's root key. Without a name, it only lists the former
-    /// servers. The exit code is 7 if one of them is still running.
+    /// Run this against the restored cluster. After you have confirmed the named servers, it signs
+    /// an order for each with your certificate and with that server's root key. Without a name, it
+    /// only lists the former servers. The exit code is 7 if one of them is still running.
     ///
     /// Example: `holdfast cluster fence keys1 keys2 keys3 --key-file root.key`
     Fence(fence::FenceArgs),

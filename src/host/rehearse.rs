@@ -32,7 +32,7 @@ pub(crate) struct RehearseArgs {
 pub(crate) async fn run(context: &Context, args: RehearseArgs) -> CommandResult {
     let (cluster, actor, certificate) = administrator(context)?;
     let client = context.connection.client()?;
-    let recorded = client.status(false).await?.backups.unwrap_or_default().newest_name;
+    let recorded = client.status_with_leader(false).await?.backups.unwrap_or_default().newest_name;
     let (source, root) = newest_backup(context, &args, cluster, recorded.parse().ok()).await?;
     let started = Instant::now();
     let file = BackupFile::open(context.printer, &source).await?;

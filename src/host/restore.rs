@@ -385,7 +385,8 @@ impl Show for RestoredView {
             .lines(unconfirmed)
             .lines(state.had_automatic_deletion.then(|| format!("The backup's setting {REMOVED_SETTING_NOTICE}.")))
             .line("All enrolment tokens are revoked. So are the tokens of service accounts. The keys of devices that enrolled after the backup need an approval until you add the devices to a group.")
-            .line("A restore does not stop the former servers. If they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" in the manual).");
+            .line("A restore does not stop the former servers. If this cluster replaces them and they can return, run `holdfast cluster fence` (see \"Stop a superseded cluster\" in the manual).")
+            .line("If this is a test, fence nothing, and isolate this host: it has production's settings for mail, backups and audit records.");
         let output = self
             .missing
             .add_to(output)

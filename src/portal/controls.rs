@@ -156,6 +156,7 @@ pub(super) async fn cluster(
     page.faults(FaultCard { faults: status.faults.clone(), shows_details: true });
     let rows = status.members.iter().map(|member| {
         let health = match status.faults_of(member.node_id).next() {
+            None if !member.reachable => Cell::badge("Unknown", Tone::Neutral),
             None => Cell::badge("Healthy", Tone::Good),
             Some(_) if !member.reachable => Cell::badge("Unreachable", Tone::Bad),
             Some(worst) => Cell::badge("Needs attention", tone(worst.severity)),

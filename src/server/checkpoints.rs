@@ -45,7 +45,7 @@ const CONFLICT_LOG_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Error from storing checkpoints in a sink.
 #[derive(Debug, thiserror::Error)]
-pub enum CheckpointFileError {
+pub(crate) enum CheckpointFileError {
     /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
     Io { path: PathBuf, source: std::io::Error },

@@ -285,12 +285,18 @@ impl Config {
 
     /// Returns the addresses to listen on whose port is below 1024.
     pub fn privileged_addresses(&self) -> Vec<SocketAddr> {
-        let optional =
-            [self.portal_listen, self.portal_self_service_listen, self.network_unlock_listen];
-        let all = [self.client_listen, self.peer_listen, self.http_listen].into_iter();
-        all.chain(optional.into_iter().flatten())
+        self.required_addresses()
+            .chain(self.network_unlock_listen)
             .filter(|address| is_privileged(*address))
             .collect()
+    }
+
+    /// Returns the listen addresses without which the server does not start.
+    pub(crate) fn required_addresses(&self) -> impl Iterator<Item = SocketAddr> {
+        [self.client_listen, self.peer_listen, self.http_listen]
+            .into_iter()
+            .chain(self.portal_listen)
+            .chain(self.portal_self_service_listen)
     }
 
     /// Returns the options for starting the Raft node.

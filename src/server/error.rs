@@ -7,8 +7,6 @@ use holdfast_core::crypto::CertificateError;
 use holdfast_core::settings::ConfigError;
 use holdfast_core::tls::TlsError;
 
-use super::checkpoints::CheckpointFileError;
-
 /// Error that prevents a server from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
@@ -44,9 +42,6 @@ pub enum ServeError {
     /// The node's certificate or key can't be used.
     #[error("tls.cert, tls.key: the node's certificate can't be used")]
     Identity(#[source] TlsError),
-    /// The checkpoint file cannot be used.
-    #[error("audit.checkpoint_file: it can't be used")]
-    Checkpoints(#[source] CheckpointFileError),
     /// The portal's certificate can't be used.
     #[error("portal.cert, portal.key: they can't be used")]
     Portal(#[source] TlsError),

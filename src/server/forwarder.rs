@@ -1,8 +1,8 @@
 //! Forwards audit records to external destinations: a file, a syslog server or a webhook.
 //!
 //! The leader sends the records in order. A destination that fails receives them later and does not
-//! block the others. Delivery is at least once: after a change of leader, the new leader may resend
-//! records that the previous one had sent.
+//! block the others. After a change of leader, the new leader may resend records that the previous
+//! one had sent. Delivery is at least once, except to a syslog server, which acknowledges nothing.
 
 mod announcement;
 
@@ -245,8 +245,7 @@ impl Forwarder {
                 written.flatten().map_err(|error| ForwardError::File(file.path.clone(), error))
             }
             ForwardTransport::Syslog(collector, _) => {
-                collector.deliver(&renewal.identity(), &batch.bytes).await?;
-                Ok(())
+                Ok(collector.send(&renewal.identity(), &batch.bytes, || ()).await?)
             }
             ForwardTransport::Webhook(webhook) => {
                 // Use the hash as the id, because sequence numbers are reused for other records

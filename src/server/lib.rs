@@ -39,7 +39,6 @@ mod tls_reload;
 mod validity;
 mod webhook;
 
-pub use checkpoints::CheckpointFileError;
 pub use credentials::Credentials;
 pub use error::ServeError;
 pub use holdfast_portal::CALLBACK_PATH;

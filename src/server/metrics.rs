@@ -271,11 +271,6 @@ impl Sources {
         )?;
         out.counter("audit_syslog_sent", "Checkpoints sent to the syslog server", syslog.sent())?;
         out.counter(
-            "audit_syslog_unconfirmed",
-            "Sent checkpoints after which the syslog server closed the connection without a TLS close_notify",
-            syslog.unconfirmed(),
-        )?;
-        out.counter(
             "audit_syslog_failures",
             "Failed attempts to send checkpoints to the syslog server",
             syslog.failures(),

@@ -236,7 +236,8 @@ async fn start_and_serve(
     let open = ManuallyDrop::new(node.clone());
     let mut watcher = tokio::task::JoinSet::new();
     if let Some(sources) = sources {
-        watcher.spawn(crate::faults::watch_configuration(sources, node.faults().clone()));
+        let faults = node.faults().clone();
+        watcher.spawn(crate::faults::watch_configuration(sources, config.clone(), faults));
     }
     let ended = Server::new(config, node, credentials, clock).serve(listeners, stop).await;
     if !matches!(ended, Ok(Outcome::Failed(_))) {

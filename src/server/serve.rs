@@ -187,7 +187,7 @@ impl Server {
             service_names(&descriptors),
             drain.clone(),
         ));
-        self.spawn_checkpoint_file(&mut background, &renewal).await?;
+        self.spawn_checkpoint_file(&mut background, &renewal).await;
         self.spawn_background_tasks(&mut background);
         let (running, token_metrics) = (Arc::<RunningServices>::default(), TokenMetrics::default());
         background.spawn(self.former_server_watcher(&renewal, &running).run());

@@ -1,14 +1,10 @@
 //! Sends audit checkpoints to a syslog server (RFC 5424) over TLS (RFC 5425) or TCP (RFC 6587,
 //! octet counting).
 //!
-//! Syslog has no acknowledgements, and data written to a connection may be lost with it.
-//! Checkpoints therefore wait in a spool on disk ([`spool`]), and count as sent only once the
-//! syslog server has closed the connection cleanly after all of them: the sender writes them, shuts
-//! down its side (close_notify, FIN) and waits for the other side to close. A syslog server that
-//! crashed, or closed with unread data, resets the connection or closes it too early, and the whole
-//! batch is resent on the next connection. The batch is also resent if the TLS close_notify is
-//! missing, unless this syslog server has never sent one, because any on-path attacker can close a
-//! TCP connection. Delivery is therefore at least once, and duplicates are possible.
+//! Checkpoints wait in a spool on disk ([`spool`]). They count as sent once the sender has written
+//! them and both sides have closed the connection. After a reset, an early close or a timeout, the
+//! whole batch is resent, so duplicates are possible. So are losses: syslog has no
+//! acknowledgements, and a proxy that discards the data closes the connection in the same way.
 //!
 //! UDP is not supported because it loses messages silently. The local `/dev/log` is not supported
 //! because an attacker who controls this host controls that too.
@@ -34,7 +30,6 @@ use holdfast_core::tls::Identity;
 
 use super::checkpoints::{CheckpointFileError, CheckpointSink as _, access};
 use super::tls_reload::TlsReloader;
-use collector::CloseKind;
 pub(super) use collector::{SyslogClient, SyslogClientError};
 pub(super) use format::{SyslogOrigin, test_message};
 pub(super) use spool::{Lock as SpoolLock, Spool};
@@ -67,7 +62,6 @@ pub(super) struct SyslogSender {
     threads: Bulkhead,
     failures: AtomicU64,
     sent: AtomicU64,
-    unconfirmed: AtomicU64,
 }
 
 impl SyslogSender {
@@ -78,9 +72,9 @@ impl SyslogSender {
         clock: SharedClock,
         threads: Bulkhead,
     ) -> Self {
-        let none = || AtomicU64::new(0);
-        let (failures, sent, unconfirmed) = (none(), none(), none());
-        Self { spool, collector, origin, clock, threads, failures, sent, unconfirmed }
+        let failures = AtomicU64::default();
+        let sent = AtomicU64::default();
+        Self { spool, collector, origin, clock, threads, failures, sent }
     }
 
     /// Returns the number of failed attempts to send checkpoints to the syslog server since
@@ -92,12 +86,6 @@ impl SyslogSender {
     /// Returns the number of checkpoints sent to the syslog server since startup.
     pub(super) fn sent(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of sent checkpoints after which the syslog server closed the connection
-    /// without a TLS close_notify.
-    pub(super) fn unconfirmed(&self) -> u64 {
-        self.unconfirmed.load(Ordering::Relaxed)
     }
 
     /// Returns the number of checkpoints waiting in the spool.
@@ -170,15 +158,12 @@ impl SyslogSender {
         if frames.is_empty() {
             return Ok(());
         }
-        let end = self.collector.deliver(&identity, &frames).await?;
+        self.collector.send(&identity, &frames, || ()).await?;
         let numbers: Vec<u64> = batch.iter().map(|(number, _)| *number).collect();
         let count = u64::try_from(numbers.len()).unwrap_or(u64::MAX);
         let spool = Arc::clone(&self.spool);
         access(&self.threads, spool_fault, dir, move || spool.mark_sent(&numbers)).await?;
         self.sent.fetch_add(count, Ordering::Relaxed);
-        if end == CloseKind::WithoutCloseNotify {
-            self.unconfirmed.fetch_add(count, Ordering::Relaxed);
-        }
         Ok(())
     }
 }

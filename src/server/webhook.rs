@@ -1,4 +1,5 @@
-//! Posts audit records over HTTPS, signed according to the Standard Webhooks specification.
+//! Posts audit records over HTTPS, with either a signature according to the Standard Webhooks
+//! specification or an `Authorization` header.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use holdfast_core::causes::with_causes;
 use holdfast_core::crypto::WebhookKey;
 use holdfast_core::domain::Timestamp;
 use holdfast_core::settings::{ConfigError, invalid_setting};
-use http::header::CONTENT_TYPE;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use http::{Method, Request, StatusCode};
 
 use crate::config::feeds::WebhookConfig;
@@ -34,11 +35,45 @@ pub(crate) enum WebhookError {
     Refused(StatusCode),
 }
 
+/// The means by which the receiver authenticates a request.
+enum Credential {
+    /// A key that signs each request, and is never sent.
+    SigningKey(Box<WebhookKey>),
+    /// The value of the `Authorization` header.
+    Authorization(HeaderValue),
+}
+
+impl Credential {
+    /// Parses `audit.webhook_secret`. An error contains no part of the secret.
+    fn parse(secret: &str) -> Result<Self, ConfigError> {
+        let invalid = |what: &str| invalid_setting("audit.webhook_secret", what);
+
+        // A signing secret that was truncated, or pasted with its quotes, must not be sent either.
+        if WebhookKey::may_be_in(secret) {
+            let key = WebhookKey::parse(secret.as_bytes()).map_err(|error| {
+                invalid(&format!("looks like a signing secret, so it {}", error.what))
+            })?;
+            return Ok(Self::SigningKey(Box::new(key)));
+        }
+
+        match HeaderValue::from_str(secret.trim_ascii()) {
+            Ok(mut value) if secret.is_ascii() && !value.is_empty() => {
+                value.set_sensitive(true);
+                Ok(Self::Authorization(value))
+            }
+            Ok(_) | Err(_) => Err(invalid(
+                "must be one line of printable ASCII: a signing secret that begins with whsec_, or \
+                 the value of the Authorization header, such as Bearer TOKEN",
+            )),
+        }
+    }
+}
+
 /// Client for one webhook receiver.
 pub(crate) struct Webhook {
     url: String,
     fetcher: Fetcher,
-    key: WebhookKey,
+    credential: Credential,
 }
 
 impl Webhook {
@@ -48,13 +83,11 @@ impl Webhook {
         let fetcher = Fetcher::new(ca, REQUEST_TIMEOUT);
         let fetcher =
             fetcher.map_err(|error| invalid_setting("audit.webhook_ca", with_causes(&error)))?;
-        let key = WebhookKey::parse(secret.as_bytes())
-            .map_err(|error| invalid_setting("audit.webhook_secret", error.to_string()))?;
-        Ok(Self { url: url.clone(), fetcher, key })
+        Ok(Self { url: url.clone(), fetcher, credential: Credential::parse(secret)? })
     }
 
-    /// Posts a JSON array of audit records to the webhook, signed together with the message id and
-    /// time.
+    /// Posts a JSON array of audit records to the webhook. A signature also covers the message id
+    /// and the time.
     pub(crate) async fn post(
         &self,
         id: &str,
@@ -65,8 +98,14 @@ impl Webhook {
             .method(Method::POST)
             .header(CONTENT_TYPE, "application/json")
             .header("webhook-id", id)
-            .header("webhook-timestamp", time.as_millis() / 1000)
-            .header("webhook-signature", self.key.sign(id, time, list));
+            .header("webhook-timestamp", time.as_millis() / 1000);
+        let request = match &self.credential {
+            Credential::SigningKey(key) => {
+                request.header("webhook-signature", key.sign(id, time, list))
+            }
+            Credential::Authorization(value) => request.header(AUTHORIZATION, value),
+        };
+
         let list = Bytes::copy_from_slice(list);
         let status = match self.fetcher.send(&self.url, request, list, MAX_RESPONSE_BYTES).await {
             Ok(response) => response.status(),
@@ -88,18 +127,44 @@ mod tests {
     use super::*;
     use holdfast_core::crypto::testing::TestCa;
 
+    const SIGNING_SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+
+    /// The previews accepted surrounding whitespace, so their backups may contain it.
+    #[test]
+    fn signing_secret_signs_despite_surrounding_whitespace() {
+        for padding in ["", " ", "\t", "\r\n", "\x0c"] {
+            let parsed = Credential::parse(&format!("{padding}{SIGNING_SECRET}{padding}"));
+            assert!(matches!(parsed, Ok(Credential::SigningKey(_))), "{padding:?}");
+        }
+    }
+
+    #[test]
+    fn malformed_secret_is_neither_sent_nor_quoted() {
+        for secret in [
+            "whsec_MfKQ",
+            &format!("\"{SIGNING_SECRET}\""),
+            &format!("\u{feff}{SIGNING_SECRET}"),
+            &format!("Bearer {SIGNING_SECRET}"),
+            "Bearer MfKQ\r\nHost: other.example",
+            "Bearer\u{a0}MfKQ",
+        ] {
+            let error = Credential::parse(secret).err().unwrap().to_string();
+            assert!(!error.contains("MfKQ"), "{error}");
+        }
+    }
+
     #[test]
     fn unusable_ca_or_secret_is_reported_with_its_key() {
         let good = WebhookConfig {
             url: "https://siem.example/in".to_owned(),
             ca: TestCa::new("receiver").authority().certificates().to_vec(),
-            secret: "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw".to_owned().into(),
+            secret: SIGNING_SECRET.to_owned().into(),
         };
         Webhook::new(&good).unwrap();
         for (bad, key) in [
             (WebhookConfig { ca: Vec::new(), ..good.clone() }, "audit.webhook_ca: "),
             (WebhookConfig { ca: vec![vec![1].into()], ..good.clone() }, "audit.webhook_ca: "),
-            (WebhookConfig { secret: "x".to_owned().into(), ..good }, "audit.webhook_secret: "),
+            (WebhookConfig { secret: " ".to_owned().into(), ..good }, "audit.webhook_secret: "),
         ] {
             let error = Webhook::new(&bad).err().unwrap().to_string();
             assert!(error.starts_with(key), "{error}");

@@ -6,7 +6,7 @@
 
 use std::fmt;
 
-use aws_lc_rs::digest::{SHA256, digest};
+use holdfast_core::hash::sha256;
 
 use super::{Record, Table};
 
@@ -28,12 +28,7 @@ impl Digest {
         }
         // Keys are at most a few hundred bytes long.
         let length = u32::try_from(key.len()).unwrap_or(u32::MAX).to_be_bytes();
-        // Without SHA instructions, AWS-LC is faster than the `sha2` crate. Its one-shot interface
-        // costs less than its incremental one, even with this copy.
-        let hash = digest(&SHA256, &[&[table.tag()][..], &length, key, value].concat());
-        let mut bytes = [0; 32];
-        bytes.copy_from_slice(hash.as_ref());
-        Self::from_bytes(&bytes)
+        Self::from_bytes(&sha256(&[&[table.tag()][..], &length, key, value].concat()))
     }
 
     /// Adds a record's digest, or another sum, to this state digest, modulo 2^256.

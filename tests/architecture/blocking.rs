@@ -51,7 +51,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("server/checkpoints/file", "runs in the bulkhead of the checkpoint writer"),
     ("server/config/certificate", "runs in the bulkheads of the start and of the reload"),
     ("server/config/reserved", "runs in the bulkhead of the writer whose path is checked"),
-    ("server/config/root_key", "only commands call it, and not a server"),
+    ("server/config/root_key", "runs in the bulkhead of the configuration check"),
     ("server/credentials", "runs in the bulkheads of the start and of the reload"),
     ("server/faults/configuration", "runs in the bulkhead of the configuration check"),
     ("server/forwarder", "runs in the bulkhead of the records file"),

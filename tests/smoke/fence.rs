@@ -14,9 +14,9 @@ async fn on_restored(harness: &Harness, args: &[&str]) -> CommandOutput {
     harness.run(&harness.administrator, &[args, &["--addr", &address, "-ojson"]].concat()).await
 }
 
-async fn fence(harness: &Harness, nodes: &[&str]) -> CommandOutput {
+async fn fence(harness: &Harness, args: &[&str]) -> CommandOutput {
     let key = harness.cluster.dir().join("root.key");
-    on_restored(harness, &[&["cluster", "fence", "--key-file", text(&key)], nodes].concat()).await
+    on_restored(harness, &[&["cluster", "fence", "--key-file", text(&key)], args].concat()).await
 }
 
 async fn on_host(harness: &Harness, node: u64, command: &str) -> Value {
@@ -71,9 +71,15 @@ async fn superseded_servers_are_reported_fenced_and_unfenced() {
     confirm_and_unseal(&harness, RESTORED).await;
     wait_for_states(&harness, &["running", "running", "unreachable", "running"]).await;
     fence(&harness, &["1", "9"]).await.assert_code(4);
+    // No order is stored without a confirmation, even for a server that does not respond.
+    for (node, effect) in [("1", "is RUNNING"), ("3", "as soon as it responds")] {
+        let refusal = fence(&harness, &[node]).await.assert_code(6).stderr();
+        assert!(refusal.contains(effect) && refusal.contains("--yes"), "{refusal}");
+    }
+    wait_for_states(&harness, &["running", "running", "unreachable", "running"]).await;
     try_disclose_key(&harness, 1, &newer).await.unwrap();
 
-    fence(&harness, &["1", "2", "3"]).await.assert_code(7);
+    fence(&harness, &["1", "2", "3", "--yes"]).await.assert_code(7);
     wait_for_states(&harness, &["fenced", "fenced", "ordered", "running"]).await;
     harness.cluster.kill_node(4).await.unwrap();
     for node in [1, 2] {
@@ -101,6 +107,6 @@ async fn superseded_servers_are_reported_fenced_and_unfenced() {
     let listed = wait_for_states(&harness, &["running", "running", "fenced", "unreachable"]).await;
     assert!(listed[0]["detail"].as_str().unwrap().contains("was undone"), "{listed}");
     try_disclose_key(&harness, 1, &newer).await.unwrap();
-    fence(&harness, &["1", "2"]).await.assert_code(0);
+    fence(&harness, &["1", "2", "--yes"]).await.assert_code(0);
     assert_exits_fenced(&mut harness, 1).await;
 }

@@ -125,6 +125,7 @@ impl ClientConnection {
         let addresses = servers.iter().map(|(_, address)| address.parse::<Address>());
         Client::open(ClientOptions {
             endpoints: addresses.collect::<Result<_, _>>()?,
+            fallbacks: Vec::new(),
             ca: self.ca.clone(),
             identity: Some(self.files.clone()),
             access_token: None,

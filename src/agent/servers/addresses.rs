@@ -11,10 +11,6 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of addresses that the agent learns.
 const MAX_LEARNED_ADDRESSES: usize = 16;
-/// Number of servers that the agent assumes behind the only address of a list. That address may be
-/// a load balancer, where a new connection is the way to fail over from a sealed or isolated
-/// server.
-const CONNECTIONS_PER_ONLY_ADDRESS: usize = 3;
 /// One in this many clients starts with the configured addresses in any case. A compromised server
 /// could otherwise keep a device permanently, by naming only itself.
 const CONFIGURED_FIRST_ONE_IN: u32 = 10;
@@ -78,13 +74,13 @@ fn parse(addresses: &[String]) -> impl Iterator<Item = Address> {
     addresses.iter().filter_map(|address| address.parse().ok())
 }
 
-/// Returns all addresses in the order in which a new client tries them. Each list is shuffled,
-/// because a fleet would otherwise send everything to the first server.
+/// Returns the lists of addresses in the order in which a new client tries them. Each list is
+/// shuffled, because a fleet would otherwise send everything to the first server.
 pub(crate) fn in_call_order(
     configured: &[String],
     learned: Option<&LearnedAddresses>,
     rng: &mut impl Rng,
-) -> Vec<Address> {
+) -> Vec<Vec<Address>> {
     let mut lists = vec![configured];
     if let Some(learned) = learned {
         let working = if learned.is_preferred { &learned.addresses } else { &learned.last_working };
@@ -92,14 +88,10 @@ pub(crate) fn in_call_order(
         lists.push(&learned.addresses);
     }
     let mut ordered = Vec::new();
-    for list in lists {
+    for list in lists.into_iter().filter(|list| !list.is_empty()) {
         let mut addresses: Vec<Address> = parse(list).collect();
         addresses.shuffle(rng);
-        if let [only] = addresses.as_slice() {
-            addresses = vec![only.clone(); CONNECTIONS_PER_ONLY_ADDRESS];
-        }
-        addresses.retain(|address| !ordered.contains(address));
-        ordered.extend(addresses);
+        ordered.push(addresses);
     }
     ordered
 }
@@ -112,13 +104,15 @@ mod tests {
         hosts.split(' ').map(|host| format!("{host}:1")).collect()
     }
 
-    /// Returns 300 call orders, each as the concatenation of its hosts.
+    /// Returns 300 call orders, each as the concatenation of its distinct hosts.
     fn orders(configured: &str, offered: &str, responder: &str) -> Vec<String> {
         let (configured, responder) = (list(configured), format!("{responder}:1").parse().unwrap());
         let learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured, None);
         let order = |_| {
             let order = in_call_order(&configured, learned.as_ref(), &mut rand::rng());
-            order.iter().map(Address::host).collect::<String>()
+            let mut seen = std::collections::BTreeSet::new();
+            let hosts = order.iter().flatten().map(Address::host);
+            hosts.filter(|host| seen.insert(*host)).collect::<String>()
         };
         (0..300).map(order).collect()
     }
@@ -134,8 +128,8 @@ mod tests {
 
     #[test]
     fn device_behind_a_load_balancer_tries_other_addresses_only_after_it() {
-        assert!(orders("p", "a b c", "p").iter().all(|order| order.starts_with("ppp")));
-        assert!(orders("p", "p", "p").iter().all(|order| order == "ppp"));
+        assert!(orders("p", "a b c", "p").iter().all(|order| order.starts_with('p')));
+        assert!(orders("p", "p", "p").iter().all(|order| order == "p"));
     }
 
     #[test]
@@ -147,7 +141,8 @@ mod tests {
             let responder = format!("{responder}:1").parse().unwrap();
             learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured, learned);
             let order = in_call_order(&configured, learned.as_ref(), &mut rand::rng());
-            let hosts: std::collections::BTreeSet<_> = order.iter().map(Address::host).collect();
+            let hosts: std::collections::BTreeSet<_> =
+                order.iter().flatten().map(Address::host).collect();
             assert_eq!(hosts.into_iter().collect::<String>(), known);
         }
     }

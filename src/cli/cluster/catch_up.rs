@@ -186,7 +186,7 @@ pub async fn promote_when_caught_up(
 ) -> Result<v1::PromoteNodeResponse, CliError> {
     let (mut catch_up, mut attempts) = (CatchUp::new(printer, node), 0);
     loop {
-        let is_ready = match client.status(true).await {
+        let is_ready = match client.status_with_leader(true).await {
             Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error.into()),
             // The leader decides about a voter, and about a node that is not a member.
             Ok(status)

@@ -77,13 +77,13 @@ fn is_leader(member: &&v1::MemberStatus) -> bool {
 /// none and knows nothing of later changes. It soon learns of its removal, and the client then asks
 /// another server. If there really is no leader, the change itself reports that.
 async fn status_with_leader(client: &Client) -> Result<v1::GetStatusResponse, ClientError> {
-    let mut status = client.status(true).await?;
+    let mut status = client.status_with_leader(true).await?;
     for _ in 0..MAX_STATUS_RETRIES {
         if status.members.iter().any(|member| is_leader(&member)) {
             break;
         }
         tokio::time::sleep(STATUS_RETRY_INTERVAL).await;
-        status = client.status(true).await?;
+        status = client.status_with_leader(true).await?;
     }
     Ok(status)
 }

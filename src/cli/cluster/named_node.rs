@@ -37,7 +37,7 @@ impl NamedNode {
         if let Self::Id(id) = self {
             return Ok(*id);
         }
-        let members = client.status(false).await?.members.into_iter();
+        let members = client.status_with_leader(false).await?.members.into_iter();
         let addresses = members.filter_map(|member| member.node).flat_map(|node| {
             let id = NodeId::new(node.node_id);
             [(id, node.client_address), (id, node.peer_address)]

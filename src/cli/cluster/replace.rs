@@ -23,7 +23,7 @@ pub(super) async fn run(
         return Err(CliError::usage("the new server needs an id that was never used"));
     }
     // Validate first: a mistyped id must not leave the cluster with an extra member.
-    let status = client.status(true).await?;
+    let status = client.status_with_leader(true).await?;
     let print = |what: String, changed: bool| context.printer.print(&ChangedView { what, changed });
     match (member_state(&status, old), member_state(&status, new)) {
         (MemberState::Absent, MemberState::Voter) => {

@@ -1,7 +1,7 @@
 //! `holdfast cluster status`: shows every configured member, with an exit code that scripts can
 //! poll.
 
-use holdfast_client::Client;
+use holdfast_client::StatusSurvey;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Format};
 use holdfast_client::views::{FaultView, StatusView};
@@ -9,8 +9,8 @@ use holdfast_client::views::{FaultView, StatusView};
 use crate::Context;
 
 /// Prints the status. With `safe_to_stop`, only what forbids stopping a server is an error.
-pub(super) async fn run(context: &Context, client: &Client, safe_to_stop: bool) -> CommandResult {
-    let status = StatusView::from(client.status(true).await?);
+pub(super) async fn run(context: &Context, safe_to_stop: bool) -> CommandResult {
+    let status = StatusView::from(StatusSurvey::collect(context.connection.options()?).await?);
     context.printer.print(&status)?;
     let is_json = context.printer.format() == Format::Json;
     if !is_json {
@@ -23,7 +23,7 @@ pub(super) async fn run(context: &Context, client: &Client, safe_to_stop: bool) 
         Exit::Ok | Exit::Partial if safe_to_stop && status.safe_to_stop => return Ok(Exit::Ok),
         Exit::Ok | Exit::Partial if safe_to_stop => (Exit::Partial, "do not stop a server"),
         Exit::Ok => return Ok(Exit::Ok),
-        Exit::Unavailable => (Exit::Unavailable, "the responding server has no leader"),
+        Exit::Unavailable => (Exit::Unavailable, "no server that was reached has a leader"),
         exit => (exit, "the cluster needs attention"),
     };
     let is_reason = |fault: &&FaultView| {

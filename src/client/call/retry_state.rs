@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::ClientError;
+use crate::endpoint::ServerCertificate;
 use crate::reason::ErrorReason;
 
 /// The last error from one server during a call, with the retry delay that the server requested.
@@ -59,6 +60,10 @@ pub(super) struct RetryState {
     /// Whether a server may have executed the request in any of the failed attempts.
     pub(super) outcome_unknown: bool,
     pub(super) last_errors: LastErrors,
+    /// The servers at which an attempt has failed, whatever their addresses.
+    pub(super) failed_servers: Vec<ServerCertificate>,
+    /// Those of them whose failure was a [`Failure::SkipServer`].
+    pub(super) skipped_servers: Vec<ServerCertificate>,
 }
 
 impl RetryState {
@@ -71,7 +76,39 @@ impl RetryState {
             persistent_error: None,
             outcome_unknown: false,
             last_errors: LastErrors::new(),
+            failed_servers: Vec::new(),
+            skipped_servers: Vec::new(),
         }
+    }
+
+    /// Returns the pool indexes at which the last attempt has ended in a [`Failure::SkipServer`].
+    pub(super) fn skipped_indexes(&self) -> Vec<usize> {
+        self.skipped.iter().copied().collect()
+    }
+
+    /// Records which server has failed, before [`Self::record_failure`]. Returns true for the first
+    /// failure of that server, or of the address if no server was reached.
+    pub(super) fn record_server(
+        &mut self,
+        index: usize,
+        server: Option<ServerCertificate>,
+        failure: &Failure,
+    ) -> bool {
+        let Some(server) = server else { return !self.last_errors.contains_key(&index) };
+
+        if !self.skipped_servers.contains(&server) {
+            // The alert of another server at this address does not explain this server's failure.
+            self.untrusted.remove(&index);
+            if matches!(failure, Failure::SkipServer(..)) {
+                self.skipped_servers.push(server.clone());
+            }
+        }
+
+        let is_first = !self.failed_servers.contains(&server);
+        if is_first {
+            self.failed_servers.push(server);
+        }
+        is_first
     }
 
     /// Records a failed attempt at a server. `hit_deadline` is true if the call's own deadline cut
@@ -104,11 +141,11 @@ impl RetryState {
                     self.untrusted.insert(index);
                 }
                 self.unreachable.remove(&index);
+                self.last_errors
+                    .insert(index, ServerError { what: error.to_string(), retry_after: after });
                 if self.skipped.len() == self.servers {
                     return Err(error);
                 }
-                self.last_errors
-                    .insert(index, ServerError { what: error.to_string(), retry_after: after });
                 if is_persistent(&error) {
                     self.persistent_error = Some((index, error));
                 }

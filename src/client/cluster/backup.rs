@@ -4,7 +4,6 @@ use futures::TryStreamExt as _;
 use holdfast_core::crypto::FenceOrder;
 use holdfast_proto::v1;
 
-use crate::call::stream_error;
 use crate::error::ClientError;
 use crate::rpc::ResponseStream;
 use crate::{Client, new_request_id, wire};
@@ -29,7 +28,7 @@ impl Client {
         let request = v1::CreateBackupRequest { request_id: new_request_id() };
         let mut chunks = self.read_stream(request).await?;
         let manifest = loop {
-            match chunks.try_next().await.map_err(|status| self.read_stream_error(&status))? {
+            match chunks.try_next().await.map_err(|status| self.pool().stream_error(&status))? {
                 Some(v1::CreateBackupResponse { building_snapshot: Some(now), .. }) => {
                     progress(now)
                 }
@@ -63,14 +62,6 @@ impl Client {
         let (request_id, order) = (new_request_id(), order.to_bytes());
         self.call(v1::FenceServerRequest { request_id, order }).await.map(drop)
     }
-
-    /// Converts the status of a broken read-only stream into an error.
-    pub(crate) fn read_stream_error(&self, status: &tonic::Status) -> ClientError {
-        match self.pool().preferred() {
-            Some(endpoint) => stream_error(status, endpoint).0.for_read_only_call(),
-            None => ClientError::BadResponse("there is no endpoint to call".to_owned()),
-        }
-    }
 }
 
 impl IncomingBackup {
@@ -80,7 +71,7 @@ impl IncomingBackup {
             .chunks
             .try_next()
             .await
-            .map_err(|status| self.client.read_stream_error(&status))?;
+            .map_err(|status| self.client.pool().stream_error(&status))?;
         let cut_off = "the server ended before the backup was complete";
         let piece = piece.ok_or_else(|| ClientError::BadResponse(cut_off.to_owned()))?;
         self.done_bytes = self.done_bytes.max(piece.done_bytes);

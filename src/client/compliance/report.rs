@@ -40,7 +40,7 @@ impl Client {
     }
 
     async fn read_report_header(&self, mut parts: Parts) -> Result<ReportStream, ClientError> {
-        let head = parts.try_next().await.map_err(|status| self.read_stream_error(&status))?;
+        let head = parts.try_next().await.map_err(|status| self.pool().stream_error(&status))?;
         let head =
             head.ok_or_else(|| ClientError::BadResponse("a report without a head".to_owned()))?;
         Ok(ReportStream { client: self.clone(), parts, head })
@@ -59,7 +59,7 @@ impl Client {
     pub async fn export_reports(&self, stale: bool) -> Result<ExportStream, ClientError> {
         let message = v1::ExportReportsRequest { stale };
         let mut parts = self.read_stream(message).await?;
-        let head = parts.try_next().await.map_err(|status| self.read_stream_error(&status))?;
+        let head = parts.try_next().await.map_err(|status| self.pool().stream_error(&status))?;
         let head =
             head.ok_or_else(|| ClientError::BadResponse("an export without a head".to_owned()))?;
         Ok(ExportStream { client: self.clone(), parts, tables: head.tables })
@@ -70,8 +70,11 @@ impl ExportStream {
     /// Returns the next batch of exported report data rows, which may be empty, or `None` at the
     /// end.
     pub async fn next(&mut self) -> Result<Option<Vec<v1::ExportedLine>>, ClientError> {
-        let part =
-            self.parts.try_next().await.map_err(|status| self.client.read_stream_error(&status))?;
+        let part = self
+            .parts
+            .try_next()
+            .await
+            .map_err(|status| self.client.pool().stream_error(&status))?;
         Ok(part.map(|part| part.lines))
     }
 }
@@ -79,6 +82,6 @@ impl ExportStream {
 impl ReportStream {
     /// Returns the report's next batch of rows, which may be empty, or `None` at the end.
     pub async fn next(&mut self) -> Result<Option<v1::RunReportResponse>, ClientError> {
-        self.parts.try_next().await.map_err(|status| self.client.read_stream_error(&status))
+        self.parts.try_next().await.map_err(|status| self.client.pool().stream_error(&status))
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the number of connections that a client holds, counted on the server side.
+//! Tests failover with real connections, which are counted on the server side.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::transport::Server;
-use tonic::{Request, Response};
+use tonic::{Code, Request, Response};
+use tonic_types::{ErrorDetails, StatusExt as _};
 
 use super::*;
 use crate::call::{CallTimeouts, Pool};
@@ -32,6 +33,13 @@ enum Api {
     Responds,
     Unavailable,
     Hangs,
+    Sealed,
+    /// Accepts TCP connections, and never starts the handshake.
+    Frozen,
+    /// Closes each connection at once.
+    Closes,
+    /// Has a certificate from another CA.
+    Untrusted,
 }
 
 #[tonic::async_trait]
@@ -43,6 +51,12 @@ impl EscrowService for Api {
         match self {
             Self::Responds => Ok(Response::new(v1::GetEscrowKeyResponse::default())),
             Self::Unavailable => Err(Status::unavailable("ask another one")),
+            Self::Sealed => {
+                let mut details = ErrorDetails::new();
+                details.set_error_info("SEALED", "holdfast", [] as [(String, String); 0]);
+                Err(Status::with_error_details(Code::Unavailable, "give it shares", details))
+            }
+            Self::Frozen | Self::Closes | Self::Untrusted => Err(Status::internal("not reachable")),
             Self::Hangs => {
                 // The timeout cancels this call, which must not leave the clock paused.
                 tokio::spawn(skip(TIMEOUTS.attempt));
@@ -73,7 +87,34 @@ impl EscrowService for Api {
     }
 }
 
-/// A TCP proxy in front of a server that counts connections. It stops when dropped.
+impl Api {
+    /// Serves with a certificate of its own until `tasks` is dropped, and returns the address.
+    async fn start(self, ca: &TestCa, tasks: &mut JoinSet<()>) -> std::net::SocketAddr {
+        let made = match self {
+            Self::Untrusted => TestCa::new("node").issue(&CertificateSpec::node(1)),
+            _ => ca.issue(&CertificateSpec::node(1)),
+        };
+        let identity = Identity::new(vec![made.certificate], Secret::new(made.private_key));
+        let (_, config) = watch::channel(anonymous_port_config(&identity.unwrap()).unwrap());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+
+        tasks.spawn(async move {
+            match self {
+                Self::Frozen => std::future::pending().await,
+                Self::Closes => while listener.accept().await.is_ok() {},
+                _ => Server::builder()
+                    .add_service(EscrowServiceServer::new(self))
+                    .serve_with_incoming(incoming(listener, config, IncomingOptions::default()))
+                    .await
+                    .unwrap(),
+            }
+        });
+        address
+    }
+}
+
+/// A TCP proxy in front of servers that counts connections. It stops when dropped.
 struct CountingProxy {
     port: u16,
     open: Arc<AtomicUsize>,
@@ -83,23 +124,26 @@ struct CountingProxy {
 
 impl CountingProxy {
     async fn start(ca: &TestCa, api: Api) -> Self {
-        let made = ca.issue(&CertificateSpec::node(1));
-        let identity = Identity::new(vec![made.certificate], Secret::new(made.private_key));
-        let (_, config) = watch::channel(anonymous_port_config(&identity.unwrap()).unwrap());
-        let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (server, proxy) = (bind().await, bind().await);
-        let (behind, port) = (server.local_addr().unwrap(), proxy.local_addr().unwrap().port());
-        let serving = Server::builder()
-            .add_service(EscrowServiceServer::new(api))
-            .serve_with_incoming(incoming(server, config, IncomingOptions::default()));
+        Self::balancing(ca, &[(api, 1)]).await
+    }
+
+    /// Passes the given number of consecutive connections to each server in turn.
+    async fn balancing(ca: &TestCa, servers: &[(Api, usize)]) -> Self {
         let mut tasks = JoinSet::new();
-        tasks.spawn(async move { serving.await.unwrap() });
+        let mut turns = Vec::new();
+        for (api, connections) in servers {
+            turns.extend(std::iter::repeat_n(api.start(ca, &mut tasks).await, *connections));
+        }
+        let mut turns = turns.into_iter().cycle();
+
+        let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = proxy.local_addr().unwrap().port();
         let (open, accepted) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
         let (count, all) = (Arc::clone(&open), Arc::clone(&accepted));
         tasks.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((mut near, _)) = proxy.accept().await {
-                let mut far = TcpStream::connect(behind).await.unwrap();
+                let mut far = TcpStream::connect(turns.next().unwrap()).await.unwrap();
                 let count = Arc::clone(&count);
                 count.fetch_add(1, Ordering::Relaxed);
                 all.fetch_add(1, Ordering::Relaxed);
@@ -111,6 +155,11 @@ impl CountingProxy {
             }
         });
         Self { port, open, accepted, _tasks: tasks }
+    }
+
+    fn endpoint(&self, ca: &TestCa) -> Endpoint {
+        let tls = client_config(&ca.authority(), None).unwrap();
+        Endpoint::new(format!("127.0.0.1:{}", self.port).parse().unwrap(), tls).unwrap()
     }
 
     /// Returns the total number of connections accepted.
@@ -160,5 +209,104 @@ async fn failover_closes_the_connection_to_the_previous_server() {
         );
         drop(pool);
         proxies[1].wait_for_open(0).await;
+    }
+}
+
+/// Makes one call, and returns the number of its attempts. The clock is stopped meanwhile, so that
+/// no timeout depends on the speed of the machine.
+async fn attempts_of_call(pool: &Pool) -> Result<usize, crate::ClientError> {
+    // Tokio does not advance a paused clock while a blocking task runs.
+    let (_running, ended) = std::sync::mpsc::channel::<()>();
+    drop(tokio::task::spawn_blocking(move || ended.recv_timeout(WAIT_TIMEOUT)));
+    tokio::time::pause();
+
+    let attempts = AtomicUsize::new(0);
+    let attempt = |channel, request| {
+        attempts.fetch_add(1, Ordering::Relaxed);
+        async move { EscrowServiceClient::new(channel).get_escrow_key(request).await }
+    };
+
+    let outcome = pool.call(TIMEOUTS, &v1::GetEscrowKeyRequest {}, true, attempt).await;
+    tokio::time::resume();
+    outcome.map(|_| attempts.load(Ordering::Relaxed))
+}
+
+#[tokio::test]
+async fn shared_address_leads_to_another_server_before_a_fallback_is_tried() {
+    let ca = TestCa::new("node");
+    for faulty in [Api::Sealed, Api::Unavailable, Api::Closes, Api::Untrusted] {
+        let balancer = CountingProxy::balancing(&ca, &[(faulty, 4), (Api::Responds, 1)]).await;
+        let fallback = CountingProxy::start(&ca, Api::Responds).await;
+        let endpoints = vec![balancer.endpoint(&ca).in_list_of(1), fallback.endpoint(&ca)];
+        let pool = Pool::new(endpoints, None);
+
+        assert_eq!(attempts_of_call(&pool).await.unwrap(), 2, "the faulty server is asked once");
+        assert_eq!(attempts_of_call(&pool).await.unwrap(), 1, "the connection is kept");
+        assert_eq!(fallback.accepted(), 0);
+        balancer.wait_for_open(1).await;
+    }
+}
+
+#[tokio::test]
+async fn frozen_server_behind_a_shared_address_does_not_cost_an_attempt() {
+    let ca = TestCa::new("node");
+    let balancer = CountingProxy::balancing(&ca, &[(Api::Frozen, 1), (Api::Responds, 1)]).await;
+    let pool = Pool::new(vec![balancer.endpoint(&ca).in_list_of(1)], None);
+
+    let pass_first_delay = async {
+        while balancer.accepted() == 0 {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::advance(Duration::from_millis(1500)).await;
+    };
+    let (attempts, ()) = tokio::join!(attempts_of_call(&pool), pass_first_delay);
+    assert_eq!(attempts.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn only_unsealed_server_is_found_among_repeated_connections_to_the_others() {
+    let ca = TestCa::new("node");
+    let servers = [(Api::Sealed, 6), (Api::Sealed, 6), (Api::Responds, 1)];
+    let balancer = CountingProxy::balancing(&ca, &servers).await;
+    let pool = Pool::new(vec![balancer.endpoint(&ca).in_list_of(1)], None);
+
+    assert_eq!(attempts_of_call(&pool).await.unwrap(), 3);
+}
+
+#[tokio::test]
+async fn search_ends_after_three_sealed_servers_or_24_connections() {
+    let ca = TestCa::new("node");
+    for (servers, connections) in [(3, 3), (1, 1 + 24)] {
+        let balancer = CountingProxy::balancing(&ca, &vec![(Api::Sealed, 1); servers]).await;
+        let pool = Pool::new(vec![balancer.endpoint(&ca).in_list_of(1)], None);
+
+        assert_eq!(attempts_of_call(&pool).await.unwrap_err().reason(), "SEALED");
+        assert_eq!(balancer.accepted(), connections);
+    }
+}
+
+#[tokio::test]
+async fn own_address_is_not_searched_and_an_untrusted_one_only_briefly() {
+    let ca = TestCa::new("node");
+    for (api, listed, connections) in [(Api::Sealed, 3, 1), (Api::Untrusted, 1, 1 + 4)] {
+        let server = CountingProxy::start(&ca, api).await;
+        let pool = Pool::new(vec![server.endpoint(&ca).in_list_of(listed)], None);
+
+        attempts_of_call(&pool).await.unwrap_err();
+        assert_eq!(server.accepted(), connections);
+    }
+}
+
+#[tokio::test]
+async fn broken_stream_fails_over_unless_the_request_was_refused() {
+    let ca = TestCa::new("node");
+    let balancer = CountingProxy::start(&ca, Api::Responds).await;
+    let pool = Pool::new(vec![balancer.endpoint(&ca).in_list_of(1)], None);
+    attempts_of_call(&pool).await.unwrap();
+
+    for (code, connections) in [(Code::PermissionDenied, 1), (Code::Unavailable, 2)] {
+        pool.stream_error(&Status::new(code, "the stream ends"));
+        attempts_of_call(&pool).await.unwrap();
+        assert_eq!(balancer.accepted(), connections);
     }
 }

@@ -1,5 +1,6 @@
 //! Output types for the cluster status.
 
+mod address;
 mod custody;
 mod fault;
 mod member;
@@ -9,12 +10,14 @@ use holdfast_core::faults::FaultKind;
 use holdfast_proto::v1;
 use serde::Serialize;
 
+use self::address::AddressView;
 use self::custody::NoticeView;
 pub use self::fault::FaultView;
 use self::member::MemberView;
 use super::backup::BackupView;
 use super::expiry::ExpiryView;
 use super::sync::SyncView;
+use crate::cluster::survey::StatusSurvey;
 use crate::console::{Exit, Show, TextOutput, dash, time};
 
 /// The output form of the cluster status (leader, quorum and members), as the responding node
@@ -23,10 +26,12 @@ use crate::console::{Exit, Show, TextOutput, dash, time};
 pub struct StatusView {
     cluster_id: String,
     answered_by: u64,
+    /// The result at each of the client's addresses; empty in the console.
+    addresses: Vec<AddressView>,
     /// The leader's node id; 0 if the responding node has had no evidence of a leader within the
     /// last second.
     pub(crate) leader_id: u64,
-    /// Whether a majority of the voters responds.
+    /// Whether a majority of the voters responds to that node.
     pub(crate) quorum: bool,
     /// Whether any one server may be stopped.
     pub safe_to_stop: bool,
@@ -76,6 +81,7 @@ impl From<v1::GetStatusResponse> for StatusView {
         Self {
             cluster_id: status.cluster_id,
             answered_by: status.node_id,
+            addresses: Vec::new(),
             leader_id: status.leader_id,
             quorum: !has(&faults, FaultKind::NoQuorum),
             safe_to_stop: status.safe_to_stop,
@@ -100,6 +106,13 @@ impl From<v1::GetStatusResponse> for StatusView {
     }
 }
 
+impl From<StatusSurvey> for StatusView {
+    fn from(survey: StatusSurvey) -> Self {
+        let addresses = survey.reports.into_iter().map(AddressView::from).collect();
+        Self { addresses, ..Self::from(survey.status) }
+    }
+}
+
 impl StatusView {
     /// Returns the exit code for this cluster status: failed on divergence, unavailable without a
     /// leader or quorum, partial if anything needs attention, otherwise success.
@@ -118,6 +131,34 @@ impl StatusView {
     /// Returns the faults of one server that need attention, with the most urgent first.
     pub fn faults_of(&self, node: u64) -> impl Iterator<Item = &FaultView> {
         self.faults.iter().filter(move |one| one.needs_attention() && one.node_ids.contains(&node))
+    }
+
+    /// Returns the lines that state whose view this status is, and what that server reaches.
+    fn source_facts(&self) -> Vec<(&'static str, String)> {
+        let mut facts = vec![("cluster", dash(&self.cluster_id))];
+        facts.extend(self.addresses.iter().map(|address| ("asked", address.summary())));
+
+        let reached: Option<Vec<_>> = self.addresses.iter().map(|one| one.node_id).collect();
+        if let Some(reached) = reached {
+            let others = self.members.iter().filter(|member| !reached.contains(&member.node_id));
+            let others: Vec<_> = others.map(|member| format!("node {}", member.node_id)).collect();
+            facts.extend((!others.is_empty()).then(|| ("client port untested", others.join(", "))));
+        }
+
+        let node = self.answered_by;
+        let leader = if self.leader_id == 0 || !self.quorum {
+            format!("none that node {node} reaches")
+        } else {
+            self.leader_id.to_string()
+        };
+        let majority =
+            if self.quorum { "answers".to_owned() } else { format!("NOT REACHED by node {node}") };
+        facts.extend([
+            ("answered by node", node.to_string()),
+            ("leader", leader),
+            ("majority", majority),
+        ]);
+        facts
     }
 
     /// Returns the lines about the sources of the root key, and the notices.
@@ -140,7 +181,8 @@ impl Show for StatusView {
             let known = |text: &str| if member.reachable { text } else { "-" }.to_owned();
             [
                 member.node_id.to_string(),
-                if member.reachable { member.role } else { "UNREACHABLE" }.to_owned(),
+                if member.reachable || !self.quorum { member.role } else { "UNREACHABLE" }
+                    .to_owned(),
                 if member.voter { "yes" } else { "no" }.to_owned(),
                 member.client_address.clone(),
                 number(member.term),
@@ -153,11 +195,6 @@ impl Show for StatusView {
                 dash(self.faults_of(member.node_id).next().map_or("", |worst| &worst.kind)),
             ]
         });
-        let leader = if self.leader_id == 0 || !self.quorum {
-            "none".to_owned()
-        } else {
-            self.leader_id.to_string()
-        };
         let header = [
             "node",
             "role",
@@ -177,10 +214,6 @@ impl Show for StatusView {
             until => format!("LIFTED BY A MASS RECOVERY until {}", time(until)),
         };
         let facts = [
-            ("cluster", dash(&self.cluster_id)),
-            ("answered by node", self.answered_by.to_string()),
-            ("leader", leader),
-            ("majority", if self.quorum { "answers" } else { "DOES NOT ANSWER" }.to_owned()),
             ("safe to stop a server", if self.safe_to_stop { "yes" } else { "NO" }.to_owned()),
             ("state version", self.state_version.to_string()),
             ("mode", self.mode.to_string()),
@@ -196,7 +229,8 @@ impl Show for StatusView {
         });
         let syncs = self.syncs.iter().map(|sync| ("sync", sync.summary()));
         let due = self.certificates.iter().filter_map(|one| Some(("RENEW", one.summary()?)));
-        let facts = facts.into_iter().chain(restored).chain(syncs).chain(due);
+        let facts = self.source_facts().into_iter().chain(facts);
+        let facts = facts.chain(restored).chain(syncs).chain(due);
         let facts = facts.chain(self.backups.iter().map(|backups| ("backups", backups.summary())));
         TextOutput::new().key_values(facts.chain(self.custody_facts())).line("").table(header, rows)
     }

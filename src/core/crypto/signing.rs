@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 
 use crate::domain::{Actor, ClusterId, NodeId, Timestamp};
+use crate::hash::sha256;
 
 use super::certificate::{Authority, Leaf, Purpose, escrow_signer_uri};
 use super::statement::{
@@ -125,8 +126,8 @@ impl NodeSigner {
                 signatures.push(self.sign_receipt(alone)?);
                 continue;
             }
-            let hash = |fields| Sha256::digest(receipt_statement(self.cluster, fields, self.node));
-            let hashes: Vec<[u8; 32]> = batch.iter().map(hash).map(Into::into).collect();
+            let hash = |fields| sha256(&receipt_statement(self.cluster, fields, self.node));
+            let hashes: Vec<[u8; 32]> = batch.iter().map(hash).collect();
             let shared = self.signer.sign(&receipt_batch_statement(&hashes))?;
             signatures.extend((0..hashes.len()).map(|own| {
                 let (before, rest) = hashes.split_at(own);
@@ -215,7 +216,7 @@ impl StatementVerifier {
         match others.as_chunks() {
             ([], []) => verify(&leaf, &statement, shared),
             (others, []) if others.len() < MAX_VERIFIED_BATCH => {
-                let hashes = [others, &[Sha256::digest(statement).into()]].concat();
+                let hashes = [others, &[sha256(&statement)]].concat();
                 verify(&leaf, &receipt_batch_statement(&hashes), shared)
             }
             _ => Err(CryptoError::BadSignature),

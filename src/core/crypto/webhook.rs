@@ -18,6 +18,12 @@ const SECRET_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
 pub struct WebhookKey(hmac::Key);
 
 impl WebhookKey {
+    /// Returns whether `text` may contain a signing secret, even one that is malformed or is
+    /// surrounded by other characters. This holds for every text that [`Self::parse`] accepts.
+    pub fn may_be_in(text: &str) -> bool {
+        text.contains(PREFIX)
+    }
+
     /// Parses a webhook signing secret: `whsec_` followed by 24 to 64 bytes in base64.
     ///
     /// # Errors

@@ -16,11 +16,10 @@ mod tests;
 
 use std::net::IpAddr;
 
-use sha2::{Digest as _, Sha256};
-
 use super::{
     Actor, DeviceId, KeyVersion, ProtectorId, Reason, RequestId, Text, Timestamp, User, VolumeId,
 };
+use crate::hash::sha256;
 
 pub use action::{AuditAction, AuditOutcome};
 pub use catalogue::{AuditCode, Detail, DetailKind};
@@ -196,19 +195,19 @@ impl AuditRecord {
             Commitment::Salted(salt) => salt,
             Commitment::Erased { digest, .. } => return digest,
         };
-        let mut hash = Sha256::new();
-        hash.update(match part {
+        let label = match part {
             PersonalPart::Caller => b"holdfast audit caller v1\0".as_slice(),
             PersonalPart::Subject => b"holdfast audit subject v1\0".as_slice(),
-        });
-        hash.update(salt.0);
+        };
+
+        let mut input = [label, salt.0.as_slice()].concat();
         self.with_fields(part, |fields| {
             for field in fields {
-                hash.update(length_prefix(field));
-                hash.update(field);
+                input.extend(length_prefix(field));
+                input.extend_from_slice(field);
             }
         });
-        hash.finalize().into()
+        sha256(&input)
     }
 
     /// Calls `read` with the fields of a personal part, in the order in which they are hashed.
@@ -239,10 +238,7 @@ impl AuditRecord {
     /// Returns the record's hash: SHA-256 over the previous hash (32 bytes) and
     /// [`AuditRecord::canonical`].
     pub fn hash(&self) -> [u8; 32] {
-        let mut hash = Sha256::new();
-        hash.update(self.previous_hash);
-        hash.update(self.canonical());
-        hash.finalize().into()
+        sha256(&[self.previous_hash.as_slice(), self.canonical().as_slice()].concat())
     }
 
     /// Returns the head of the hash chain when this record is the last one.

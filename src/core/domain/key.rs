@@ -1,9 +1,9 @@
 //! Volumes, key protectors and encrypted keys.
 
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 
 use super::{CipherSuite, Epoch, FieldError, Timestamp};
+use crate::hash::sha256;
 
 crate::named_enum! {
     /// The kind of secret that a key protector holds.
@@ -126,21 +126,20 @@ impl std::fmt::Debug for Sealed {
 /// package or a zero byte. Each blob is hashed as the byte 1, the epoch, and the encapsulated key
 /// and the ciphertext, each preceded by its length. Numbers have 4 bytes and are big-endian.
 pub fn sealed_digest(key: &Sealed, package: Option<&Sealed>) -> [u8; 32] {
-    let mut hash = Sha256::new();
-    hash.update(b"holdfast sealed v1\0");
+    let mut input = b"holdfast sealed v1\0".to_vec();
     for part in [Some(key), package] {
         let Some(sealed) = part else {
-            hash.update([0]);
+            input.push(0);
             continue;
         };
-        hash.update([1]);
-        hash.update(sealed.epoch.get().to_be_bytes());
+        input.push(1);
+        input.extend(sealed.epoch.get().to_be_bytes());
         for bytes in [&sealed.encapsulated_key, &sealed.ciphertext] {
-            hash.update(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes());
-            hash.update(bytes);
+            input.extend(u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes());
+            input.extend_from_slice(bytes);
         }
     }
-    hash.finalize().into()
+    sha256(&input)
 }
 
 #[cfg(test)]

@@ -81,24 +81,30 @@ kinds! {
         "Follow \"The state has diverged\" in the manual.";
     DiskCopiesWaiting = "disk_copies_waiting", Critical, Cluster, Forbids,
         "Servers that were started from disk copies cannot elect a leader.",
-        "Start the missing servers, or confirm that the cluster continues from the newest log.",
+        "If the originals still run, as in a test, stop the copies. Otherwise start the missing \
+         servers, or confirm that the cluster continues from the newest log.",
         "holdfast backup resume --config /etc/holdfast/server.toml";
-    NoQuorum = "no_quorum", Critical, Cluster, Forbids,
-        "Keys can be neither escrowed nor disclosed, because no majority of the voters answers.",
-        "Start the servers or repair the network; see \"There is no leader\" in the manual.";
+    NoQuorum = "no_quorum", Critical, Server, Forbids,
+        "{Servers} cannot reach a majority of the voters, and {does} not accept or disclose keys.",
+        "Check whether the other servers still serve. If so, repair the network; if not, start them.";
     NoLeader = "no_leader", Critical, Cluster, Forbids,
         "There is no leader, although a majority of the voters answers.",
         "An election takes a few seconds; otherwise see \"There is no leader\" in the manual.";
     RestoreUnconfirmed = "restore_unconfirmed", Critical, Cluster, Allows,
         "The cluster was restored or rolled back, and discloses no key until that is confirmed.",
-        "Repeat the changes that were lost, confirm the restore, and unseal the cluster.",
+        "If the restore was a test, stop the test server. Otherwise repeat the changes that were \
+         lost, confirm the restore, and unseal the cluster.",
         "holdfast cluster confirm-restore";
     AllSealed = "all_sealed", Critical, Cluster, Forbids,
         "No key can be disclosed, because every server that answers is sealed.",
-        "Provide the root key or its shares.", "holdfast root-key status";
+        "Provide the root key or its shares, unless the cluster was sealed on purpose or by a \
+         restore that is not confirmed.",
+        "holdfast root-key status";
     FormerMemberServing = "former_member_serving", Critical, Cluster, Allows,
         "A server from before the restore is running, and may disclose and accept keys.",
-        "Stop that server on its host, or fence it.", "holdfast cluster fence";
+        "If the restore was a test, stop the test server, and leave the production servers \
+         running. Only if the restored cluster replaces the former servers, stop or fence them.",
+        "holdfast cluster fence";
     AuditChainConflict = "audit_chain_conflict", Critical, Server, Impairs,
         "The audit log of {servers} conflicts with a signed checkpoint, which stops disclosures.",
         "Follow \"The audit log does not match a checkpoint\" in the manual.";
@@ -114,43 +120,56 @@ kinds! {
 
     ServerUnreachable = "server_unreachable", Warning, Server, Impairs,
         "{Servers} {does} not answer.",
-        "Start the service, or check the peer port and the name, before another server fails.";
+        "Unless you are replacing that server, start its service, or check the peer port and the \
+         name, before another server fails.";
     NoRedundancy = "no_redundancy", Warning, Cluster, Forbids,
         "The cluster has fewer than three voters, so no server may fail.",
-        "Add a server.", "holdfast cluster invite";
+        "Finish any installation, replacement or restore that is in progress. Otherwise add a \
+         server.",
+        "holdfast cluster invite";
     PeerConnection = "peer_connection", Warning, Server, Forbids,
         "New connections to {servers} fail, so a restart or an election would fail too.",
         "Check the firewalls for the peer port, and that the names resolve to the right addresses.";
+    ClientConnection = "client_connection", Warning, Server, Impairs,
+        "{Servers} {is} running, but the status command gets no answer at the addresses that it has.",
+        "Check the firewalls for the client port. If a server has moved, save the new addresses.",
+        "holdfast setup client --addr HOST:PORT,...";
     TooDistant = "too_distant", Warning, Cluster, Forbids,
         "Two voters are beyond the supported distance of 300 ms for a round trip.",
         "Repair the link, or move a server closer to the others.";
     Sealed = "sealed", Warning, Server, Impairs,
         "{Servers} {is} sealed, and cannot decrypt keys.",
-        "Provide the root key or its shares.", "holdfast root-key status";
+        "Provide the root key or its shares, unless the cluster was sealed on purpose or by a \
+         restore that is not confirmed.",
+        "holdfast root-key status";
     DiskCopy = "disk_copy", Warning, Server, Impairs,
         "{Servers} started from a disk copy, and cannot vote before catching up with a leader.",
         "Keep the other servers running.";
     Frozen = "frozen", Warning, Server, Impairs,
         "{Servers} {is} frozen for a disk copy.",
-        "Wait for the copy, or end the freeze on that host.", "holdfast backup thaw --config /etc/holdfast/server.toml";
+        "Wait for the copy. If you end the freeze on that host instead, discard the copy.",
+        "holdfast backup thaw --config /etc/holdfast/server.toml";
     DiskStalled = "disk_stalled", Warning, Server, Impairs,
         "A test write to the data directory fails or hangs on {servers}.",
         "Check the disk; see \"The disk stalls\" in the manual.";
     CatchingUp = "catching_up", Warning, Server, Impairs,
         "{Servers} {is} catching up, or out of contact with the leader.",
-        "If this lasts, check the disk, the network and the log.";
+        "Let a new or restarted server catch up. If it makes no progress, check the disk, the \
+         network and the log.";
     CannotDisclose = "cannot_disclose", Warning, Server, Impairs,
         "{Servers} would refuse a disclosure.",
         "Remove the cause that the details name.";
     RootKeySource = "root_key_source", Warning, Server, Forbids,
         "The source of the root key is failing on {servers}.",
-        "Repair the key file or the command first, because a restarted server would be sealed.";
+        "Repair the key file or the command first, because a restarted server would be sealed. \
+         After a rekey, provide the new root key.";
     CertificateFiles = "certificate_files", Warning, Server, Forbids,
         "The certificate files cannot be loaded on {servers}.",
         "Repair the files first, because a stopped server would not start.";
     ConfigurationFile = "configuration_file", Warning, Server, Forbids,
         "The configuration, a certificate or the data directory cannot be used on {servers}.",
-        "Repair that first, because a stopped server would not start.";
+        "Repair that first, because a stopped server would not start. If the file was edited for \
+         a new version or a changed unit, restart only this server.";
     Snapshot = "snapshot", Warning, Server, Forbids,
         "A needed snapshot cannot be written on {servers}.",
         "Check the disk and its free space.";
@@ -165,10 +184,13 @@ kinds! {
         "Check the name servers; see \"Troubleshoot names and connections\" in the manual.";
     NewerBackup = "newer_backup", Warning, Cluster, Allows,
         "The backup location has a backup that is newer than the cluster's state.",
-        "Restore that backup, or repeat its changes and move it out of the backup location.";
+        "If a test restore or a former server wrote that backup, stop that server, and move the \
+         file elsewhere. Only if this cluster has lost changes, restore the backup, or repeat \
+         them and move it.";
     BackupLocation = "backup_location", Warning, Server, Allows,
         "Backups cannot be written from {servers}.",
-        "Repair the share or the bucket, or correct the backup settings.";
+        "Give a new host access to the share or the bucket. Otherwise repair it, or correct the \
+         backup settings.";
     BackupOverdue = "backup_overdue", Warning, Cluster, Allows,
         "The scheduled backup is more than three hours overdue.",
         "Check the backup settings; see \"Back up the cluster\" in the manual.";
@@ -202,7 +224,7 @@ kinds! {
         "Follow \"Replace the CAs\" in the manual.";
     SettingsNotApplied = "settings_not_applied", Warning, Server, Allows,
         "{Servers} cannot apply some of the cluster's settings.",
-        "Correct the setting, or provide what it needs on the host.";
+        "Provide what the setting needs on the host, or correct it for all servers.";
     Directory = "directory", Warning, Server, Allows,
         "The directory that checks passwords is failing for {servers}.",
         "Repair the domain controllers, or correct the login settings.";
@@ -214,7 +236,8 @@ kinds! {
         "Repair the mail server, or correct the mail settings.";
     SyslogServer = "syslog_server", Warning, Server, Allows,
         "The syslog server accepts nothing from {servers}.",
-        "Repair the syslog server, or correct its settings.";
+        "Repair the syslog server, or correct its settings. Then follow \"Find and fill gaps\" in \
+         the manual.";
     SyslogSpool = "syslog_spool", Warning, Server, Allows,
         "The spool for the syslog server is failing on {servers}.",
         "Repair the spool's directory.";
@@ -239,7 +262,8 @@ kinds! {
 
     UpgradeUnfinished = "upgrade_unfinished", Info, Cluster, Allows,
         "An upgrade is not finished, so its new features are off and you can still go back.",
-        "Upgrade all servers, check that everything works, and then finish the upgrade.",
+        "Unless you are going back, upgrade all servers, and check that everything works. Then \
+         finish the upgrade, which cannot be undone.",
         "holdfast cluster finish-upgrade";
     UpgradeCompaction = "upgrade_compaction", Info, Server, Allows,
         "The log of {servers} has entries from before the upgrade, which the next release refuses.",
@@ -271,9 +295,6 @@ kinds! {
     CheckpointsLost = "checkpoints_lost", Info, Server, Allows,
         "Checkpoints in the spool of {servers} were damaged or removed in the last day.",
         "Verify the audit log against the other servers' checkpoints.";
-    CheckpointsUnconfirmed = "checkpoints_unconfirmed", Info, Server, Allows,
-        "The syslog server did not confirm checkpoints from {servers} in the last hour.",
-        "Make the syslog server close TLS; see \"Delivery of checkpoints\" in the manual.";
     FrequentElections = "frequent_elections", Info, Server, Allows,
         "{Servers} started more than ten elections in the last hour.",
         "Follow \"Elections are frequent\" in the manual.";

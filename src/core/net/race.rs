@@ -44,7 +44,22 @@ pub async fn connect_with<T, F>(
 where
     F: Future<Output = Result<T, ConnectError>>,
 {
-    race(&SYSTEM, (host, port), progress, dial, handshake).await
+    connect_rotated(host, port, 0, progress, handshake).await
+}
+
+/// Like [`connect_with`], but moves the host's first address to the end `rotation` times, so that a
+/// caller can leave a server that accepts connections but cannot serve it.
+pub async fn connect_rotated<T, F>(
+    host: &str,
+    port: u16,
+    rotation: usize,
+    progress: &Progress,
+    handshake: impl Fn(TcpStream) -> F,
+) -> Result<T, ConnectError>
+where
+    F: Future<Output = Result<T, ConnectError>>,
+{
+    race(&SYSTEM, (host, port), rotation, progress, dial, handshake).await
 }
 
 /// Like [`connect_with`], but notices within half a second that a silent host is back, whereas the
@@ -59,7 +74,7 @@ pub async fn reconnect<T, F>(
 where
     F: Future<Output = Result<T, ConnectError>>,
 {
-    race(&SYSTEM, (host, port), progress, dial_repeatedly, handshake).await
+    race(&SYSTEM, (host, port), 0, progress, dial_repeatedly, handshake).await
 }
 
 /// Like [`reconnect`], for a host that may no longer exist: a name that does not resolve is no fault
@@ -73,7 +88,7 @@ pub async fn probe<T, F>(
 where
     F: Future<Output = Result<T, ConnectError>>,
 {
-    race(&UNCHECKED, (host, port), progress, dial_repeatedly, handshake).await
+    race(&UNCHECKED, (host, port), 0, progress, dial_repeatedly, handshake).await
 }
 
 async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
@@ -102,6 +117,7 @@ async fn dial_repeatedly(address: SocketAddr) -> io::Result<TcpStream> {
 pub(super) async fn race<S, T, D, F>(
     resolver: &Resolver,
     (host, port): (&str, u16),
+    rotation: usize,
     progress: &Progress,
     dial: impl Fn(SocketAddr) -> D,
     handshake: impl Fn(S) -> F,
@@ -112,6 +128,7 @@ where
 {
     let known = resolver.resolve(host).await?;
     let mut untried = VecDeque::from(known.clone());
+    untried.rotate_left(rotation.checked_rem(known.len()).unwrap_or(0));
     // The addresses may be the last good ones, and a slow lookup may yet find that the host moved.
     let mut newest = pin!(resolver.newest(host).fuse());
     let (mut dials, mut handshakes) = (FuturesUnordered::new(), FuturesUnordered::new());

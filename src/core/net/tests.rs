@@ -63,7 +63,7 @@ impl Rig {
                 if address.ends_with('3') { pending().await } else { Ok(address) }
             })
         };
-        race(&self.resolver, (NAME, 1), progress, dial, handshake).await
+        race(&self.resolver, (NAME, 1), 0, progress, dial, handshake).await
     }
 }
 
@@ -95,6 +95,19 @@ async fn a_prompt_answer_replaces_the_last_good_addresses_and_alternates_the_fam
     let resolved = rig.resolver.resolve(NAME).await.unwrap();
     assert_eq!(resolved[..4], addresses(&["fd00::1", "10.0.0.1", "fd00::2", "10.0.0.2"]));
     assert_eq!(resolved.len(), MAX_ADDRESSES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_rotation_starts_at_the_next_address() {
+    let rig = Rig::knowing(&["10.0.0.4", "10.0.0.5"]);
+    let progress = Progress::default();
+
+    for (rotation, expected) in ["10.0.0.4:1", "10.0.0.5:1", "10.0.0.4:1"].into_iter().enumerate() {
+        let dial = |address: SocketAddr| ready(Ok(address));
+        let handshake = |address: SocketAddr| ready(Ok(address.to_string()));
+        let reached = race(&rig.resolver, (NAME, 1), rotation, &progress, dial, handshake).await;
+        assert_eq!(reached.unwrap(), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -158,7 +171,9 @@ async fn a_filtered_address_does_not_hide_that_the_server_has_restarted() {
             _ => Ok(()),
         }
     };
-    race(&rig.resolver, (NAME, 1), &Progress::default(), dial, |()| ready(Ok(()))).await.unwrap();
+    race(&rig.resolver, (NAME, 1), 0, &Progress::default(), dial, |()| ready(Ok(())))
+        .await
+        .unwrap();
     assert!(begun.elapsed() <= 3 * SECOND + SECOND / 2);
 }
 

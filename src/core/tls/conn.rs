@@ -103,7 +103,6 @@ pub struct Conn {
     /// Completes when an anonymous connection is evicted or has reached its maximum age.
     end: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
     has_ended: bool,
-    handshake_time: Duration,
     _slot: Slot<IpAddr>,
 }
 
@@ -111,15 +110,9 @@ impl Conn {
     pub(super) fn new(
         stream: TlsStream<TcpStream>,
         peer: PeerCertificates,
-        handshake_time: Duration,
         slot: Slot<IpAddr>,
     ) -> Self {
-        Self { stream, peer, end: None, has_ended: false, handshake_time, _slot: slot }
-    }
-
-    /// Returns the duration of the TLS handshake, which is at least one round trip.
-    pub fn handshake_time(&self) -> Duration {
-        self.handshake_time
+        Self { stream, peer, end: None, has_ended: false, _slot: slot }
     }
 
     /// Makes the connection fail once it is evicted, or at `max_age` regardless of its activity.

@@ -120,5 +120,25 @@ async fn dial(
         return Err(ConnectError::new(Step::NameResolution, cause));
     };
     let config = config().map_err(|cause| ConnectError::new(Step::Tls, cause))?;
-    net::reconnect(host, port, &progress, |tcp| handshake(&config, host, tcp, &progress)).await
+    let stream =
+        net::reconnect(host, port, &progress, |tcp| handshake(&config, host, tcp, &progress))
+            .await?;
+
+    #[cfg(target_os = "linux")]
+    limit_unsent_bytes(stream.get_ref().0);
+    Ok(stream)
+}
+
+/// Limits the data that waits in the socket, without limiting the data in flight.
+///
+/// Linux grows a send buffer to 4 MiB, and does not shrink it when the link slows down. An HTTP/2
+/// keepalive ping would time out behind that much data, and abort a transfer that makes progress.
+#[cfg(target_os = "linux")]
+fn limit_unsent_bytes(tcp: &TcpStream) {
+    const MAX_UNSENT_BYTES: u32 = 128 * 1024;
+
+    // A sandbox may lack the option, which only slow links need.
+    if let Err(error) = socket2::SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES) {
+        tracing::debug!(%error, "failed to set TCP_NOTSENT_LOWAT");
+    }
 }

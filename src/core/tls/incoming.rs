@@ -350,7 +350,6 @@ impl Handshake {
         // If setting the option fails, the socket is already dead, and the handshake will report
         // that.
         drop(stream.set_nodelay(true));
-        let started = Instant::now();
         let accepting = self.acceptor.accept(stream).into_fallible();
         let stream = match self.step(accepting, &mut eviction).await {
             Some(Ok(stream)) => stream,
@@ -373,7 +372,7 @@ impl Handshake {
             stream.get_ref().1.handshake_kind() == Some(rustls::HandshakeKind::Resumed);
         let is_anonymous = chain.is_empty();
         let peer = PeerCertificates::new(chain, remote).with_device_proxy(self.is_via_device_proxy);
-        let mut conn = Conn::new(stream, peer, started.elapsed(), slot);
+        let mut conn = Conn::new(stream, peer, slot);
         if is_anonymous {
             match self.anonymous.take(origin(remote), false) {
                 Ok((lease, eviction)) => {

@@ -125,6 +125,18 @@ async fn rejected_client_that_already_sent_data_reads_the_alert() {
     assert!(alert.to_string().contains("alert"), "{alert}");
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn connector_limits_unsent_data_to_128_kib() {
+    let cas = Cas::new();
+    let port = port(cas.client_port(), IncomingOptions::default()).await;
+    let connector = Connector::new(cas.dial_as(&cas.agent()), WAIT_TIMEOUT);
+    let stream = connector.connect("127.0.0.1", port.address.port()).await.unwrap();
+
+    let socket = socket2::SockRef::from(stream.get_ref().0);
+    assert_eq!(socket.tcp_notsent_lowat().unwrap(), 128 * 1024);
+}
+
 #[tokio::test]
 async fn client_port_accepts_agents_and_operators_and_exposes_their_chains() {
     let cas = Cas::new();

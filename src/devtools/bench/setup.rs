@@ -127,6 +127,7 @@ impl Identities<'_> {
         }
         let options = ClientOptions {
             endpoints,
+            fallbacks: Vec::new(),
             ca: self.target.ca.clone(),
             identity: Some(files),
             access_token: None,

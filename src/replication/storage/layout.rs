@@ -129,6 +129,22 @@ impl DataDir {
         Self::check_version(fs, path)
     }
 
+    /// Checks, without changing anything, that the next start of a running server would find its
+    /// data at `path`.
+    ///
+    /// # Errors
+    /// Fails like [`DataDir::check_writable`], and if `IDENTITY` or `FORMAT` is missing, is damaged or
+    /// does not match.
+    pub fn check_existing(
+        fs: &Fs,
+        path: &Path,
+        expected: ExpectedIdentity,
+    ) -> Result<(), LayoutError> {
+        fs.check_owner(path)?;
+        read_identity(fs, path, expected)?;
+        check_format(fs, path, true).map(drop)
+    }
+
     /// Fails if the directory has another layout, or needs rules that this program no longer has. A
     /// damaged or missing `FORMAT` file passes, so that it does not prevent a backup of the last
     /// disk. The state machine then stops at an entry whose rules it lacks.

@@ -90,7 +90,7 @@ pub(crate) struct WebhookConfig {
     pub(crate) url: String,
     /// The CAs that verify the webhook server.
     pub(crate) ca: Vec<CertificateDer<'static>>,
-    /// The secret that signs the webhook requests.
+    /// The secret that signs the webhook requests, or the value of their `Authorization` header.
     pub(crate) secret: Zeroizing<String>,
 }
 

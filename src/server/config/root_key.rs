@@ -77,7 +77,7 @@ pub(super) fn copy_check(value: Option<String>) -> Result<Option<String>, Config
 impl Config {
     /// Checks the root key file's mode, location and format, so that an unusable key is rejected
     /// now rather than on first use.
-    pub(super) fn check_key_file(&self) -> Result<(), ConfigError> {
+    pub(crate) fn check_key_file(&self) -> Result<(), ConfigError> {
         let path = self.auto_unseal_key_file.as_deref();
         let path = path.filter(|path| credential_name(path).is_none());
         let loaded = path.map(|path| RootKey::load(path, &self.data_dir)).transpose();

@@ -92,9 +92,9 @@ impl Probe {
             }
             Self::Syslog(client) => {
                 steps.push(CONNECTION.into());
-                let connected = || steps.push("Delivery of a test message".into());
+                let connected = || steps.push("Sending of a test message".into());
                 let sent = client.send(identity, &test_message(now), connected).await;
-                sent.map(drop).map_err(|error| error.to_string())
+                sent.map_err(|error| error.to_string())
             }
             Self::Webhook(webhook) => {
                 steps.push(CONNECTION.into());
@@ -103,7 +103,7 @@ impl Probe {
                 if let Err(WebhookError::Fetch(error)) = &posted {
                     return Err(describe(error));
                 }
-                steps.push("Delivery of a signed, empty list of records".into());
+                steps.push("Delivery of an empty list of records".into());
                 posted.map_err(|error| error.to_string())
             }
         };

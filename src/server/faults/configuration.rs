@@ -1,15 +1,18 @@
 //! Reports a configuration file with which the server would not start again.
 
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use holdfast_core::bulkhead::Bulkhead;
 use holdfast_core::causes::with_causes;
 use holdfast_core::faults::{FaultKind, Faults};
 use holdfast_core::fs::StdFs;
-use holdfast_replication::storage::layout::DataDir;
+use holdfast_core::net;
+use holdfast_proto::v1::RootKeySource;
+use holdfast_replication::storage::layout::{DataDir, ExpectedIdentity};
 
-use crate::config::{Config, ConfigSources};
+use crate::config::{Config, ConfigError, ConfigSources};
 use crate::credentials::Credentials;
 
 /// Interval between two checks of the file.
@@ -17,29 +20,63 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time after which a file system that does not respond is a fault.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Loads the configuration periodically, as the next start would. Never returns.
-pub(crate) async fn watch_configuration(sources: ConfigSources, faults: Faults) {
+/// Loads the configuration periodically, as the next start would. `active` is the configuration with
+/// which the server has started. Never returns.
+pub(crate) async fn watch_configuration(sources: ConfigSources, active: Config, faults: Faults) {
     let thread = Bulkhead::new("configuration", 1);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
+
         let sources = sources.clone();
+        let key_file = active.auto_unseal_key_file.clone();
         // The reload already reports broken certificate files.
         let with_certificates = !faults.is_failing(FaultKind::CertificateFiles);
-        let loaded = thread.run(READ_TIMEOUT, move || check(sources, with_certificates)).await;
-        faults.record(FaultKind::ConfigurationFile, &loaded);
+        let load = move || check_files(sources, key_file.as_deref(), with_certificates);
+        let loaded = thread.run(READ_TIMEOUT, load).await;
+
+        let checked = loaded.and_then(|next| check_ports(&next, &active));
+        faults.record(FaultKind::ConfigurationFile, &checked);
     }
 }
 
-/// Repeats the checks of a start, except that of the root key, which has its own fault.
-fn check(sources: ConfigSources, with_certificates: bool) -> io::Result<()> {
+/// Repeats the checks of a start, except that of `active_key_file`, which has its own fault. Returns
+/// the configuration of the next start.
+fn check_files(
+    sources: ConfigSources,
+    active_key_file: Option<&Path>,
+    with_certificates: bool,
+) -> io::Result<Config> {
     // A parser's error can quote the file, which the readers of the status may not read.
-    let config = sources.merge().and_then(Config::without_key_file_check);
-    let config = config.map_err(|_| {
+    let invalid = |_: ConfigError| {
         io::Error::other("`holdfast server check-config --config FILE` shows the error")
-    })?;
+    };
+    let config = sources.merge().and_then(Config::without_key_file_check).map_err(invalid)?;
+
+    // systemd provides a new credential only at the next start.
+    if config.root_key_source() == RootKeySource::File
+        && config.auto_unseal_key_file.as_deref() != active_key_file
+    {
+        config.check_key_file().map_err(invalid)?;
+    }
     if with_certificates {
         Credentials::load(&config).map_err(|error| io::Error::other(with_causes(&error)))?;
     }
-    DataDir::check_writable(&StdFs.into(), &config.data_dir)
-        .map_err(|error| io::Error::other(with_causes(&error)))
+
+    let expected = ExpectedIdentity { cluster: config.cluster_id, node: config.node_id };
+    DataDir::check_existing(&StdFs.into(), &config.data_dir, expected)
+        .map_err(|error| io::Error::other(with_causes(&error)))?;
+    Ok(config)
+}
+
+/// Checks that the addresses of `next` can be bound once the ports of `active` are closed.
+fn check_ports(next: &Config, active: &Config) -> io::Result<()> {
+    for address in next.required_addresses() {
+        let Err(error) = net::listen(address) else { continue };
+
+        let is_own_port = active.required_addresses().any(|own| own.port() == address.port());
+        if !is_own_port || error.kind() != io::ErrorKind::AddrInUse {
+            return Err(io::Error::other(format!("can't listen on {address}: {error}")));
+        }
+    }
+    Ok(())
 }

@@ -64,7 +64,7 @@ impl FaultHistory {
         }
         for (key, episode) in &mut self.0 {
             // A server that does not answer reports no faults, which is no evidence of their end.
-            let is_silent = |node: &u64| list.has(FaultKind::ServerUnreachable, *node);
+            let is_silent = |node: &u64| list.silent.contains(node);
             let is_hidden = match key.0 {
                 FaultKind::TooDistant | FaultKind::PeerConnection => {
                     list.voters.iter().any(is_silent)

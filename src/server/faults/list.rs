@@ -38,7 +38,9 @@ impl Entry {
 pub(crate) struct FaultList {
     pub(super) entries: BTreeMap<FaultKind, Entry>,
     pub(super) voters: BTreeSet<u64>,
-    /// Whether this server knows a leader, or reaches a member that leads.
+    /// The members that do not answer this server.
+    pub(super) silent: BTreeSet<u64>,
+    /// Whether this server, or a member that it reaches, is in contact with a leader.
     pub(super) has_leader: bool,
 }
 
@@ -55,6 +57,20 @@ impl FaultList {
         self.entries.entry(kind).or_default().detail(None, detail);
     }
 
+    /// Removes the faults of the whole cluster if this server is isolated. Its state is then
+    /// outdated: a backup seems overdue, for example, although the others have written it.
+    pub(super) fn restrict_if_isolated(&mut self) {
+        use FaultKind::{CaDue, DiskCopiesWaiting, FormerMemberServing, NoQuorum};
+
+        if !self.has_leader && self.entries.contains_key(&NoQuorum) {
+            self.entries.retain(|kind, _| {
+                let is_observed_here =
+                    matches!(kind, CaDue | DiskCopiesWaiting | FormerMemberServing);
+                is_observed_here || kind.definition().scope == Scope::Server
+            });
+        }
+    }
+
     /// Returns whether `node`, or the whole cluster, has this fault.
     pub(crate) fn has(&self, kind: FaultKind, node: u64) -> bool {
         self.entries.get(&kind).is_some_and(|one| one.nodes.is_empty() || one.nodes.contains(&node))
@@ -67,8 +83,10 @@ impl FaultList {
     }
 
     fn forbids_stop(&self, kind: FaultKind) -> bool {
-        let concerns_voter =
-            self.voters.is_empty() || self.voters.iter().any(|node| self.has(kind, *node));
+        // A learner that reaches no majority has no evidence about the voters.
+        let concerns_voter = kind == FaultKind::NoQuorum
+            || self.voters.is_empty()
+            || self.voters.iter().any(|node| self.has(kind, *node));
         let serving = self.voters.iter().filter(|node| !self.is_impaired(**node)).count();
         match kind.definition().stop {
             StopEffect::Allows => false,
@@ -87,8 +105,7 @@ impl FaultList {
     pub(super) fn is_sender(&self, node: u64, leader: Option<u64>) -> bool {
         let Some(leader) = leader else { return !self.has_leader };
         let has_no_mail = |id: u64| self.has(FaultKind::MailServer, id);
-        let cannot_send =
-            |id: &u64| has_no_mail(*id) || self.has(FaultKind::ServerUnreachable, *id);
+        let cannot_send = |id: &u64| has_no_mail(*id) || self.silent.contains(id);
         leader == node || has_no_mail(leader) && self.voters.range(..node).all(cannot_send)
     }
 

@@ -69,14 +69,13 @@ impl LocalFaults {
 
     fn frequent_events(&self) -> Vec<Fault> {
         let syslog = self.running.syslog.lock().clone();
-        let (lost, unconfirmed) = syslog.map_or((0, 0), |one| (one.lost(), one.unconfirmed()));
+        let lost = syslog.map_or(0, |sender| sender.lost());
         let elections = self.context.consensus().elections();
         let (mut events, mut faults) = (self.events.lock(), Vec::new());
         for (kind, total, limit, window) in [
             (FaultKind::FrequentElections, elections, MAX_ELECTIONS_PER_HOUR, HOUR),
             (FaultKind::Overload, self.shed.get(), 0, MINUTE),
             (FaultKind::CheckpointsLost, lost, 0, 24 * HOUR),
-            (FaultKind::CheckpointsUnconfirmed, unconfirmed, 0, HOUR),
         ] {
             if events.entry(kind).or_default().exceed(total, limit, window) {
                 faults.push(Fault::new(kind, ""));

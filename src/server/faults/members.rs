@@ -20,14 +20,24 @@ impl FaultList {
         };
         let (voters, reachable) = (ids(|one| one.voter), ids(|one| one.reachable));
         let (count, answering) = (voters.len(), voters.intersection(&reachable).count());
-        let has_leader =
+        let reaches_leader =
             knows_leader || members.iter().any(|one| one.role() == v1::MemberRole::Leader);
-        let mut list = Self { voters, has_leader, ..Self::default() };
+        // Only this server's link to the leader may have failed.
+        let follows =
+            |one: &v1::MemberStatus| one.role() == v1::MemberRole::Follower && !one.lagging;
+        let has_leader = reaches_leader || members.iter().any(follows);
+
+        let silent = ids(|one| !one.reachable);
+        let mut list = Self { voters, silent, has_leader, ..Self::default() };
         for member in members {
             list.add_member(member, &reachable);
         }
         if answering <= count / 2 {
-            list.add_for_cluster(FaultKind::NoQuorum, "");
+            // A minority cannot tell whether the others have failed, or serve without it. The errors
+            // of its calls therefore become the details of its own fault.
+            let mut entry = list.entries.remove(&FaultKind::ServerUnreachable).unwrap_or_default();
+            entry.nodes = reachable;
+            list.entries.insert(FaultKind::NoQuorum, entry);
         } else if !has_leader && !list.entries.contains_key(&FaultKind::DiskCopiesWaiting) {
             list.add_for_cluster(FaultKind::NoLeader, "");
         }
@@ -36,7 +46,7 @@ impl FaultList {
             list.add_for_cluster(FaultKind::NoRedundancy, &detail);
         }
         // A server does not unseal without a leader.
-        if has_leader && !members.iter().any(|member| member.unsealed) {
+        if reaches_leader && !members.iter().any(|member| member.unsealed) {
             list.add_for_cluster(FaultKind::AllSealed, "");
         }
         list

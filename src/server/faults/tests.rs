@@ -107,14 +107,32 @@ fn an_upgrade_is_unfinished_from_the_first_new_program_and_permits_a_stop() {
 #[test]
 fn the_reason_for_a_missing_leader_is_named() {
     let leader = MemberStatus { role: v1::MemberRole::Leader.into(), ..healthy(2) };
+    let follower = MemberStatus { role: v1::MemberRole::Follower.into(), ..healthy(2) };
     for (second, expected) in [
         (healthy(2), [NoLeader, ServerUnreachable]),
-        (dead(2), [NoQuorum, ServerUnreachable]),
+        (follower, [ServerUnreachable, CatchingUp]),
         (reporting(2, DiskCopiesWaiting, 0), [DiskCopiesWaiting, ServerUnreachable]),
         (leader, [ServerUnreachable, CatchingUp]),
     ] {
         let own = MemberStatus { lagging: true, ..healthy(1) };
         assert_eq!(kinds(&FaultList::of_members(&[own, second, dead(3)], false)), expected);
+    }
+}
+
+#[test]
+fn an_isolated_server_reports_only_its_own_faults() {
+    let silent = |id| MemberStatus { error: "timed out".into(), ..dead(id) };
+    for voter in [true, false] {
+        let own = MemberStatus { voter, ..reporting(1, LogOutput, 0) };
+        let mut list = FaultList::of_members(&[own, silent(2), silent(3)], false);
+        list.add_for_cluster(BackupOverdue, "");
+        list.restrict_if_isolated();
+
+        assert_eq!(kinds(&list), [NoQuorum, LogOutput]);
+        assert!(!list.is_safe_to_stop());
+        let faults = list.encode();
+        assert!(faults.iter().all(|fault| fault.node_ids == [1]), "{faults:?}");
+        assert_eq!(faults[0].details, ["node 2, node 3: timed out"]);
     }
 }
 
@@ -183,7 +201,7 @@ async fn the_death_of_a_server_does_not_end_its_faults_and_a_second_death_is_mai
     assert_eq!(mails, [(180, (ServerUnreachable, 3), true)]);
     let mails =
         sender.run(&FaultList::of_members(&[healthy(1), dead(2), dead(3)], false), 600).await;
-    assert_eq!(mails, [(180, (NoQuorum, 0), true), (180, (ServerUnreachable, 2), true)]);
+    assert_eq!(mails, [(180, (NoQuorum, 1), true)]);
 }
 
 #[test]
@@ -256,6 +274,7 @@ fn faults_reference_is_current() {
         assert!(row.severity != Severity::Info || row.stop == StopEffect::Allows, "{kind}");
         let stop = if row.stop == StopEffect::Allows { "" } else { " Do not stop a server." };
         let (severity, summary, remedy) = (row.severity, kind.summary(&[]), row.remedy);
+        let remedy = remedy.replace(". ", ".\n");
         page += &format!("\n## {kind}\n\n**Severity: {severity}.{stop}**\n{summary}\n\n{remedy}\n");
         page.extend(
             (!row.command.is_empty()).then(|| format!("The command is `{}`.\n", row.command)),

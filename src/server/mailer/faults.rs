@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use holdfast_client::with_causes;
 use holdfast_core::backoff::Backoff;
 use holdfast_core::domain::SettingGroup;
-use holdfast_core::faults::{FaultKind, FaultReporter, Faults};
+use holdfast_core::faults::{FaultKind, FaultReporter, Faults, MIN_REDUNDANT_VOTERS};
 use holdfast_service::{Context, ServiceError};
 use holdfast_state::query;
 use lettre::message::Mailbox;
@@ -70,7 +70,7 @@ impl FaultMail {
             count => format!(" (and {count} more)"),
         };
         let subject = format!("Holdfast {}: {}{more}", label(*first), first.summary(nodes));
-        let mut lines = Vec::new();
+        let mut lines = Vec::from_iter(restore_notice(context)?);
         for (kind, nodes) in faults {
             let (label, definition) = (label(*kind).to_uppercase(), kind.definition());
             lines.push(format!("{label} ({kind}): {}", kind.summary(nodes)));
@@ -92,6 +92,26 @@ impl FaultMail {
         }
         Ok(Some(Self { subject: subject.into(), body: (lines.join("\n") + "\n").into() }))
     }
+}
+
+/// Returns the first paragraph of the mail of a cluster that may be a test restore. Such a cluster has
+/// the id, the administrators and the portal's address of production.
+fn restore_notice(context: &Context) -> Result<Option<String>, ServiceError> {
+    let meta = context.state_meta()?;
+    let members = context.consensus().local_view().members;
+    let is_complete = meta.unconfirmed_restore().is_none()
+        && members.len() >= MIN_REDUNDANT_VOTERS
+        && !context.consensus().faults().is_failing(FaultKind::FormerMemberServing);
+    if meta.restored.is_none() || is_complete {
+        return Ok(None);
+    }
+
+    let addresses: Vec<_> = members.iter().map(|one| one.member.client_address.as_str()).collect();
+    Ok(Some(format!(
+        "This mail is about the restored cluster at {}.\n\
+         If that is a test restore, change nothing on the production servers.\n",
+        addresses.join(", ")
+    )))
 }
 
 /// The delivery of the mail about faults, in one round after each check.

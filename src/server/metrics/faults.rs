@@ -32,7 +32,8 @@ impl Sources {
         let help = "Whether the cluster has a fault of this kind, as this server sees it; the node is the affected server, or empty for the whole cluster";
         let mut family = out.0.encode_descriptor("fault", help, None, MetricType::Gauge)?;
         let members: Vec<_> = view.members.iter().map(|status| status.member.id.get()).collect();
-        for kind in FaultKind::ALL {
+        // Only a client can detect that its connections fail, so a 0 would have no evidence.
+        for kind in FaultKind::ALL.into_iter().filter(|kind| *kind != FaultKind::ClientConnection) {
             let nodes = if kind.definition().scope == Scope::Server { &*members } else { &[0] };
             for node in nodes {
                 let value = ConstGauge::new(f64::from(list.has(kind, *node)));

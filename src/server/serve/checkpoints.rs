@@ -10,10 +10,7 @@ use holdfast_core::faults::FaultKind;
 use tokio::task::JoinSet;
 
 use super::Server;
-use crate::checkpoints::{
-    CheckpointFile, CheckpointFileError, CheckpointSink, CheckpointWriter, access,
-};
-use crate::error::ServeError;
+use crate::checkpoints::{CheckpointFile, CheckpointSink, CheckpointWriter, access};
 use crate::tls_reload::TlsReloader;
 
 /// Time for which the start waits for the checkpoint file.
@@ -25,14 +22,14 @@ impl Server {
     /// Spawns the writer of `audit.checkpoint_file`, if that is configured. It is not a replicated
     /// setting, because the file is this server's evidence against a rewrite of the replicated state.
     ///
-    /// A file with foreign content prevents the start. A file that cannot be read does not, because
-    /// it may be on a file system that all servers share. It is compared with the audit log later.
+    /// A file that cannot be used is a fault, and does not prevent the start, because it may be on a
+    /// file system that all servers share. It is compared with the audit log later.
     pub(super) async fn spawn_checkpoint_file(
         &self,
         background: &mut JoinSet<()>,
         renewal: &TlsReloader,
-    ) -> Result<(), ServeError> {
-        let Some(path) = self.config.audit.checkpoint_file.clone() else { return Ok(()) };
+    ) {
+        let Some(path) = self.config.audit.checkpoint_file.clone() else { return };
         let (cluster, file) = (self.config.cluster_id, path.clone());
         let load = move || CheckpointFile::load(&file, cluster);
         let (thread, first) = (Bulkhead::new("checkpoints", 1), load.clone());
@@ -41,7 +38,7 @@ impl Server {
             Ok(Ok((file, newest))) => {
                 background.spawn(writer(Arc::new(file), newest).run());
             }
-            Err(_) | Ok(Err(CheckpointFileError::Io { .. })) => {
+            Err(_) | Ok(Err(_)) => {
                 let fault = self.node.faults().reporter(FaultKind::CheckpointFile);
                 let opened = async move {
                     loop {
@@ -55,9 +52,7 @@ impl Server {
                 };
                 background.spawn(opened.then(CheckpointWriter::run));
             }
-            Ok(Err(error)) => return Err(ServeError::Checkpoints(error)),
         }
-        Ok(())
     }
 
     /// Returns a function that creates the writer for a sink and its newest checkpoint.

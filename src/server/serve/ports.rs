@@ -4,7 +4,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use holdfast_core::domain::limits;
 use holdfast_core::net::{host_and_port, host_of};
 use holdfast_core::tls::{AnonymousLimits, ConnectionCounters, IncomingOptions, incoming};
@@ -29,9 +28,11 @@ const MAX_PEER_CONNECTIONS: usize = 256;
 /// cannot use up the limit. A node has four connections, plus as many that are being replaced, and
 /// several nodes may share an address.
 const MAX_PEER_CONNECTIONS_PER_ADDRESS: usize = 64;
-/// Bounds of [`peer_stream_window`]. At 20 Mbit/s, they take 26 ms and 131 ms to transmit.
-const MIN_PEER_WINDOW_KIB: u32 = 64;
-const MAX_PEER_WINDOW_KIB: u32 = 320;
+/// HTTP/2 flow control window of each call on the peer port. It is twice the default maximum of
+/// Linux's TCP send buffer, so that only TCP limits the speed of a transfer.
+const PEER_STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+/// HTTP/2 flow control window of each peer connection. One stalled call cannot use it up.
+const PEER_CONNECTION_WINDOW_BYTES: u32 = 2 * PEER_STREAM_WINDOW_BYTES;
 /// Maximum number of concurrent client port connections whose client has not authenticated.
 /// `ANONYMOUS_CONNECTION_DIVISOR` also limits them to a fraction of all connections. This reserves
 /// capacity for authenticated clients.
@@ -42,17 +43,6 @@ const MAX_ANONYMOUS_CONNECTIONS_PER_ADDRESS: usize = 64;
 /// Maximum age of a client port connection without a client certificate. It does not exceed the
 /// maximum age of an access token.
 const ANONYMOUS_CONNECTION_TTL: Duration = Duration::from_secs(15 * 60);
-
-/// Returns the HTTP/2 flow control window, in bytes, for each call of a peer connection.
-///
-/// The window limits how much of a snapshot or a log can queue in front of the heartbeats. If it
-/// fills the buffer of a slow link, heartbeats time out, and the leader loses its majority. But only
-/// one window is sent in each round trip. One KiB for each millisecond permits 8 Mbit/s at every
-/// supported distance, and lets the queue grow only where the election timeouts grow too.
-fn peer_stream_window(round_trip: Duration) -> u32 {
-    let millis = u32::try_from(round_trip.as_millis()).unwrap_or(u32::MAX);
-    millis.clamp(MIN_PEER_WINDOW_KIB, MAX_PEER_WINDOW_KIB) * 1024
-}
 
 impl Server {
     pub(super) fn peer_server(
@@ -65,24 +55,18 @@ impl Server {
         let options =
             IncomingOptions { max_per_address: MAX_PEER_CONNECTIONS_PER_ADDRESS, ..options };
         let _consensus_runtime = self.node.runtime().enter();
-        let mut connections = incoming(listener, renewal.peer_port(), options);
+        let connections = incoming(listener, renewal.peer_port(), options);
         let server = GrpcServer::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
             .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
             .max_concurrent_streams(Some(limits::MAX_CONNECTION_STREAMS))
-            .initial_connection_window_size(Some(16 * 1024 * 1024))
-            .layer(self.guard());
+            .initial_stream_window_size(Some(PEER_STREAM_WINDOW_BYTES))
+            .initial_connection_window_size(Some(PEER_CONNECTION_WINDOW_BYTES))
+            .layer(self.guard())
+            .add_routes(peer);
         async move {
-            while let Some(Ok(connection)) = connections.next().await {
-                let window = peer_stream_window(connection.handshake_time());
-                let router =
-                    server.clone().initial_stream_window_size(window).add_routes(peer.clone());
-                // Tonic spawns a task for the connection, and returns at the end of the stream.
-                let only = futures::stream::iter([std::io::Result::Ok(connection)]);
-                if let Err(error) = router.serve_with_incoming(only).await {
-                    tracing::error!(%error, event = "server.peer_port_stopped", "the peer port stopped serving");
-                    return;
-                }
+            if let Err(error) = server.serve_with_incoming(connections).await {
+                tracing::error!(%error, event = "server.peer_port_stopped", "the peer port stopped serving");
             }
         }
     }
@@ -208,16 +192,5 @@ impl Server {
             .add_service(tonic_health::pb::health_server::HealthServer::new(health))
             .add_service(reflection().build_v1().map_err(describe)?)
             .add_service(reflection().build_v1alpha().map_err(describe)?))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peer_window_grows_with_the_round_trip_from_64_to_320_kib() {
-        let kib = |millis| peer_stream_window(Duration::from_millis(millis)) / 1024;
-        assert_eq!([0, 64, 65, 320, 321].map(kib), [64, 64, 65, 320, 320]);
     }
 }

@@ -82,6 +82,23 @@ async fn checkpoints_follow_the_audit_log_and_write_failures_are_reported() {
     failing(&running, 0).await;
 }
 
+#[tokio::test]
+async fn checkpoint_file_with_other_content_is_reported_and_does_not_prevent_the_start() {
+    let bench = Bench::ready().await;
+    let mut config = config(&bench, 8);
+    let path = bench.dir.path().join("checkpoints");
+    std::io::Write::write_all(&mut std::fs::File::create(&path).unwrap(), b"other\n").unwrap();
+    config.audit.checkpoint_file = Some(path.clone());
+
+    let running = TestServer::start_with(bench, config).await;
+    failing(&running, 1).await;
+    assert_eq!(std::fs::read(&path).unwrap(), b"other\n");
+
+    std::fs::remove_file(&path).unwrap();
+    wait_until_current(&running).await;
+    failing(&running, 0).await;
+}
+
 /// Starts a server whose cluster has one key, and whose checkpoint file holds a checkpoint that the
 /// server did not write. `of` derives that checkpoint's position from the head of the audit log.
 async fn with_checkpoint_of(of: impl Fn(AuditPosition) -> AuditPosition) -> (TestServer, String) {

@@ -18,12 +18,14 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use serde_json::Value;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::TcpListener;
 
 use super::checkpoints::{fault, metric};
 use super::*;
 
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
+const TOKEN: &str = "Splunk 0b9f9d8e-token";
 
 #[derive(Default)]
 struct Received {
@@ -34,7 +36,7 @@ struct Received {
     refused: u64,
 }
 
-/// A webhook receiver that verifies the signature of each request.
+/// A webhook receiver that requires either a signature with [`SECRET`] or the header [`TOKEN`].
 struct Receiver {
     received: Arc<Mutex<Received>>,
     /// The settings for this receiver, in TOML.
@@ -43,12 +45,21 @@ struct Receiver {
 }
 
 async fn take(received: &Mutex<Received>, request: HttpRequest<Incoming>) -> StatusCode {
-    let header = |name: &str| request.headers()[name].to_str().unwrap().to_owned();
-    let (id, signature) = (header("webhook-id"), header("webhook-signature"));
-    let seconds: u64 = header("webhook-timestamp").parse().unwrap();
+    let headers = request.headers().clone();
+    let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
+    let seconds: u64 = header("webhook-timestamp").unwrap().parse().unwrap();
+    let time = Timestamp::from_millis(seconds * 1000);
     let body = request.into_body().collect().await.unwrap().to_bytes();
+
     let key = WebhookKey::parse(SECRET.as_bytes()).unwrap();
-    if signature != key.sign(&id, Timestamp::from_millis(seconds * 1000), &body) {
+    let is_authentic = match (header("webhook-signature"), header("authorization")) {
+        (Some(signature), None) => {
+            signature == key.sign(header("webhook-id").unwrap(), time, &body)
+        }
+        (None, Some(token)) => token == TOKEN,
+        _ => false,
+    };
+    if !is_authentic {
         return StatusCode::UNAUTHORIZED;
     }
     let mut received = received.lock();
@@ -164,6 +175,20 @@ async fn records_reach_file_and_webhook_in_order_despite_failures_and_restarts()
 }
 
 #[tokio::test]
+async fn token_is_sent_as_the_authorization_header_and_is_in_no_record() {
+    let bench = Bench::ready().await;
+    let receiver = Receiver::start(bench.dir.path()).await;
+    replace_private(&bench.dir.path().join("secret"), format!(" {TOKEN}\r\n").as_bytes()).unwrap();
+    configure(&bench, &receiver.settings).await;
+    let config = config(&bench, 8);
+    let running = TestServer::start_with(bench, config).await;
+
+    receiver.wait_until_current(&running).await;
+    let records = serde_json::to_string(&receiver.received.lock().lines).unwrap();
+    assert!(records.contains("audit.webhook_secret") && !records.contains(TOKEN), "{records}");
+}
+
+#[tokio::test]
 async fn change_of_a_destination_is_announced_to_the_old_one_without_waiting_for_it() {
     let bench = Bench::ready().await;
     bench.grant(60, "ruth@corp.example", Role::Administrator).await;
@@ -200,12 +225,48 @@ async fn change_of_a_destination_is_announced_to_the_old_one_without_waiting_for
     }
 }
 
+/// Starts a mail server that accepts only the password `right`, and none while `is_down` is set.
+/// Returns its settings in TOML.
+async fn mail_server_with_login(dir: &std::path::Path, is_down: Arc<Mutex<bool>>) -> String {
+    let ca = TestCa::new("mail");
+    replace_private(&dir.join("ca.pem"), ca.pem().as_bytes()).unwrap();
+    replace_private(&dir.join("password"), b"right").unwrap();
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let acceptor = acceptor(&ca);
+
+    tokio::spawn(async move {
+        loop {
+            let (stream, _) = listener.accept().await.unwrap();
+            let Ok(stream) = acceptor.accept(stream).await else { continue };
+            let mut lines = BufReader::new(stream).lines();
+            let mut reply = "220 ready\r\n";
+            while lines.get_mut().write_all(reply.as_bytes()).await.is_ok()
+                && let Ok(Some(line)) = lines.next_line().await
+            {
+                reply = match line.split_once(' ') {
+                    Some(("EHLO", _)) => "250-localhost\r\n250 AUTH PLAIN\r\n",
+                    // The argument is "\0user\0right" in Base64.
+                    Some(("AUTH", "PLAIN AHVzZXIAcmlnaHQ=")) if !*is_down.lock() => "235 ok\r\n",
+                    _ => "535 refused\r\n",
+                };
+            }
+        }
+    });
+
+    format!(
+        "[mail]\nserver = 'smtps://localhost:{port}'\nca_file = 'ca.pem'\nuser = 'user'\n\
+         password_file = 'password'\nfrom = 'h@example.org'\naddresses.corp = '{{name}}@corp.example'"
+    )
+}
+
 #[tokio::test]
 async fn one_of_two_administrators_cannot_stop_a_destination_with_a_wrong_secret() {
     use v1::change_service_client::ChangeServiceClient;
     let bench = Bench::ready().await;
-    let receiver = Receiver::start(bench.dir.path()).await;
-    configure(&bench, &receiver.settings).await;
+    let is_down = Arc::<Mutex<bool>>::default();
+    let settings = mail_server_with_login(bench.dir.path(), Arc::clone(&is_down)).await;
+    configure(&bench, &settings).await;
     bench.grant(61, "ada", Role::Administrator).await;
     let config = config(&bench, 8);
     let running = TestServer::start_with(bench, config).await;
@@ -218,14 +279,14 @@ async fn one_of_two_administrators_cannot_stop_a_destination_with_a_wrong_secret
 
     let mut client = v1::settings_service_client::SettingsServiceClient::new(running.alice().await);
     let mut set = async |value: String| {
-        let changes = vec![v1::SettingChange { key: "audit.webhook_secret".to_owned(), value }];
+        let changes = vec![v1::SettingChange { key: "mail.password".to_owned(), value }];
         let request = v1::SetSettingsRequest { request_id: id(), changes, ..Default::default() };
         client.set_settings(request).await
     };
-    let refused = set(SECRET.replace('M', "N")).await.unwrap_err();
+    let refused = set("wrong".to_owned()).await.unwrap_err();
     assert!(refused.message().contains("the stored secret passes"), "{refused}");
-    receiver.received.lock().answers = StatusCode::BAD_GATEWAY;
-    set(SECRET.replace('M', "N")).await.unwrap();
-    receiver.received.lock().answers = StatusCode::OK;
-    assert!(set(SECRET.to_owned()).await.unwrap().into_inner().changed);
+    *is_down.lock() = true;
+    set("wrong".to_owned()).await.unwrap();
+    *is_down.lock() = false;
+    assert!(set("right".to_owned()).await.unwrap().into_inner().changed);
 }

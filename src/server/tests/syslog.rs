@@ -26,8 +26,7 @@ enum Behaviour {
     Plain,
     /// Reads to the end and closes cleanly, over TLS.
     Tls(TlsAcceptor),
-    /// Reads to the end over TLS, but closes without close_notify, as if an on-path attacker had
-    /// cut the connection.
+    /// Reads to the end over TLS, but closes without close_notify, as rsyslog with GnuTLS does.
     NoCloseNotify(TlsAcceptor),
     /// Reads a few bytes and crashes. The rest is lost.
     Crashes,
@@ -128,7 +127,9 @@ async fn serve(behaviour: &Behaviour, mut stream: TcpStream, received: &Mutex<Ve
         }
         Behaviour::NoCloseNotify(acceptor) => {
             let mut stream = acceptor.accept(stream).await.unwrap();
-            stream.read_to_end(&mut Vec::new()).await.unwrap();
+            let mut bytes = Vec::new();
+            stream.read_to_end(&mut bytes).await.unwrap();
+            received.lock().extend(frames(&bytes));
         }
         Behaviour::Crashes => {
             stream.read_exact(&mut [0; 10]).await.unwrap();
@@ -306,43 +307,24 @@ async fn syslog_over_tls_authenticates_both_sides() {
         missed.iter().all(|sequence| received.contains(sequence)),
         "{missed:?} in {received:?}"
     );
-    let (_, page) = running.get("/metrics").await;
-    assert!(page.contains("holdfast_audit_syslog_unconfirmed_total 0\n"), "{page}");
 }
 
 #[tokio::test]
-async fn missing_close_notify_causes_a_resend_once_one_has_been_seen() {
-    let (bench, collectors) = (Bench::ready().await, TestCa::new("collector"));
+async fn syslog_servers_behind_one_address_may_differ_in_whether_they_close_tls() {
+    let bench = Bench::ready().await;
+    let collectors = TestCa::new("collector");
     let own = identity(collectors.issue(&CertificateSpec::uris(&["https://logs.example.org"])));
     let acceptor = TlsAcceptor::from(anonymous_port_config(&own).unwrap());
-    let collector = TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor.clone()), 0).await;
+    let collector = TestSyslogServer::start(Behaviour::Tls(acceptor.clone()), 0).await;
     let config = sending(&bench, collector.address.port(), Some(&collectors)).await;
     let running = TestServer::start_with(bench, config).await;
-    // Some syslog servers never send close_notify.
-    let unconfirmed = async || {
-        let (_, page) = running.get("/metrics").await;
-        let line = page.lines().find(|line| line.contains("_unconfirmed_total ")).unwrap();
-        line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()
-    };
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    while unconfirmed().await == 0 {
-        assert!(Instant::now() < deadline);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    fault(&running, FAILING, 0).await;
+    collector.wait_until_current(&running).await;
+    metric(&running, "audit_syslog_waiting", 0).await;
 
-    let behaviour = Behaviour::Tls(acceptor.clone());
-    let collector = TestSyslogServer::start(behaviour.clone(), collector.kill().await).await;
+    let port = collector.kill().await;
+    let collector = TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor), port).await;
     running.bench.grant(60, "bob", Role::HelpDesk).await;
     collector.wait_until_current(&running).await;
     metric(&running, "audit_syslog_waiting", 0).await;
-    let before = unconfirmed().await;
-    let cut =
-        TestSyslogServer::start(Behaviour::NoCloseNotify(acceptor), collector.kill().await).await;
-    running.bench.grant(61, "carol", Role::HelpDesk).await;
-    fault(&running, FAILING, 1).await;
-    let collector = TestSyslogServer::start(behaviour, cut.kill().await).await;
-    collector.wait_until_current(&running).await;
     fault(&running, FAILING, 0).await;
-    assert_eq!(unconfirmed().await, before);
 }

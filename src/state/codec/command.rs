@@ -5,8 +5,8 @@ use holdfast_core::domain::{
     CompliancePolicy, ComplianceStatus, DeviceId, FieldError, Fingerprint, KeyIdPrefix, NodeId,
     PresentedCertificate, Timestamp, TokenBinding, UserCertificate, limits,
 };
+use holdfast_core::hash::sha256;
 use holdfast_proto::store::v1 as pb;
-use sha2::{Digest as _, Sha256};
 
 use super::CodecError;
 use super::content::check_content;
@@ -120,7 +120,7 @@ pub(crate) fn decode_entry(
 fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
     let command: pb::Command = from_bytes(bytes)?;
     let reading = Codec::from_stored(command.leader_clock, "leader_clock")?;
-    let digest = Sha256::digest(&command.body).into();
+    let digest = sha256(&command.body);
     let command = Command {
         actor: Codec::from_stored(command.actor, "actor")?,
         request_id: Codec::from_stored(command.request_id, "request_id")?,
@@ -137,8 +137,8 @@ fn decode_parts(bytes: &Bytes) -> Result<DecodedEntry, CodecError> {
         && disclose.with_package
     {
         let key_only = CommandBody::Disclose(Disclose { with_package: false, ..disclose.clone() });
-        let digest = Sha256::digest(to_bytes::<pb::CommandBody>(&key_only.to_stored()));
-        return Ok((command, digest.into(), reading));
+        let digest = sha256(&to_bytes::<pb::CommandBody>(&key_only.to_stored()));
+        return Ok((command, digest, reading));
     }
     Ok((command, digest, reading))
 }

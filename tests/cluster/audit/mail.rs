@@ -121,10 +121,11 @@ async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
     });
     transferred.await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
-    assert!(subjects(dir.path(), 2).await[1].starts_with("critical: Keys can be neither"));
+    let isolated = format!("Server {survivor} cannot reach a majority");
+    assert!(subjects(dir.path(), 2).await[1].starts_with(&format!("critical: {isolated}")));
 
     for node in [leader, dead] {
         harness.cluster.start_node(node).await.unwrap();
     }
-    assert!(subjects(dir.path(), 3).await[2].starts_with("resolved: Keys can be neither"));
+    assert!(subjects(dir.path(), 3).await[2].starts_with(&format!("resolved: {isolated}")));
 }

@@ -20,6 +20,7 @@ use holdfast_proto::v1;
 use holdfast_replication::raft::transport::peer::{
     CLUSTER, FROM_INCARNATION, FROM_NODE, PROTOCOL, TO_INCARNATION, TO_NODE,
 };
+use tokio::io::AsyncReadExt as _;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
@@ -128,6 +129,31 @@ async fn call_all(channel: &Channel, claim: &Claim) -> Vec<(&'static str, Code)>
         ("compare", code(client.compare(pb::CompareRequest {}).await)),
         ("membership", code(client.membership(pb::MembershipRequest::default()).await)),
     ]
+}
+
+/// Only one window is sent in each round trip, so a small one slows down a distant server.
+#[tokio::test(flavor = "multi_thread")]
+async fn peer_port_offers_a_window_of_8_mib() {
+    const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
+
+    let harness = Harness::start().await;
+    let caller = identity(&harness.node_identity(2));
+    let cluster = harness.cluster.pki().cluster();
+    let config = peer_client_config(&node_ca(&harness), &caller, cluster, NodeId::new(1)).unwrap();
+    let address = harness.cluster.spec(1).unwrap().peer_address;
+    let (host, port) = address.rsplit_once(':').unwrap();
+    let connector = Connector::new(config, WAIT_TIMEOUT);
+    let mut stream = connector.connect(host, port.parse().unwrap()).await.unwrap();
+
+    // A server's first frame contains its settings (RFC 9113, sections 3.4 and 6.5.1).
+    let mut header = [0; 9];
+    tokio::time::timeout(WAIT_TIMEOUT, stream.read_exact(&mut header)).await.unwrap().unwrap();
+    let mut settings = std::collections::BTreeMap::new();
+    for _ in 0..header[2] / 6 {
+        settings.insert(stream.read_u16().await.unwrap(), stream.read_u32().await.unwrap());
+    }
+
+    assert_eq!(settings[&SETTINGS_INITIAL_WINDOW_SIZE], 8 * 1024 * 1024);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -41,9 +41,9 @@ systemctl daemon-reload
 expect 1 'runs as before' holdfast root-key protect --copy /media/safe/root.key
 [ ! -e $credential ]
 cmp /etc/holdfast/root.key /media/safe/root.key
-# This test restarts the server more often than systemd permits. An automatic restart must not begin
-# by chance: without a resource manager, an interrupted start leaves objects that fill the TPM.
-printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nRestartSec=1h\n' >/etc/systemd/system/holdfast.service.d/test.conf
+# An automatic restart must not begin by chance: without a resource manager, an interrupted start
+# leaves objects that fill the TPM.
+printf '[Service]\nRestartSec=1h\n' >/etc/systemd/system/holdfast.service.d/test.conf
 systemctl daemon-reload
 
 expect 0 "encrypted with this host's TPM" holdfast root-key protect --copy /media/safe/root.key

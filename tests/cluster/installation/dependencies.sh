@@ -4,7 +4,7 @@
 : "${repository:?systemd.sh sources this file}"
 config=/etc/holdfast/server.toml data=/var/lib/holdfast/data
 mkdir /etc/systemd/system/holdfast.service.d
-printf '[Unit]\nStartLimitIntervalSec=0\n[Service]\nTimeoutStartSec=20\n' >/etc/systemd/system/holdfast.service.d/test.conf
+printf '[Service]\nTimeoutStartSec=20\n' >/etc/systemd/system/holdfast.service.d/test.conf
 # install_server HOST
 install_server() { holdfast setup server --host "$1" --no-ca-passphrase >/dev/null && install -d -o holdfast export export/{holdfast,nested}; }
 

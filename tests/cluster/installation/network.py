@@ -232,6 +232,31 @@ def all_name_servers_fail():
     wait_until_ready()
 
 
+def blocked_client_ports():
+    for host in (1, 2):
+        fault(host, "tcp dport 7401 reject with tcp reset")
+    output, _ = fails(LAPTOP, laptop("cluster status --safe-to-stop"), 7, "Servers 1 and 2 are running, but")
+    assert "keys1.test:7401 FAILS" in output and "keys2.test:7401 FAILS" in output, output
+
+    fault(2)
+    wait_for("a stop is safe", lambda: attempt(LAPTOP, laptop("cluster status --safe-to-stop"))[0] == 0)
+    fault(1)
+
+
+def isolated_first_server():
+    for port in ("sport", "dport"):
+        run(1, f"nft add rule inet t fault tcp {port} 7402 drop")
+
+    def has_leaders_list():
+        code, output, _ = attempt(LAPTOP, laptop("cluster status"))
+        return code == 7 and "Server 1 does not answer" in output and "CRITICAL" not in output
+
+    wait_for("the laptop shows the leader's list", has_leaders_list)
+    output, _ = fails(1, "holdfast cluster status", 3, "Server 1 cannot reach a majority")
+    assert "server_unreachable" not in output and "UNREACHABLE" not in output, output
+    fault(1)
+
+
 def faults_behind_open_connections():
     boot(["10.9.0.{}"], GOOD_DNS)
     install()
@@ -248,6 +273,10 @@ def faults_behind_open_connections():
     wait_for_status(7, "New connections to server 3 fail")
     assert 'holdfast_fault{kind="peer_connection",severity="warning",node="3"} 1' in page(1, "metrics")[1]
     fault(3)
+    wait_for_status(0)
+
+    blocked_client_ports()
+    isolated_first_server()
     wait_for_status(0)
 
     for host in SERVERS:

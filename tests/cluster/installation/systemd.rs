@@ -41,6 +41,12 @@ async fn service_restarts_while_its_dependencies_hang_refuse_or_are_slow() {
 }
 
 #[tokio::test]
+async fn services_come_back_after_a_reinstallation_quick_restarts_and_a_signal() {
+    require::tools(&["curl"]);
+    run_scenario("reinstall").await;
+}
+
+#[tokio::test]
 async fn rollout_works_with_ansible_installers_and_proxies() {
     require::tools(&["ansible-playbook", "haproxy", "nginx", "tinyproxy"]);
     run_scenario("rollout").await;

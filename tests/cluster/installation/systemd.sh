@@ -1,6 +1,6 @@
 #!/bin/bash
 # The scenarios of systemd.rs, each of which runs on a new host of tests/support/hosts.py:
-#   systemd.sh portal|logins|rollout|custody|shares|dependencies
+#   systemd.sh portal|logins|rollout|custody|shares|dependencies|reinstall
 set -Eeuo pipefail
 trap 'echo "failed in line $LINENO of ${BASH_SOURCE[0]}" >&2' ERR
 [ -e /etc/systemd/system/test.target ] || { echo "Run this script through systemd.rs: it changes its host." >&2 && exit 2; }
@@ -184,6 +184,16 @@ dependencies() {
     . "$here/dependencies.sh"
     starts_without_dependencies
     starts_with_a_wrong_clock
+}
+reinstall() {
+    # shellcheck source=dependencies.sh
+    . "$here/dependencies.sh"
+    # shellcheck source=reinstall.sh
+    . "$here/reinstall.sh"
+    install_server localhost
+    server_comes_back
+    reports_edits_that_prevent_a_start
+    agent_comes_back
 }
 
 umask 022

@@ -55,7 +55,7 @@ pub(super) async fn ask_through_peers(
     if internal.is_empty() {
         return Ok(reported);
     }
-    let peers = context.connection.client()?.status(true).await?.members;
+    let peers = context.connection.client()?.status_with_leader(true).await?.members;
     for (member, status) in internal {
         let is_member = |node: &v1::NodeSpec| node.node_id == member.id;
         let peer = peers.iter().find(|peer| peer.node.as_ref().is_some_and(is_member));
@@ -86,7 +86,7 @@ pub(super) async fn confirmed(context: &Context) -> Result<v1::GetSealStatusResp
 }
 
 async fn members(context: &Context, only: Option<NodeId>) -> Result<Vec<Member>, CliError> {
-    let status = context.connection.client()?.status(false).await?;
+    let status = context.connection.client()?.status_with_leader(false).await?;
     let nodes = status.members.into_iter().filter_map(|member| member.node);
     let members: Vec<_> = nodes
         .filter(|node| only.is_none_or(|only| only.get() == node.node_id))

@@ -6,9 +6,8 @@
 
 use std::str::FromStr;
 
-use sha2::{Digest as _, Sha256};
-
 use crate::domain::{Actor, FieldError};
+use crate::hash::sha256;
 
 /// 128 random bits that make a digest of guessable fields unguessable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -18,12 +17,10 @@ impl Salt {
     /// Derives the salt of one part of the audit record `sequence` from the salt of a command. The
     /// derivation is one-way, so a salt that is kept reveals nothing about one that was erased.
     pub fn derive(&self, sequence: u64, part: PersonalPart) -> Self {
-        let hash = Sha256::new()
-            .chain_update(b"holdfast audit salt v1\0")
-            .chain_update(self.0)
-            .chain_update(sequence.to_be_bytes())
-            .chain_update(part.as_str())
-            .finalize();
+        let label = b"holdfast audit salt v1\0".as_slice();
+        let input = [label, &self.0, &sequence.to_be_bytes(), part.as_str().as_bytes()].concat();
+        let hash = sha256(&input);
+
         let mut salt = Self::default();
         salt.0.iter_mut().zip(hash).for_each(|(byte, hashed)| *byte = hashed);
         salt

@@ -75,8 +75,8 @@ impl fmt::Display for SettingKind {
 /// What a change of a setting needs, with the strictest class last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SettingClass {
-    /// One administrator changes the setting in both modes. Every secret has this class, because
-    /// its account and its host are settings of their own.
+    /// One administrator changes the setting in both modes. A secret has this class if its account
+    /// and its host are settings of their own.
     Alone,
     /// A change needs two administrators in two-person mode, unless it only narrows network unlock.
     Two,
@@ -153,8 +153,10 @@ catalogue! {
     Webhook {
         "audit.webhook": Text = "", Two, "HTTPS URL to which the leader posts audit records";
         "audit.webhook_ca": File = "", Two, "The only CAs (PEM) that verify the webhook; required";
-        "audit.webhook_secret": Secret = "", Alone,
-            "Secret that signs webhook requests: whsec_ and 24 to 64 bytes in Base64; required";
+        // At a hosted receiver, a token selects the account that gets the audit log.
+        "audit.webhook_secret": Secret = "", Two,
+            "Secret that signs webhook requests (whsec_ and 24 to 64 bytes in Base64), or else the \
+             value of their Authorization header; required";
     }
     Mail {
         "mail.server": Text = "", Two,

@@ -81,7 +81,7 @@ fn a_change_has_the_strictest_class_of_its_settings() {
          audit.syslog=a audit.webhook=a backup.to=a backup.deleted_by=store \
          retention.audit_days=400");
     let alone = "portal.client_secret=b mail.password=b backup.secret_access_key=b \
-        audit.webhook_secret=b directory.password=b portal.notice=b backup.at=03:00 \
+        directory.password=b portal.notice=b backup.at=03:00 \
         backup.keep_days=8 mail.server=a retention.audit_days=401 retention.audit_days=off \
         device.retire_after_days=90";
     let two = "oidc oidc.issuer=b oidc.ca=YWJj oidc.subject_claim=b oidc.group_claim=b \
@@ -91,7 +91,7 @@ fn a_change_has_the_strictest_class_of_its_settings() {
         directory.controllers=b directory.user=b mail mail.server=b mail.user=b \
         mail.addresses.A=b audit audit.syslog=b audit.syslog_ca=YWJj audit.webhook= backup \
         backup.endpoint=b backup.access_key_id=b audit.records_file=a user.domains=a \
-        self_service.users=recent device.expired_renewal_days=366";
+        self_service.users=recent device.expired_renewal_days=366 audit.webhook_secret=b";
     let destructive = "backup.keep_days=6 backup.keep_weeks=x backup.keep_months=0 \
         backup.deleted_by= retention.audit_days=399 retention.privileged_caller_days=90";
     use SettingClass::{Alone, Destructive, Two};

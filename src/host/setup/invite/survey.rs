@@ -52,7 +52,7 @@ impl Survey<'_> {
         // This read is linearizable, so the status that follows it has every removal.
         let mut joining = self.client.denials().await?;
         joining.retain(|denial| denial.joining_node_id != 0);
-        let status = self.client.status(true).await?;
+        let status = self.client.status_with_leader(true).await?;
         let presented =
             if joining.is_empty() { None } else { server_certificate(host, self.node_ca).await };
         let admitted = presented.and_then(|certificate| {
@@ -145,7 +145,7 @@ pub(super) async fn resolve_replacement(
     old: &NamedNode,
     host: Option<&str>,
 ) -> Result<(String, Replaced), CliError> {
-    let status = client.status(false).await.map_err(|error| {
+    let status = client.status_with_leader(false).await.map_err(|error| {
         let mut error = CliError::from(error);
         error.add_advice("if --config is from the lost server, give the --addr of another".into());
         error

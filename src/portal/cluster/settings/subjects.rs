@@ -280,12 +280,14 @@ const WEBHOOK: Section = Section {
         faults: &[FaultKind::Webhook],
     }),
     common: &[
-        Field::text("audit.webhook", "Webhook URL").hint("It must begin with https://."),
+        Field::text("audit.webhook", "Webhook URL").hint(
+            "It must begin with https://. It appears in the audit log, so put no token in it.",
+        ),
         Field::text("audit.webhook_ca", "CA of the webhook")
             .hint("No other CA is trusted for the receiver."),
-        Field::text("audit.webhook_secret", "Signing secret").hint(
-            "whsec_ followed by 24 to 64 random bytes in Base64. The receiver needs the same \
-             secret.",
+        Field::text("audit.webhook_secret", "Secret of the webhook").hint(
+            "Either the value of the Authorization header, such as Bearer TOKEN, or a signing \
+             secret, which is never sent: whsec_ followed by 24 to 64 random bytes in Base64.",
         ),
     ],
     rare: &[],
@@ -300,7 +302,8 @@ const SYSLOG: Section = Section {
         faults: &[FaultKind::SyslogServer, FaultKind::SyslogSpool],
     }),
     common: &[
-        Field::text("audit.syslog", "Syslog server").hint("tls://HOST:PORT or tcp://HOST:PORT."),
+        Field::text("audit.syslog", "Syslog server")
+            .hint("tls://HOST:PORT or tcp://HOST:PORT. Syslog can lose records unnoticed."),
         Field::text("audit.syslog_ca", "CA of the syslog server").hint("Only for TLS."),
     ],
     rare: &[],

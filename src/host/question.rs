@@ -1,0 +1,15 @@
+//! The question that precedes a step which is hard to undo.
+
+use holdfast_client::console::{CliError, Exit, Printer};
+use holdfast_client::with_causes;
+
+/// Prints `question`, and fails with `refusal` unless the user types `yes`.
+pub(crate) fn require_yes(printer: Printer, question: &str, refusal: &str) -> Result<(), CliError> {
+    printer.progress(question);
+
+    let answer = std::io::stdin().lines().next().transpose();
+    match answer.map_err(|error| CliError::failed(with_causes(&error)))? {
+        Some(line) if line.trim().eq_ignore_ascii_case("yes") => Ok(()),
+        Some(_) | None => Err(CliError::new(Exit::Conflict, refusal)),
+    }
+}
