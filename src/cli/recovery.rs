@@ -132,7 +132,7 @@ pub struct KeyRequestArgs {
     /// Full key id (32 digits), as shown by `holdfast key find`
     #[arg(value_parser = key_id)]
     id: ProtectorId,
-    /// Key version, or "imported" (default: the newest)
+    /// Key version, or "imported" (default: the newest, or an earlier import)
     #[arg(long, default_value = "0", value_parser = version)]
     key_version: KeyVersion,
     /// Reason code, as listed by `holdfast key reasons`

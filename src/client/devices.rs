@@ -1,6 +1,6 @@
 //! The life cycle of a device.
 
-mod groups;
+pub(crate) mod groups;
 mod links;
 mod users;
 

@@ -53,6 +53,7 @@ pub use cluster::backup::IncomingBackup;
 pub use cluster::survey::StatusSurvey;
 pub use compliance::report::{ExportStream, ReportStream};
 pub use controls::ApprovalRequest;
+pub use devices::groups::DeviceRegistration;
 pub use enrolment::{IssuedToken, NewCertificate, NewToken};
 pub use error::{ClientError, ErrorKind, Refusal};
 pub use escrow::import::{ImportMode, ImportOutcome, MissingImports, NewImport};

@@ -86,24 +86,23 @@ pub fn key_version(version: u32) -> String {
 /// Suffix of an imported key's id in portal URLs.
 const IMPORTED: &str = ".imported";
 
-/// Returns the path segment that names a key in portal URLs. The bare id means the newest version,
-/// and a suffix selects an imported or a foreign one.
+/// Returns the path segment that names a key in portal URLs. It includes the version, because
+/// several devices can store keys under one id.
 pub fn key_path(protector_id: &str, version: u32) -> String {
     match KeyVersion::new(version) {
         KeyVersion::IMPORTED => format!("{protector_id}{IMPORTED}"),
-        version if version.is_foreign() => format!("{protector_id}.{version}"),
-        _ => protector_id.to_owned(),
+        version => format!("{protector_id}.{version}"),
     }
 }
 
-/// Parses a portal URL path segment created by `key_path` into a key id and a version (0 for the
-/// newest).
+/// Parses a portal URL path segment created by `key_path` into a key id and a version (0 for a
+/// bare id).
 pub fn key_of_path(path: &str) -> (&str, u32) {
     match path.strip_suffix(IMPORTED) {
         Some(id) => (id, KeyVersion::IMPORTED.get()),
         None => {
             let parts = path.split_once('.').and_then(|(id, it)| Some((id, it.parse().ok()?)));
-            parts.filter(|(_, version)| KeyVersion::FOREIGN.contains(version)).unwrap_or((path, 0))
+            parts.unwrap_or((path, 0))
         }
     }
 }

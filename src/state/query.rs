@@ -122,7 +122,9 @@ pub(super) use enrolment::{
 pub use enrolment::{agent_cas, enrolment, needs_ca_migration, token, tokens};
 use escrow::foreign_keys::foreign_summaries;
 pub(super) use escrow::foreign_keys::{foreign_copies, owning_key, requested_key};
-pub(super) use escrow::holders::{claimed_keys, held_keys, key_holders, keys_with_id};
+pub(super) use escrow::holders::{
+    claimed_keys, held_key_ids, held_keys, key_holders, keys_with_id,
+};
 pub(super) use escrow::import_differences::differences_from;
 pub use escrow::import_differences::{
     ImportDifference, ImportField, import_differences, is_device_restricted,
@@ -266,8 +268,8 @@ pub fn devices(
     decode_records(Table::Devices, &records)
 }
 
-/// Returns a key version with its ciphertext. [`KeyVersion::NONE`] selects the newest version with
-/// this id.
+/// Returns a key version with its ciphertext. [`KeyVersion::NONE`] selects the key that a
+/// disclosure without a version returns.
 pub fn key(
     store: &impl Store,
     protector: ProtectorId,

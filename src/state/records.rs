@@ -312,7 +312,7 @@ impl Device {
     }
 
     /// Returns the volume whose last report lists this recovery password.
-    pub(super) fn volume_with(&self, protector: ProtectorId) -> Option<VolumeId> {
+    pub fn volume_with(&self, protector: ProtectorId) -> Option<VolumeId> {
         let has = |volume: &&Volume| {
             let report = volume.compliance.as_ref().map(|(report, _)| report);
             report.is_some_and(|report| report.recovery_keys.contains(&protector))

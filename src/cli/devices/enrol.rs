@@ -7,9 +7,11 @@ use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, time};
 use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_client::views::ChangedView;
-use holdfast_client::{Client, ClientError, ErrorReason, NewCertificate};
+use holdfast_client::{Client, ClientError, DeviceRegistration, ErrorReason, NewCertificate};
 use holdfast_core::crypto::{DeviceKey, Leaf, certificate_pem};
-use holdfast_core::domain::{Actor, DeviceId, Fingerprint, FirmwareUuid, GroupName, TokenId};
+use holdfast_core::domain::{
+    Actor, DeviceId, Fingerprint, FirmwareUuid, GroupName, ProtectorId, TokenId,
+};
 use holdfast_core::tls::Identity;
 use serde::Serialize;
 
@@ -49,13 +51,19 @@ pub struct RegisterArgs {
     /// Firmware UUID of the machine, through which it inherits restrictions
     #[arg(long, value_name = "UUID", value_parser = guid::<FirmwareUuid>)]
     firmware_uuid: Option<FirmwareUuid>,
+    /// Key that the device held before a restore, and to which its restrictions apply (repeatable)
+    #[arg(long = "key-id", value_name = "UUID", value_parser = guid::<ProtectorId>)]
+    key_ids: Vec<ProtectorId>,
+    /// Host name that the device had before a restore, through which it holds imported keys
+    #[arg(long, value_name = "NAME")]
+    host_name: Option<String>,
 }
 
 pub(super) async fn register(context: &Context, args: RegisterArgs) -> CommandResult {
-    let RegisterArgs { device, group, certificate, firmware_uuid } = args;
-    let client = context.connection.client()?;
-    let changed =
-        client.register_device(device, group.as_ref(), certificate, firmware_uuid).await?;
+    let RegisterArgs { device, group, certificate, firmware_uuid, key_ids, host_name } = args;
+    let new = DeviceRegistration { device, group, certificate, firmware_uuid, key_ids, host_name };
+    let changed = context.connection.client()?.register_device(new).await?;
+
     context
         .printer
         .print(&ChangedView { what: format!("device {device} is registered"), changed })?;

@@ -1,10 +1,28 @@
 //! Devices and their group membership.
 
-use holdfast_core::domain::{DeviceId, Fingerprint, FirmwareUuid, GroupName, SearchTerm, VolumeId};
+use holdfast_core::domain::{
+    DeviceId, Fingerprint, FirmwareUuid, GroupName, ProtectorId, SearchTerm, VolumeId,
+};
 use holdfast_proto::v1;
 
 use crate::error::ClientError;
 use crate::{Client, new_request_id, pages};
+
+/// What an administrator states about a device that is registered without a token.
+#[derive(Debug)]
+pub struct DeviceRegistration {
+    pub device: DeviceId,
+    /// The group to which the device is added.
+    pub group: Option<GroupName>,
+    /// The certificate whose record a restore has lost, and which the device may renew.
+    pub certificate: Option<Fingerprint>,
+    /// The firmware UUID of the machine.
+    pub firmware_uuid: Option<FirmwareUuid>,
+    /// At most 100 keys that the device held before a restore.
+    pub key_ids: Vec<ProtectorId>,
+    /// The host name that the device had before a restore.
+    pub host_name: Option<String>,
+}
 
 impl Client {
     /// Adds a device to a group. Returns false if it was already a member.
@@ -21,21 +39,19 @@ impl Client {
         Ok(self.call(message).await?.changed)
     }
 
-    /// Creates the record of a device without a token, or adopts a `certificate` whose record a
-    /// restore has lost. Returns false if nothing changed.
-    pub async fn register_device(
-        &self,
-        device: DeviceId,
-        group: Option<&GroupName>,
-        certificate: Option<Fingerprint>,
-        firmware_uuid: Option<FirmwareUuid>,
-    ) -> Result<bool, ClientError> {
+    /// Creates the record of a device without a token, or adds what a restore has lost. Returns
+    /// false if nothing changed.
+    pub async fn register_device(&self, new: DeviceRegistration) -> Result<bool, ClientError> {
+        let DeviceRegistration { device, group, certificate, firmware_uuid, key_ids, host_name } =
+            new;
         let message = v1::RegisterDeviceRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
-            group: group.map(ToString::to_string).unwrap_or_default(),
+            group: group.map(|name| name.to_string()).unwrap_or_default(),
+            host_name: host_name.unwrap_or_default(),
             certificate: certificate.map(|hash| hash.to_string()).unwrap_or_default(),
             firmware_uuid: firmware_uuid.map(|uuid| uuid.to_string()).unwrap_or_default(),
+            key_ids: key_ids.iter().map(ToString::to_string).collect(),
         };
         Ok(self.call(message).await?.changed)
     }

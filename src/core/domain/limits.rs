@@ -84,6 +84,8 @@ pub const MAX_DEVICE_CALL_DELAY: Duration = Duration::from_secs(3);
 pub const MAX_KEPT_CLAIMS: usize = 1024;
 /// Maximum number of keys that one command reads to find those that a device holds.
 pub const MAX_HELD_KEYS: usize = 10_000;
+/// Maximum number of key ids in one registration, which is what one audit record can list.
+pub const MAX_REGISTERED_KEY_IDS: usize = 100;
 /// Maximum number of other devices that are examined for the restrictions of one key or device.
 /// With more than this, every restriction that is in use in the cluster applies.
 pub const MAX_RELATED_DEVICES: usize = 64;

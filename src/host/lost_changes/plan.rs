@@ -101,14 +101,20 @@ impl<'a, S: Store> Plan<'a, S> {
         record: &AuditRecord,
         remedy: Remedy<'_>,
     ) -> Result<(), StoreError> {
-        use AuditAction::{DeviceRegister, Enrol, GroupAdd};
+        use AuditAction::{DeviceLost, DeviceRegister, DeviceRetire, Enrol, GroupAdd, HoldPlace};
         let has_certificate = record.details.has(Detail::Certificate);
         let registers = matches!(record.action, Enrol | DeviceRegister)
             || record.action == GroupAdd && has_certificate;
-        if !registers && self.reversals.is_reversed(record) || self.is_marked_already(record)? {
+        if !registers && self.reversals.is_reversed(record) {
             return Ok(());
         }
         self.add_prerequisites(record)?;
+        if matches!(record.action, DeviceLost | DeviceRetire | HoldPlace) {
+            self.add_claims(record)?;
+        }
+        if self.is_marked_already(record)? {
+            return Ok(());
+        }
         self.dual_control
             .extend(record.details.all(Detail::DualControl).iter().map(ToString::to_string));
 
@@ -127,6 +133,25 @@ impl<'a, S: Store> Plan<'a, S> {
             }
             Some(id) if record.action == GroupAdd => self.add_to_group(record, id),
             Some(_) | None => self.push(record, remedy),
+        }
+        Ok(())
+    }
+
+    /// Registers the keys and the name that a device had when it was marked, unless the state has a
+    /// report with them all.
+    fn add_claims(&mut self, record: &AuditRecord) -> Result<(), StoreError> {
+        let Some(id) = record.device else { return Ok(()) };
+        let device = query::device(self.state, id)?;
+
+        let volume_with = |key: &str| device.as_ref()?.volume_with(key.parse().ok()?);
+        let lacks_key =
+            record.details.all(Detail::KeyIds).iter().any(|key| volume_with(key).is_none());
+        let has_name = record.host_name.is_empty()
+            || id.is_name_derived()
+            || device.is_some_and(|device| device.host_name == record.host_name);
+
+        if lacks_key || !has_name {
+            self.push(record, Remedy::register_claims(record, id));
         }
         Ok(())
     }

@@ -99,7 +99,8 @@ impl<'a> Remedy<'a> {
                 .duration("--ttl", Detail::Seconds),
             GroupCreate => run("device group create").detail(Detail::Group),
             GroupDelete => run("device group delete").detail(Detail::Group),
-            Enrol | DeviceRegister => run("device register").registration(),
+            Enrol => run("device register").registration(),
+DeviceRegister => run("device register").registration().claims(),
             GroupAdd if details.has(Detail::Certificate) => run("device register").registration(),
             GroupAdd => Self::add_to_group(record),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
@@ -200,6 +201,11 @@ impl<'a> Remedy<'a> {
     /// the command for `record` needs.
     pub(super) fn register(record: &'a AuditRecord, device: DeviceId) -> Self {
         Self::new(record, "device register").argument(device)
+    }
+
+    /// Returns the command that gives a device the key ids and the host name in the record.
+    pub(super) fn register_claims(record: &'a AuditRecord, device: DeviceId) -> Self {
+        Self::register(record, device).claims()
     }
 
     /// Returns the command for an enrolment of 0.1.0 into an existing record. It leaves the device
@@ -372,6 +378,12 @@ impl<'a> Remedy<'a> {
         self.device()
             .options("--certificate", details.get(Detail::Certificate))
             .options("--firmware-uuid", details.get(Detail::FirmwareUuid))
+    }
+
+    fn claims(self) -> Self {
+        let record = self.record;
+        self.options("--host-name", Some(&record.host_name).filter(|name| !name.is_empty()))
+            .options("--key-id", record.details.all(Detail::KeyIds))
     }
 
     fn exemption(self) -> Self {

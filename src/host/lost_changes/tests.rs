@@ -74,6 +74,31 @@ fn changes_are_listed_once_from_the_overlapping_feeds_of_several_servers() {
 }
 
 #[test]
+fn keys_that_a_lost_device_reported_after_the_backup_are_registered_before_its_mark() {
+    let report = |rig: &mut Rig, key: u8| {
+        let recovery_keys = [protector(key)].into();
+        let disk = VolumeCompliance { recovery_keys, ..compliance(1, EncryptionState::Encrypted) };
+        rig.accept(agent(1), CommandBody::ReportCompliance(report_of(1, vec![disk])));
+    };
+    let state = || {
+        let mut rig = backup();
+        report(&mut rig, 1);
+        rig
+    };
+
+    for key in [1, 2] {
+        let lines = feed_after(state(), |rig| {
+            report(rig, key);
+            rig.accept(operator(ROOT), change_state(1, Transition::MarkLost));
+        });
+        let found = find(&state(), &[&lines]);
+        let claim =
+            format!("--host-name {} --key-id {}", report_of(1, vec![]).host_name, protector(key));
+        assert_eq!(commands(&found)[0].ends_with(&claim), key == 2);
+    }
+}
+
+#[test]
 fn gaps_altered_lines_and_other_histories_are_reported() {
     let mut lines = feed(busy_day);
     let last = lines.len();

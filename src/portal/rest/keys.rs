@@ -126,7 +126,7 @@ pub(super) struct DisclosureRequest {
     /// A new UUID. A retry with the same body within 120 seconds counts as the same disclosure.
     #[schema(value_type = Option<String>, format = "uuid")]
     request_id: Option<Uuid>,
-    /// The version that the search has returned. The default is the newest with this key id.
+    /// The version that the search has returned. The default is the newest, or an earlier import.
     #[schema(format = Int64)]
     version: Option<u32>,
     #[schema(schema_with = reason_codes)]

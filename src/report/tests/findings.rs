@@ -103,7 +103,14 @@ fn two_records_of_one_machine_do_not_share_a_volume_key() {
     let mut rig = Rig::ready();
     for device in [1, 2].map(device) {
         let firmware_uuid = Some(firmware(9));
-        let new = Registration { device, group: None, certificate: None, firmware_uuid };
+        let new = Registration {
+            device,
+            group: None,
+            certificate: None,
+            firmware_uuid,
+            key_ids: Default::default(),
+            host_name: Default::default(),
+        };
         rig.accept(operator(ROOT), CommandBody::RegisterDevice(new));
     }
     let mut site = Site::of(rig);

@@ -265,7 +265,7 @@ async fn disclosure_for_an_unknown_user_of_the_device_warns_first() {
     let page = hugo.get("/?q=03030303").await;
     let shown = hugo.disclose(&page, &[("user", "BOB"), ("known", known.as_str())]).await;
     assert!(shown.body.contains(portal.secret.split('-').next().unwrap()), "{}", shown.body);
-    let package = hugo.submit(&shown, &format!("/keys/{PROTECTOR}/package")).await;
+    let package = hugo.submit(&shown, &format!("/keys/{PROTECTOR}.1/package")).await;
     assert_eq!((package.status, package.body.as_str()), (200, "package"));
 }
 

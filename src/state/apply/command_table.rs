@@ -185,6 +185,7 @@ table! {
         match &new.group {
             Some(_) if new.certificate.is_some() => Two,
             Some(group) => JoinsGroup(Some(new.device), group),
+            None if new.only_adds_claims() => Alone,
             None => TwoIfRestricted(vec![new.device]),
         },
         Action::DeviceRegister, of::registration(new);

@@ -266,7 +266,9 @@ choice! { FindQuery = find_keys::Query in FindKeys.query {
 message! {
     TokenBinding = TokenGroup { count; group: name }
         check |binding| TokenBinding::group(binding.group.clone(), binding.count).map(drop);
-    Registration = Registration { group, certificate, firmware_uuid; device: device_id };
+    Registration = Registration {
+        group, certificate, firmware_uuid, key_ids, host_name; device: device_id,
+    };
     Bootstrap = Bootstrap {
         administrator, root_check, signer, epoch, disclosure_policy, version;
         cluster: cluster_id, shares: share_set,

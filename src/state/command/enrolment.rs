@@ -1,9 +1,11 @@
 //! The commands of the agent CA, of enrolment tokens and of devices' certificates.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use holdfast_core::domain::{
-    CertificateKey, DeviceId, Fingerprint, FirmwareUuid, GroupName, Timestamp, TokenBinding,
-    TokenId,
+    CertificateKey, DeviceId, Fingerprint, FirmwareUuid, GroupName, ProtectorId, Text, Timestamp,
+    TokenBinding, TokenId,
 };
 
 use super::Wrapped;
@@ -77,6 +79,20 @@ pub struct Registration {
     pub certificate: Option<Fingerprint>,
     /// The firmware UUID of the machine.
     pub firmware_uuid: Option<FirmwareUuid>,
+    /// The keys that the device held according to reports which a restore has lost.
+    pub key_ids: BTreeSet<ProtectorId>,
+    /// The host name in those reports; empty for none.
+    pub host_name: Text,
+}
+
+impl Registration {
+    /// Returns true if the registration only adds claims, which restrict keys and give no access.
+    pub(crate) fn only_adds_claims(&self) -> bool {
+        !(self.key_ids.is_empty() && self.host_name.is_empty())
+            && self.group.is_none()
+            && self.certificate.is_none()
+            && self.firmware_uuid.is_none()
+    }
 }
 
 /// A command that renews a device's certificate.

@@ -27,6 +27,8 @@ pub fn grant_for(to: &str, role: Role, groups: &[&str]) -> CommandBody {
 pub fn register(d: u8, group: &str) -> CommandBody {
     let (device, group) = (device(d), Some(group_name(group)));
     CommandBody::RegisterDevice(Registration {
+        key_ids: Default::default(),
+        host_name: Default::default(),
         device,
         group,
         certificate: None,

@@ -120,6 +120,8 @@ fn restore_command((number, d, v, p): (u8, u8, u8, u8)) -> (Actor, CommandBody) 
         1 => root(confirm_restore()),
         2 => root(rotate(2)),
         3 | 4 => root(CommandBody::RegisterDevice(Registration {
+            key_ids: Default::default(),
+            host_name: Default::default(),
             device: device(d + v / 2),
             group: is_odd.then(|| group_name("vip")),
             certificate: (p > 4).then(|| fingerprint(d)),

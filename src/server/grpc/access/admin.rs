@@ -3,7 +3,7 @@
 
 use holdfast_auth::Permit;
 use holdfast_core::domain::{
-    DenialSubject, DeviceId, FieldError, GroupName, RequestId, SearchTerm, Text,
+    DenialSubject, DeviceId, FieldError, GroupName, RequestId, SearchTerm, Text, limits,
 };
 use holdfast_proto::{mirror, v1};
 use holdfast_report::{GroupSummary, HostNameMatch};
@@ -238,7 +238,16 @@ parser!(v1::AddDeviceToGroupRequest, ChangeRequest, |request| {
 
 parser!(v1::RegisterDeviceRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
+    if request.key_ids.len() > limits::MAX_REGISTERED_KEY_IDS {
+        let most = limits::MAX_REGISTERED_KEY_IDS;
+        let what = format!("has more than {most} ids: send them in parts");
+        return Err(FieldError::new("key_ids", what).into());
+    }
+
+    let key_ids = request.key_ids.iter().map(|id| decode::id("key_ids", id));
     let registration = Registration {
+        key_ids: key_ids.collect::<Result<_, _>>()?,
+        host_name: decode::name("host_name", request.host_name)?,
         device: decode::id("device_id", &request.device_id)?,
         group: decode::optional_id("group", &request.group)?,
         certificate: decode::optional_id("certificate", &request.certificate)?,

@@ -387,3 +387,17 @@ fn disclosure_seeds() -> [holdfast_core::fuzzing::Seed; 6] {
     ]
     .map(|(name, bytes)| ("rpc_disclosure", name.to_owned(), bytes))
 }
+
+#[test]
+fn registration_has_at_most_100_key_ids() {
+    let id = || uuid::Uuid::new_v4().to_string();
+    let request = |count| v1::RegisterDeviceRequest {
+        request_id: id(),
+        device_id: id(),
+        key_ids: std::iter::repeat_with(id).take(count).collect(),
+        ..Default::default()
+    };
+    assert!(request(100).parse().is_ok());
+    let error = request(101).parse().unwrap_err();
+    assert!(matches!(&error, ServiceError::Field(it) if it.field == "key_ids"), "{error:?}");
+}

@@ -37,8 +37,10 @@ pub(in crate::apply) fn registration(registration: &Registration) -> AuditFields
     let details = AuditDetails::default()
         .with_all(Detail::Group, registration.group.as_ref())
         .with_all(Detail::Certificate, registration.certificate)
-        .with_all(Detail::FirmwareUuid, registration.firmware_uuid);
-    (registration.device, details).into()
+        .with_all(Detail::FirmwareUuid, registration.firmware_uuid)
+        .with_all(Detail::KeyIds, &registration.key_ids);
+    let host_name = Some(registration.host_name.clone()).filter(|name| !name.is_empty());
+    AuditFields { host_name, ..(registration.device, details).into() }
 }
 
 impl From<AuditDetails> for AuditFields {

@@ -7,7 +7,9 @@ use holdfast_core::domain::{AuditCode, DeviceId, KeyVersion, Right, limits};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{claimed_keys, claims_from, key_record, users_and_removals};
 use crate::records::{Claim, Device, DeviceClaims, keys};
-use crate::{Accepted, CommandBody, Rejection, ReportCompliance, StoreError, Table, codec};
+use crate::{
+    Accepted, CommandBody, Registration, Rejection, ReportCompliance, StoreError, Table, codec,
+};
 
 impl Batch<'_> {
     /// Stores the claims of a compliance report. Returns true if a change of the device's primary
@@ -69,6 +71,23 @@ impl Batch<'_> {
             }
         }
         Ok(())
+    }
+
+    /// Adds the key ids and the host name of a registration to the claims of its device. Returns
+    /// false if the device had them all.
+    pub(in crate::apply) fn register_claims(&mut self, new: &Registration) -> RuleResult<bool> {
+        let known = self.real_device(new.device)?;
+        if known.host_name.is_empty() && !new.host_name.is_empty() {
+            let mut device = self.take_device(known);
+            device.rename(&new.host_name);
+            self.put_device(device);
+        }
+
+        let mut added: BTreeSet<_> = new.key_ids.iter().copied().map(Claim::key).collect();
+        added.extend(Claim::host_name(&new.host_name));
+        let changed = !added.is_subset(&claims_from(&self.txn, new.device)?.kept_claims);
+        self.keep_claims(new.device, added)?;
+        Ok(changed)
     }
 
     /// Ends the claims of `claimant` to the present keys of one device, or of all other devices.

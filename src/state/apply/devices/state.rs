@@ -11,7 +11,7 @@ use holdfast_core::domain::{
 
 use crate::apply::audit::fields::cause;
 use crate::apply::{Batch, Context, RuleResult, require_node};
-use crate::query::{Source as _, merge_family, setting_days_from};
+use crate::query::{Source as _, held_key_ids, merge_family, setting_days_from};
 use crate::records::{Device, DeviceState, Mark, MarkKind};
 use crate::{Accepted, Rejection, StateChange, StoreError, Table, Transition};
 
@@ -49,7 +49,15 @@ impl Batch<'_> {
             Transition::MarkFound => self.readmit_found_device(context, change.device)?,
             Transition::Retire | Transition::PlaceHold | Transition::LiftHold => {}
         }
-        self.finish_change(context, true)
+
+        // A marked device may never report again, so only this record can tell a restored cluster
+        // which keys the device restricts.
+        let mut fields = context.command.body.audit_fields();
+        if !matches!(change.transition, Transition::MarkFound | Transition::LiftHold) {
+            let ids = held_key_ids(&self.txn, change.device)?;
+            fields.details = fields.details.with_all(Detail::KeyIds, ids);
+        }
+        self.finish_change_with(context, true, fields)
     }
 
     /// Denies a lost device under each of its ids. The disk of a repaired machine can still hold a
@@ -167,7 +175,7 @@ impl Batch<'_> {
     }
 
     /// Returns the record of a device, which must exist and must not be that of `setup check`.
-    fn real_device(&mut self, id: DeviceId) -> RuleResult<Arc<Device>> {
+    pub(super) fn real_device(&mut self, id: DeviceId) -> RuleResult<Arc<Device>> {
         let known = self.device(id)?.filter(|_| id != DeviceId::SETUP_CHECK);
         Ok(known.ok_or(Rejection::UnknownDevice)?)
     }

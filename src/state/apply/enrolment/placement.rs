@@ -38,6 +38,11 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
+        if new.only_adds_claims() {
+            let changed = self.register_claims(new)?;
+            return self.finish_change(context, changed);
+        }
+
         let (id, known) = (new.device, self.device(new.device)?);
         let mut device =
             known.as_deref().cloned().unwrap_or_else(|| Device::new(id, self.meta.time));
@@ -74,6 +79,7 @@ impl Batch<'_> {
         if let Some(certificate) = certificate {
             self.adopt(id, certificate)?;
         }
+        changed |= self.register_claims(new)?;
         self.finish_change(context, changed)
     }
 

@@ -130,10 +130,15 @@ impl Related {
         key: &KeyRecord,
     ) -> Result<Self, StoreError> {
         let mut related = Self::of_device(source, key.device)?;
-        // An incomplete list of holders exceeds the limit of this search too.
-        for holder in key_holders(source, key, MAX_RELATED_DEVICES)?.devices {
+        let holders = key_holders(source, key, MAX_RELATED_DEVICES)?;
+        for holder in holders.devices {
             related.add(holder, Some(Link::Key { id: key.at.protector, holder }));
         }
+        // Too many holders have already truncated the search, so the cause is the volume.
+        if holders.is_incomplete {
+            related.truncate(Some(Link::Disk(key.volume)));
+        }
+
         related.search(source)?;
         Ok(related)
     }

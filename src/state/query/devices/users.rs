@@ -162,14 +162,23 @@ pub fn users_to_notify(
     let unconfirmed = device_groups_from(store, key.device)?.unconfirmed_merges;
     let owner = key.imported_as().filter(|id| unconfirmed.contains(id)).unwrap_or(key.device);
 
+    // The requester may have meant the key that was imported under this id for another record.
+    let imported = key_record(store, protector, KeyVersion::IMPORTED)?;
+    let is_contested = !key.is_imported()
+        && !key.at.version.is_foreign()
+        && imported.is_some_and(|imported| imported.device != key.device);
+
     let mut others = Vec::new();
     for id in key_holders(store, &key, limits::MAX_RELATED_DEVICES)?.devices {
-        if let Some(holder) = device_from(store, id)?.filter(|_| id != owner) {
+        if let Some(holder) = device_from(store, id)?.filter(|_| id != owner || is_contested) {
             let users = [all_users(store, id)?, holder.users].concat();
             others.push(OtherHolder { host_name: holder.host_name, users });
         }
     }
-    Ok(UsersToNotify { own: [all_users(store, owner)?, key.users].concat(), others })
+
+    let own =
+        if is_contested { Vec::new() } else { [all_users(store, owner)?, key.users].concat() };
+    Ok(UsersToNotify { own, others })
 }
 
 /// Returns all users of a device, including removed ones, as for [`users_to_notify`].

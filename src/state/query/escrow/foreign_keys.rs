@@ -45,18 +45,27 @@ pub(crate) fn owning_key(
 }
 
 /// Returns the key that a caller with this scope requests. Without a version, that is the newest
-/// key with the id or, if the caller can have none, the foreign copy that was stored first.
+/// escrowed key with the id or the imported one, whichever was stored first, because any device can
+/// reuse an id that it has seen. If the caller can have neither, it is the first foreign copy.
 pub(crate) fn requested_key(
     source: &impl Source,
     at: KeyRef,
     scope: &DeviceScope,
 ) -> Result<Option<KeyRecord>, StoreError> {
     let key = key_record(source, at.protector, at.version)?;
-    if at.version != KeyVersion::NONE
-        || key.as_ref().map_or(Ok(false), |key| is_in_scope(source, key, scope))?
-    {
+    if at.version != KeyVersion::NONE {
         return Ok(key);
     }
+
+    let imported = key_record(source, at.protector, KeyVersion::IMPORTED)?;
+    let mut originals: Vec<_> = key.iter().chain(&imported).collect();
+    originals.sort_by_key(|original| original.audit.sequence);
+    for original in originals {
+        if is_in_scope(source, original, scope)? {
+            return Ok(Some(original.clone()));
+        }
+    }
+
     let mut copies = foreign_copies(source, at.protector)?;
     copies.sort_by_key(|copy| copy.audit.sequence);
     for copy in copies {

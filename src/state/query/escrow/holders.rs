@@ -10,8 +10,8 @@ use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Tex
 
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
-    DeviceCache, Source, all_keys_of, decode_records, device_from, is_cloned, key_record,
-    merge_family, volume_holders,
+    DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from,
+    is_cloned, key_record, merge_family, volume_holders,
 };
 use crate::records::{Claim, Device, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
@@ -36,9 +36,10 @@ impl KeyHolders {
 /// Returns the holders of a key: the records that store its id, and those that report or have
 /// reported it. If the key was imported, they include the records from which it was moved, and those
 /// with the name or firmware UUID of any of its computers. A device that has the key's volume
-/// is also a holder if its report cannot show whether the key is there.
+/// is also a holder if its report cannot show whether the key is there, and so is another
+/// installation on the key's machine whose reports a restore has lost.
 ///
-/// The result is complete if there are at most `limit` holders besides the key's own record.
+/// The result is complete if at most `limit` other devices hold the key or have its volume.
 pub(crate) fn key_holders(
     source: &impl Source,
     key: &KeyRecord,
@@ -55,10 +56,16 @@ pub(crate) fn key_holders(
         devices.extend(claimants(source, Claim::key(id), page_size)?);
     }
 
-    add_volume_holders(source, key, page_size, &mut devices)?;
+    for id in devices_with_firmware_of(source, key.device, page_size)? {
+        if id != key.device && has_lost_all_reports(source, id)? {
+            devices.insert(id);
+        }
+    }
+
+    let mut is_incomplete = add_volume_holders(source, key, page_size, &mut devices)?;
     for imported in copies.iter().filter(|copy| copy.is_imported()) {
         if imported.at != key.at {
-            add_volume_holders(source, imported, page_size, &mut devices)?;
+            is_incomplete |= add_volume_holders(source, imported, page_size, &mut devices)?;
         }
         for name in imported.host_names() {
             devices.extend(devices_with_name(source, name, page_size)?);
@@ -70,24 +77,35 @@ pub(crate) fn key_holders(
 
     devices.retain(|device| !ended.contains(device));
     devices.insert(key.device);
-    let is_incomplete = devices.len() - 1 > limit;
+    is_incomplete |= devices.len() - 1 > limit;
     Ok(KeyHolders { devices, ended, is_incomplete })
 }
 
+/// Returns true if a device was registered again after a restore, and has not reported since.
+fn has_lost_all_reports(source: &impl Source, id: DeviceId) -> Result<bool, StoreError> {
+    let has_no_report =
+        |device: &Device| device.volumes.iter().all(|volume| volume.compliance.is_none());
+    Ok(adopted_certificate_from(source, id)?.is_some()
+        && source.device(id)?.is_some_and(|device| has_no_report(&device)))
+}
+
 /// Adds the devices that have a volume of the key, and whose reports cannot rule out that the key
-/// is there. Examines at most `limit` devices for each volume.
+/// is there. Examines at most `limit` devices for each volume, and returns true if there may be more.
 fn add_volume_holders(
     source: &impl Source,
     key: &KeyRecord,
     limit: usize,
     holders: &mut BTreeSet<DeviceId>,
-) -> Result<(), StoreError> {
+) -> Result<bool, StoreError> {
+    let mut is_incomplete = false;
     for volume in key.volumes() {
         if is_cloned(source, volume)? {
             continue;
         }
 
-        for (_, id) in volume_holders(source, volume.as_bytes(), limit)? {
+        let candidates = volume_holders(source, volume.as_bytes(), limit)?;
+        is_incomplete |= candidates.len() == limit;
+        for (_, id) in candidates {
             // The claims lack a disconnected drive if a preview wrote them, or if they are full.
             if !holders.contains(&id)
                 && let Some(device) = source.device(id)?
@@ -99,7 +117,7 @@ fn add_volume_holders(
             }
         }
     }
-    Ok(())
+    Ok(is_incomplete)
 }
 
 /// Returns [`keys_with_id`], together with those of the password's other id if it has one.
@@ -214,6 +232,30 @@ pub(crate) fn held_keys(
     Ok(held)
 }
 
+/// Returns the ids of the keys that a machine holds: those that it reports, whether or not they are
+/// stored, and then those of other records, including the merged ones.
+pub(crate) fn held_key_ids(
+    source: &impl Source,
+    device: DeviceId,
+) -> Result<Vec<ProtectorId>, StoreError> {
+    let records = merge_family(source, device)?;
+    let held = held_keys(source, &records, MAX_HELD_KEYS)?;
+
+    let mut reported: BTreeSet<_> = records.iter().flat_map(Device::listed_key_ids).collect();
+    for ended in &held.ended {
+        reported.remove(&ended.at.protector);
+    }
+
+    let mut stored: BTreeSet<_> = held.keys.iter().map(|key| key.at.protector).collect();
+    for record in &records {
+        // An automatic merge cannot be repeated without the device's report.
+        let keys = all_keys_of(source, record, MAX_HELD_KEYS)?.into_iter();
+        let moved = keys.filter(|key| key.imported_as().is_some_and(|origin| origin != key.device));
+        stored.extend(moved.map(|key| key.at.protector));
+    }
+    Ok(reported.iter().chain(stored.difference(&reported)).copied().collect())
+}
+
 /// Returns the keys that `claimant` holds of the record `owner`, or else of any other record.
 pub(crate) fn claimed_keys(
     source: &impl Source,
@@ -309,12 +351,13 @@ impl<S: Source> Candidates<'_, S> {
 
     /// Adds the keys of `owner` that `holder` may have without reporting their ids.
     fn add_keys_of(&mut self, mut owner: Device, holder: &Device) -> Result<(), StoreError> {
+        let has_lost_reports = has_lost_all_reports(self.source, holder.id)?;
+        let may_have = |volume| has_lost_reports || holder.may_have_unlisted_keys(volume);
+
         // A whole fleet may have had one name, so the histories that agents have continued are skipped.
-        owner
-            .volumes
-            .retain(|volume| volume.key_imported || holder.may_have_unlisted_keys(volume.id));
+        owner.volumes.retain(|volume| volume.key_imported || may_have(volume.id));
         for key in all_keys_of(self.source, &owner, self.limit)? {
-            if key.is_imported() || holder.may_have_unlisted_keys(key.volume) {
+            if key.is_imported() || may_have(key.volume) {
                 self.add(key.at.protector)?;
             }
         }

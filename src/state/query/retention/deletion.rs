@@ -145,8 +145,9 @@ fn holder_blocker(source: &impl Source, key: &KeyRecord) -> Result<Option<Reject
         if device_restrictions(source, id)?.hold.is_some() {
             return Ok(Some(Rejection::DeletionHeld));
         }
-        // A reinstalled machine relies on the key until it has replaced it.
-        if holder.state() == DeviceState::Active && may_rely_on(&holder, key) {
+        // A reinstalled machine relies on the key until it has replaced it, and a lost one may be found.
+        let may_return = holder.state() == DeviceState::Lost && holder.retired.is_none();
+        if may_return || holder.state() == DeviceState::Active && may_rely_on(&holder, key) {
             return Ok(Some(Rejection::DeletionKeyInUse(id)));
         }
     }

@@ -117,6 +117,8 @@ fn command(rig: &Rig, (kind, _, a, b): Step) -> CommandBody {
         20 => crate::tests::retention::erasure::erase("eve", &[own(a)]),
         21 => CommandBody::ImportKeys(vec![imported(device(d), RESTRICTED[pick % 5], 9)]),
         22 => CommandBody::RegisterDevice(Registration {
+            key_ids: Default::default(),
+            host_name: Default::default(),
             device: device(d),
             group: Some(group_name(group)),
             certificate: (a > b).then(|| fingerprint(b)),

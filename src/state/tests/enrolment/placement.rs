@@ -47,6 +47,8 @@ fn renew(rig: &mut Rig, d: u8, certificate: u8, day: u64) -> Result<(), Rejectio
 fn place(d: u8, certificate: u8) -> CommandBody {
     let (group, certificate) = (Some(group_name("berlin")), Some(id(certificate)));
     CommandBody::RegisterDevice(Registration {
+        key_ids: Default::default(),
+        host_name: Default::default(),
         device: device(d),
         group,
         certificate,
@@ -224,6 +226,8 @@ fn lost_renewal_of_an_assigned_id_needs_no_approval_but_a_lost_group_does() {
     for group in [Some(group_name("berlin")), None] {
         let (mut rig, device) = (restored(), DeviceId::assigned(token_id(1), &[1; 65]));
         let lost = Registration {
+            key_ids: Default::default(),
+            host_name: Default::default(),
             device,
             group,
             certificate: Some(id(GENUINE)),

@@ -299,6 +299,8 @@ impl Model {
                 machine.groups.insert(group);
                 machine.needs_approval &= group == BOARD;
                 CommandBody::RegisterDevice(Registration {
+                    key_ids: Default::default(),
+                    host_name: Default::default(),
                     device: device(agent.device),
                     group: Some(group_name(group)),
                     certificate: Some(agent.certificate.fingerprint),

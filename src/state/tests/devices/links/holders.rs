@@ -337,3 +337,120 @@ fn proposal_to_end_a_claim_is_discarded_when_a_key_is_moved_to_its_device() {
     let refused = rig.refuse(operator(RUTH), CommandBody::ApproveChange(id));
     assert_eq!(refused, Rejection::UnknownChange(id));
 }
+
+#[test]
+fn id_selects_the_key_that_was_stored_first_and_a_rival_never_learns_the_requester() {
+    for is_imported_first in [true, false] {
+        let mut rig = Rig::ready();
+        if is_imported_first {
+            import(&mut rig, key_named("chair", 1));
+        }
+        rig.escrow(escrow_of(2, 2, 1, 0, 2));
+        import(&mut rig, key_named("chair", 1));
+
+        rig.disclose(1, 0);
+        let version = rig.last_audit().version;
+        assert_eq!(version == KeyVersion::IMPORTED, is_imported_first);
+
+        let notified = query::users_to_notify(rig.store(), protector(1), version).unwrap();
+        assert!(!notified.own.contains(&user("eve")));
+        assert!(notified.others.iter().any(|holder| holder.users.contains(&user("eve"))));
+    }
+}
+
+#[test]
+fn one_administrator_repeats_the_claims_that_the_record_of_a_mark_lists() {
+    let mut original = reinstalled();
+    report(&mut original, 2, vec![data_disk(2, &[9])]);
+    original.enact(mark(2, Transition::MarkLost));
+    let details = original.last_audit().details;
+    let ids = [9, 1].map(protector);
+    assert_eq!(details.all(Detail::KeyIds), ids.map(|id| id.to_string()));
+
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    report(&mut rig, 2, Vec::new());
+    rig.enact(mark(2, Transition::MarkLost));
+    assert!(!needs_approval(&mut rig, 1));
+
+    let claims = Registration { key_ids: ids.into(), ..registration(2) };
+    for changed in [true, false] {
+        let outcome = rig.accept(operator(ROOT), CommandBody::RegisterDevice(claims.clone()));
+        assert_eq!(outcome, Accepted::Done { changed });
+    }
+    assert!(needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn registered_name_restricts_a_later_import_and_a_mark_lists_merged_imports() {
+    let mut rig = Rig::ready();
+    rig.enact(CommandBody::RegisterDevice(registration(2)));
+    rig.enact(mark(2, Transition::MarkLost));
+    let named = Registration { host_name: name("chair"), ..registration(2) };
+    rig.accept(operator(ROOT), CommandBody::RegisterDevice(named));
+    import(&mut rig, key_named("chair", 1));
+    assert!(needs_approval(&mut rig, 1));
+
+    let old = DeviceId::of_name("chair");
+    report(&mut rig, 3, Vec::new());
+    rig.enact(CommandBody::MergeDevice { old, new: device(3), automatic: false });
+    rig.enact(mark(3, Transition::PlaceHold));
+    assert_eq!(rig.last_audit().details.all(Detail::KeyIds), [protector(1).to_string()]);
+}
+
+fn registration(d: u8) -> Registration {
+    Registration {
+        device: device(d),
+        group: None,
+        certificate: None,
+        firmware_uuid: None,
+        key_ids: Default::default(),
+        host_name: Default::default(),
+    }
+}
+
+#[test]
+fn reinstallation_whose_reports_a_restore_has_lost_holds_the_earlier_keys_until_it_reports() {
+    let mut rig = Rig::ready();
+    let firmware_uuid = Some(firmware(1));
+    rig.enact(CommandBody::RegisterDevice(Registration { firmware_uuid, ..registration(1) }));
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    rig.disclose(1, 0);
+
+    let state_time = rig.machine.meta().time;
+    rig.accept(operator(ROOT), CommandBody::Restore { details: note("x"), state_time, devices: 0 });
+    let certificate = Some(Fingerprint::of(&[2; 10]));
+    let repeated = Registration { firmware_uuid, certificate, ..registration(2) };
+    rig.enact(CommandBody::RegisterDevice(repeated));
+    assert!(restrictions(&rig, 1).unplaced);
+    assert_eq!(evidence(&rig, device(2)).disclosures.len(), 1);
+
+    report(&mut rig, 2, vec![data_disk(2, &[2])]);
+    assert!(!restrictions(&rig, 1).unplaced);
+}
+
+#[test]
+fn holder_without_key_ids_is_not_hidden_by_many_devices_with_its_volume() {
+    let mut rig = Rig::ready();
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    for d in 10..80 {
+        report(&mut rig, d, vec![data_disk(1, &[])]);
+    }
+    let locked = VolumeCompliance { recovery_keys_complete: false, ..data_disk(1, &[]) };
+    report(&mut rig, 200, vec![locked]);
+
+    rig.enact(mark(200, Transition::MarkLost));
+    assert!(needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn key_of_a_lost_holder_is_kept_until_that_device_is_retired() {
+    let mut rig = reinstalled();
+    report(&mut rig, 2, vec![data_disk(1, &[1])]);
+    rig.enact(mark(1, Transition::Retire));
+    rig.enact(mark(2, Transition::MarkLost));
+    assert_eq!(rig.refuse(operator(ROOT), delete(1)), Rejection::DeletionKeyInUse(device(2)));
+
+    rig.enact(mark(2, Transition::Retire));
+    rig.enact(delete(1));
+}

@@ -141,12 +141,12 @@ fn beyond_64_clones_every_restriction_in_use_applies_until_the_image_is_declared
     let mut rig = Rig::ready();
     for d in 1..=66 {
         rig.escrow(escrow_of(d, 1, d, 0, d));
+        assert_eq!([1, d].map(|p| restrictions(&rig, p).truncated), [d == 66; 2]);
     }
-    assert!(restrictions(&rig, 66).truncated && !restrictions(&rig, 65).truncated);
     assert!(!needs_approval(&mut rig, 66), "no restriction is in use");
     rig.escrow(escrow_of(99, 9, 99, 0, 99));
     rig.enact(set_policy(0, |all| all.dual_control = [group_name("vip")].into()));
-    assert_eq!([65, 66].map(|p| needs_approval(&mut rig, p)), [false, true]);
+    assert_eq!([99, 66].map(|p| needs_approval(&mut rig, p)), [false, true]);
     rig.accept(operator(ROOT), mark(99, Transition::MarkLost));
     rig.accept(operator(ROOT), mark(99, Transition::PlaceHold));
     let assumed = restrictions(&rig, 66);
