@@ -298,7 +298,8 @@ impl Sources {
             "audit_forward_lag_seconds",
             "Age of the oldest audit record not yet forwarded, by destination; 0 if all were forwarded",
             "to",
-            lags.map(|(to, lag)| (to.as_str(), lag.as_secs())),
+            // The lag is rounded up, so that 0 means that no record waits.
+            lags.map(|(to, lag)| (to.as_str(), lag.as_secs() + u64::from(lag.subsec_nanos() > 0))),
         )
     }
 
