@@ -136,7 +136,9 @@ fn read_user_file(path: &Path) -> Result<Option<SavedConnection>, String> {
 /// is set.
 fn read_server_file(path: &Path, as_server: bool) -> Result<Option<SavedConnection>, String> {
     let Some(real) = trusted(path)? else { return Ok(None) };
-    let config = ConfigSources { config: Some(real), ..ConfigSources::default() }.load();
+    let sources = ConfigSources { config: Some(real), ..ConfigSources::default() };
+    // The status must be readable on a server whose root key file is the fault.
+    let config = sources.load_without_key_file();
     let config = config.map_err(|error| format!("{}: {}", path.display(), with_causes(&error)))?;
     let tls = &config.tls;
     if [&tls.node_ca, &tls.cert, &tls.key, &config.data_dir].iter().any(|path| path.is_relative()) {

@@ -71,6 +71,11 @@ impl ConfigSources {
         Config::from_layer(self.merge()?)
     }
 
+    /// Like [`Self::load`], but does not access the root key file, which may be missing or broken.
+    pub fn load_without_key_file(self) -> Result<Config, ConfigError> {
+        Config::without_key_file_check(self.merge()?)
+    }
+
     /// Returns only the data directory, for commands that must work without the keys' files.
     pub fn data_dir(self) -> Result<PathBuf, ConfigError> {
         holdfast_core::settings::required("data_dir", self.merge()?.data_dir)

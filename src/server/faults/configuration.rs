@@ -50,7 +50,7 @@ fn check_files(
     let invalid = |_: ConfigError| {
         io::Error::other("`holdfast server check-config --config FILE` shows the error")
     };
-    let config = sources.merge().and_then(Config::without_key_file_check).map_err(invalid)?;
+    let config = sources.load_without_key_file().map_err(invalid)?;
 
     // systemd provides a new credential only at the next start.
     if config.root_key_source() == RootKeySource::File
