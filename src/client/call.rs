@@ -254,7 +254,7 @@ impl Pool {
         remaining: Duration,
     ) -> bool {
         visited.extend(self.preferred.lock().connection.as_ref().and_then(Connection::server));
-        let found = Search::THOROUGH.run(&self.endpoints, &[0], visited, remaining).await;
+        let found = Search::SURVEY.run(&self.endpoints, &[0], visited, remaining).await;
         found.is_some() && self.connection(found).is_some()
     }
 

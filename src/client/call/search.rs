@@ -15,6 +15,8 @@ use crate::endpoint::{Connection, Endpoint, SERVERS_PER_CLUSTER, ServerCertifica
 pub(super) struct Search {
     max_connections: usize,
     timeout: Duration,
+    /// The number of known servers at which the search assumes that there is no other.
+    max_servers: usize,
 }
 
 /// A connection to a server that has not failed.
@@ -27,10 +29,18 @@ pub(super) struct OtherServer {
 impl Search {
     /// The search before a retry. It is short, because the address may have only one server, and
     /// the retry opens a new connection anyway.
-    pub(super) const SHORT: Self = Self { max_connections: 4, timeout: Duration::from_secs(2) };
+    pub(super) const SHORT: Self = Self {
+        max_connections: 4,
+        timeout: Duration::from_secs(2),
+        max_servers: SERVERS_PER_CLUSTER,
+    };
     /// The search before a client concludes that an address has no other usable server. With a random
     /// choice, 24 connections miss the only usable server of three once in about 17,000 searches.
-    pub(super) const THOROUGH: Self = Self { max_connections: 24, timeout: Duration::from_secs(5) };
+    pub(super) const THOROUGH: Self =
+        Self { max_connections: 24, timeout: Duration::from_secs(5), ..Self::SHORT };
+    /// The search for a voter that the status has not reached. Three other servers do not end it,
+    /// because during a replacement, the address also leads to a learner or a removed server.
+    pub(super) const SURVEY: Self = Self { max_servers: usize::MAX, ..Self::THOROUGH };
 
     /// Connects to the endpoints at `indexes` in turn, until it reaches a server that is not among
     /// `failed`. Leaves at least half of the call's `remaining` time for the request.
@@ -41,7 +51,7 @@ impl Search {
         failed: &[ServerCertificate],
         remaining: Duration,
     ) -> Option<OtherServer> {
-        if failed.len() >= SERVERS_PER_CLUSTER {
+        if failed.len() >= self.max_servers {
             return None;
         }
 

@@ -20,6 +20,8 @@ use crate::{Address, Client, ClientError, ClientOptions, Refusal};
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of serving servers that a client must reach, so that one remains after any stop.
 const MIN_REACHED_SERVERS: usize = 2;
+/// Maximum number of servers that are asked at one address: every voter and its replacement.
+const MAX_SERVERS_PER_ADDRESS: usize = 2 * SERVERS_PER_CLUSTER;
 
 /// The result of asking one address for the status.
 #[derive(Debug)]
@@ -102,7 +104,7 @@ async fn ask_other_servers(
         Client::open(ClientOptions { endpoints: vec![address.clone()], ..options.clone() })?;
     let mut visited = Vec::new();
 
-    for _ in 0..SERVERS_PER_CLUSTER {
+    for _ in 0..MAX_SERVERS_PER_ADDRESS {
         let reached = reached_nodes(reports);
         let is_complete = best_status(reports)
             .is_some_and(|best| best.leader_id != 0 && running_voters(best).is_subset(&reached));

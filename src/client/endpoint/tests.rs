@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use holdfast_core::crypto::Secret;
 use holdfast_core::crypto::testing::{CertificateSpec, TestCa};
-use holdfast_core::testing::time::{WAIT_TIMEOUT, skip};
+use holdfast_core::testing::time::{WAIT_TIMEOUT, skip, with_manual_clock};
 use holdfast_core::tls::{
     Identity, IncomingOptions, anonymous_port_config, client_config, incoming,
 };
@@ -215,20 +215,14 @@ async fn failover_closes_the_connection_to_the_previous_server() {
 /// Makes one call, and returns the number of its attempts. The clock is stopped meanwhile, so that
 /// no timeout depends on the speed of the machine.
 async fn attempts_of_call(pool: &Pool) -> Result<usize, crate::ClientError> {
-    // Tokio does not advance a paused clock while a blocking task runs.
-    let (_running, ended) = std::sync::mpsc::channel::<()>();
-    drop(tokio::task::spawn_blocking(move || ended.recv_timeout(WAIT_TIMEOUT)));
-    tokio::time::pause();
-
     let attempts = AtomicUsize::new(0);
     let attempt = |channel, request| {
         attempts.fetch_add(1, Ordering::Relaxed);
         async move { EscrowServiceClient::new(channel).get_escrow_key(request).await }
     };
 
-    let outcome = pool.call(TIMEOUTS, &v1::GetEscrowKeyRequest {}, true, attempt).await;
-    tokio::time::resume();
-    outcome.map(|_| attempts.load(Ordering::Relaxed))
+    let call = pool.call(TIMEOUTS, &v1::GetEscrowKeyRequest {}, true, attempt);
+    with_manual_clock(call).await.map(|_| attempts.load(Ordering::Relaxed))
 }
 
 #[tokio::test]
@@ -282,6 +276,20 @@ async fn search_ends_after_three_sealed_servers_or_24_connections() {
 
         assert_eq!(attempts_of_call(&pool).await.unwrap_err().reason(), "SEALED");
         assert_eq!(balancer.accepted(), connections);
+    }
+}
+
+#[tokio::test]
+async fn survey_visits_a_fourth_server_behind_one_address() {
+    let ca = TestCa::new("node");
+    let balancer = CountingProxy::balancing(&ca, &[(Api::Responds, 1); 4]).await;
+    let pool = Pool::new(vec![balancer.endpoint(&ca).in_list_of(1)], None);
+    let mut visited = Vec::new();
+
+    for server in 1..=4 {
+        let visit = pool.visit_other_server(&mut visited, TIMEOUTS.deadline);
+        assert!(with_manual_clock(visit).await, "server {server}");
+        attempts_of_call(&pool).await.unwrap();
     }
 }
 
