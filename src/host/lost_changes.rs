@@ -182,7 +182,10 @@ impl LostChanges {
         });
         let damaged = self.damaged.iter().map(|file| format!("WARNING: not valid records: {file}"));
         let histories = "WARNING: the files hold several histories of the cluster. All are listed.";
+        let omissions: BTreeSet<_> =
+            self.to_repeat.iter().filter_map(LostChange::omission_warning).collect();
         output
+            .lines(omissions)
             .lines(gaps.chain(damaged).chain(self.several_histories.then(|| histories.to_owned())))
     }
 }

@@ -37,6 +37,15 @@ impl LostChange {
             missing: remedy.missing,
         }
     }
+
+    /// Returns a warning if the record could not list all values, such as the key ids of a mark.
+    pub(super) fn omission_warning(&self) -> Option<String> {
+        let omitted = self.details.number(Detail::Omitted)?;
+        Some(format!(
+            "WARNING: record {} lacks {omitted} values, such as key ids, so its commands are incomplete.",
+            self.sequence
+        ))
+    }
 }
 
 /// The commands for the lost records so far.

@@ -100,7 +100,7 @@ impl<'a> Remedy<'a> {
             GroupCreate => run("device group create").detail(Detail::Group),
             GroupDelete => run("device group delete").detail(Detail::Group),
             Enrol => run("device register").registration(),
-DeviceRegister => run("device register").registration().claims(),
+            DeviceRegister => run("device register").registration().claims(),
             GroupAdd if details.has(Detail::Certificate) => run("device register").registration(),
             GroupAdd => Self::add_to_group(record),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),

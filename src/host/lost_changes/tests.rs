@@ -99,6 +99,22 @@ fn keys_that_a_lost_device_reported_after_the_backup_are_registered_before_its_m
 }
 
 #[test]
+fn mark_that_cannot_list_all_key_ids_is_reported_once() {
+    let lines = feed(|rig| {
+        let disk = |number: u8| VolumeCompliance {
+            recovery_keys: (0..26).map(|key| protector(number * 26 + key)).collect(),
+            ..compliance(number, EncryptionState::Encrypted)
+        };
+        let report = report_of(1, (1..=4).map(disk).collect());
+        rig.accept(agent(1), CommandBody::ReportCompliance(report));
+        rig.accept(operator(ROOT), change_state(1, Transition::MarkLost));
+    });
+
+    let output = find(&backup(), &[&lines]).add_to(TextOutput::new());
+    assert_eq!(output.as_str().matches("lacks 4 values").count(), 1, "{}", output.as_str());
+}
+
+#[test]
 fn gaps_altered_lines_and_other_histories_are_reported() {
     let mut lines = feed(busy_day);
     let last = lines.len();

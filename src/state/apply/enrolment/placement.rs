@@ -38,12 +38,13 @@ impl Batch<'_> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGroups)? {
             return Ok(accepted);
         }
-        if new.only_adds_claims() {
+        let id = new.device;
+        let known = self.device(id)?;
+        if known.is_some() && new.only_adds_claims() {
             let changed = self.register_claims(new)?;
             return self.finish_change(context, changed);
         }
 
-        let (id, known) = (new.device, self.device(new.device)?);
         let mut device =
             known.as_deref().cloned().unwrap_or_else(|| Device::new(id, self.meta.time));
         let firmware = new.firmware_uuid.and_then(FirmwareUuid::unless_placeholder);

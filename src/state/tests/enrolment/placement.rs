@@ -114,6 +114,16 @@ fn registration_takes_no_reserved_id_and_changes_no_firmware_uuid() {
 }
 
 #[test]
+fn registration_with_only_a_host_name_creates_the_record() {
+    let CommandBody::RegisterDevice(any) = register(2, "berlin") else { unreachable!() };
+    let named = Registration { group: None, host_name: name("chair"), ..any };
+
+    let mut rig = restored();
+    rig.accept(operator(ROOT), CommandBody::RegisterDevice(named));
+    assert_eq!(query::device(rig.store(), device(2)).unwrap().unwrap().host_name, name("chair"));
+}
+
+#[test]
 fn unknown_device_is_denied_only_until_a_restore_is_confirmed() {
     let mut rig = restored();
     rig.accept(operator(ROOT), deny(&agent(2).to_string()));
