@@ -109,15 +109,15 @@ impl Batch<'_> {
             }
         }
 
-        // The correction may be wrong, so the devices with the previous volume remain holders.
-        let previous = old.source_volume.map(|previous| previous.id);
-        key.former_volumes.extend(previous.filter(|_| previous != volume));
         key.source_volume = volume.map(|id| SourceVolume { id, created: time, superseded: false });
         if key.device != old.device || old.volume == old.unreported_volume() {
             key.volume = key.unreported_volume();
         }
         let device = self.device(key.device)?.ok_or(Rejection::UnknownDevice)?;
         self.assign_to_volume(device, &mut key);
+
+        // The correction may be wrong, so the devices with a previous volume remain holders.
+        key.former_volumes.extend(&old.volumes() - &key.volumes());
         self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
         self.index_origins(&key)?;
         self.withdraw_imported_users(&old)?;

@@ -8,8 +8,8 @@ use holdfast_core::domain::{
 use crate::query::controls::restrictions::device_restrictions;
 use crate::query::{
     SCAN_RECORDS, Source, claims_from, corruption_error, device_from, device_groups_from,
-    key_holders, key_record, key_successor, keys, read_record, removed_users_from, setting_from,
-    users_and_removals,
+    key_holders, key_record, key_successor, keys, keys_with_id, read_record, removed_users_from,
+    setting_from, users_and_removals,
 };
 use crate::records::{
     Approval, Device, DeviceClaims, DeviceUser, ExemptionRecord, KeyRecord, ObservedDomains,
@@ -162,14 +162,14 @@ pub fn users_to_notify(
     let unconfirmed = device_groups_from(store, key.device)?.unconfirmed_merges;
     let owner = key.imported_as().filter(|id| unconfirmed.contains(id)).unwrap_or(key.device);
 
-    // The requester may have meant the key that was imported under this id for another record.
-    let imported = key_record(store, protector, KeyVersion::IMPORTED)?;
+    // A device chooses the ids that it escrows, so the requester may have meant another record's copy.
+    let holders = key_holders(store, &key, limits::MAX_RELATED_DEVICES)?.devices;
+    let copies = keys_with_id(store, protector, limits::MAX_RELATED_DEVICES)?;
     let is_contested = !key.is_imported()
-        && !key.at.version.is_foreign()
-        && imported.is_some_and(|imported| imported.device != key.device);
+        && copies.iter().any(|copy| copy.device != key.device && holders.contains(&copy.device));
 
     let mut others = Vec::new();
-    for id in key_holders(store, &key, limits::MAX_RELATED_DEVICES)?.devices {
+    for id in holders {
         if let Some(holder) = device_from(store, id)?.filter(|_| id != owner || is_contested) {
             let users = [all_users(store, id)?, holder.users].concat();
             others.push(OtherHolder { host_name: holder.host_name, users });

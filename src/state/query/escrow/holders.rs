@@ -35,9 +35,9 @@ impl KeyHolders {
 
 /// Returns the holders of a key: the records that store its id, and those that report or have
 /// reported it. If the key was imported, they include the records from which it was moved, and those
-/// with the name or firmware UUID of any of its computers. A device that has the key's volume
-/// is also a holder if its report cannot show whether the key is there, and so is another
-/// installation on the key's machine whose reports a restore has lost.
+/// with the name or firmware UUID of any of its computers. A device that has the volume of any
+/// copy is also a holder if its report cannot show whether the key is there, and so is another
+/// installation on the machine of a copy whose reports a restore has lost.
 ///
 /// The result is complete if at most `limit` other devices hold the key or have its volume.
 pub(crate) fn key_holders(
@@ -56,22 +56,25 @@ pub(crate) fn key_holders(
         devices.extend(claimants(source, Claim::key(id), page_size)?);
     }
 
-    for id in devices_with_firmware_of(source, key.device, page_size)? {
-        if id != key.device && has_lost_all_reports(source, id)? {
-            devices.insert(id);
+    let mut is_incomplete = false;
+    let mut examined = BTreeSet::new();
+    for copy in std::iter::once(key).chain(copies.iter().filter(|copy| copy.at != key.at)) {
+        if copy.is_imported() {
+            for name in copy.host_names() {
+                devices.extend(devices_with_name(source, name, page_size)?);
+            }
+            for record in copy.records() {
+                devices.extend(devices_with_firmware_of(source, record, page_size)?);
+            }
+        } else if ended.contains(&copy.device) || !examined.insert((copy.device, copy.volume)) {
+            continue;
         }
-    }
 
-    let mut is_incomplete = add_volume_holders(source, key, page_size, &mut devices)?;
-    for imported in copies.iter().filter(|copy| copy.is_imported()) {
-        if imported.at != key.at {
-            is_incomplete |= add_volume_holders(source, imported, page_size, &mut devices)?;
-        }
-        for name in imported.host_names() {
-            devices.extend(devices_with_name(source, name, page_size)?);
-        }
-        for record in imported.records() {
-            devices.extend(devices_with_firmware_of(source, record, page_size)?);
+        is_incomplete |= add_volume_holders(source, copy, page_size, &mut devices)?;
+        for id in devices_with_firmware_of(source, copy.device, page_size)? {
+            if !devices.contains(&id) && has_lost_all_reports(source, id)? {
+                devices.insert(id);
+            }
         }
     }
 

@@ -454,3 +454,55 @@ fn key_of_a_lost_holder_is_kept_until_that_device_is_retired() {
     rig.enact(mark(2, Transition::Retire));
     rig.enact(delete(1));
 }
+
+/// Marks device 2 as lost, after it has reported a volume whose key ids it cannot list.
+fn lose_with_locked_disk(rig: &mut Rig, v: u8) {
+    let locked = VolumeCompliance { recovery_keys_complete: false, ..data_disk(v, &[]) };
+    report(rig, 2, vec![locked]);
+    rig.enact(lose(device(2)));
+}
+
+#[test]
+fn import_follows_the_volume_of_an_escrowed_copy_until_that_claim_is_ended() {
+    let mut rig = Rig::ready();
+    let key = key_named("old", 9);
+    import(&mut rig, key.clone());
+    report(&mut rig, 1, vec![data_disk(5, &[9])]);
+    rig.escrow(foreign_copy(1, 5, 9));
+    rig.disclose(9, 0);
+
+    lose_with_locked_disk(&mut rig, 5);
+    assert!(needs_approval(&mut rig, 9));
+    assert_eq!(evidence(&rig, device(2)).disclosures.len(), 1);
+
+    rig.enact(CommandBody::EndClaim { claimant: device(1), device: Some(key.device) });
+    rig.disclose(9, 0);
+}
+
+#[test]
+fn corrected_key_stays_with_the_volume_on_which_it_was_reported() {
+    let mut rig = Rig::ready();
+    let key = key_named("old", 9);
+    import(&mut rig, key.clone());
+    report(&mut rig, 1, vec![data_disk(5, &[9])]);
+    rig.enact(CommandBody::MergeDevice { old: key.device, new: device(1), automatic: false });
+
+    correct(&mut rig, &key_named("other", 9));
+    lose_with_locked_disk(&mut rig, 5);
+    assert!(needs_approval(&mut rig, 9));
+}
+
+#[test]
+fn false_copy_of_a_foreign_key_does_not_reveal_the_requester() {
+    for false_copy in [foreign_copy(2, 2, 9), escrow_of(2, 2, 9, 0, 9)] {
+        let mut rig = Rig::ready();
+        report(&mut rig, 1, vec![data_disk(1, &[9])]);
+        report(&mut rig, 2, vec![data_disk(2, &[])]);
+        let version = rig.escrow(false_copy).version;
+        rig.escrow(foreign_copy(1, 1, 9));
+
+        let notified = query::users_to_notify(rig.store(), protector(9), version).unwrap();
+        assert_eq!(notified.own, []);
+        assert_eq!(notified.others.len(), 2);
+    }
+}
