@@ -83,6 +83,6 @@ impl Browser {
     pub(super) async fn disclose(&mut self, page: &Page, rest: &[(&str, &str)]) -> Page {
         let (token, id) = (page.field("token"), page.field("request_id"));
         let own = [("token", token.as_str()), ("request_id", &id), ("reason", "NOT_KNOWN_YET")];
-        self.post(&format!("/keys/{PROTECTOR}/disclose"), &[&own[..], rest].concat()).await
+        self.post(&format!("/keys/{PROTECTOR}.1/disclose"), &[&own[..], rest].concat()).await
     }
 }

@@ -438,7 +438,9 @@ fn report_with_key(device: DeviceId, volume: VolumeId) -> (Actor, CommandBody) {
     let recovery_keys = [protector(2)].into();
     let disk =
         VolumeCompliance { volume, recovery_keys, ..compliance(1, EncryptionState::Encrypted) };
-    let report = ReportCompliance { device, ..report_of(3, vec![disk]) };
+    // A retirement reads all records of the device's name, so a shared name would slow the test.
+    let host_name = name(&format!("pc-{device}"));
+    let report = ReportCompliance { device, host_name, ..report_of(3, vec![disk]) };
     (Actor::Agent(device), CommandBody::ReportCompliance(report))
 }
 
