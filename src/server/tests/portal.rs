@@ -219,7 +219,7 @@ async fn help_desk_finds_a_key_and_a_double_click_is_one_disclosure() {
     let fields = ["token", "request_id", "reason", "user", "verified"];
     let fields = fields.map(|name| (name, shown.field(name)));
     let fields = fields.each_ref().map(|(name, value)| (*name, value.as_str()));
-    let package = hugo.post(&format!("/keys/{PROTECTOR}/package"), &fields).await;
+    let package = hugo.post(&format!("/keys/{PROTECTOR}.1/package"), &fields).await;
     assert_eq!((package.status, package.body.as_str()), (200, "package"));
 }
 
@@ -351,7 +351,7 @@ async fn dual_control_page_waits_for_approval_and_then_continues() {
     assert!(page.body.contains("Request approval"), "{}", page.body);
     assert!(page.body.contains("This computer is specially protected"), "{}", page.body);
     assert!(!page.body.contains("holdfast approval key request"), "{}", page.body);
-    let page = hugo.submit(&page, &format!("/keys/{PROTECTOR}/approval")).await;
+    let page = hugo.submit(&page, &format!("/keys/{PROTECTOR}.1/approval")).await;
     assert_eq!(page.location(), "/approvals/1", "{}", page.body);
     let waiting = hugo.get("/approvals/1").await;
     assert!(waiting.body.contains("http-equiv=\"refresh\""), "{}", waiting.body);

@@ -74,7 +74,7 @@ async fn form_is_kept_while_the_login_is_renewed() {
     let kept = hugo.disclose(&page, &[FOR_BOB[0], ("ticket", "INC-7")]).await;
     assert_eq!((kept.status, kept.field("ticket").as_str()), (401, "INC-7"));
     portal.log_in_after(&mut hugo, 1000).await;
-    let shown = hugo.submit(&kept, &format!("/keys/{PROTECTOR}/disclose")).await;
+    let shown = hugo.submit(&kept, &format!("/keys/{PROTECTOR}.1/disclose")).await;
     assert!(portal.shows_key(&shown), "{}", shown.body);
 }
 
