@@ -16,7 +16,7 @@ const LOOPBACK: &str = "127.0.0.0/8";
 /// Runs a script with the disk as `$0` and its passphrase as `$1`; `None` if it fails.
 async fn shell(machine: &Machine, script: &str) -> Option<String> {
     let mut command = Command::new("sh");
-    command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").kill_on_drop(true);
+    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).kill_on_drop(true);
     command
         .args(["-ec", &format!("exec 2>/dev/null; {script}")])
         .arg(&machine.disk)
