@@ -56,6 +56,8 @@ fn options(id: u64, knows: StateVersion) -> NodeOptions {
 /// The main function of a server process. If the server exits on its own, its remaining tasks are
 /// left for [`super::run`] to stop.
 pub(crate) async fn process(world: Arc<World>, id: u64) -> turmoil::Result {
+    world.align_monotonic_clock().await;
+
     let (disk, clock, dial, knows) = {
         let mut machines = world.machines.lock();
         let machine = machines.get_mut(&id).unwrap();

@@ -48,6 +48,7 @@ fn run_distant_scenario<S>(
 {
     holdfast_core::runtime::simulate(seed);
     let world = World::new(seed, std::env::var_os("HOLDFAST_SIM_ECHO").is_some());
+    world.share_monotonic_clock();
     let mut nemesis = Nemesis::new(seed, FaultProfile::All);
     let mut sim = three_nodes(&world, &mut nemesis, latency);
     nemesis.add_machine(&mut sim, &world);
@@ -61,7 +62,9 @@ fn run_distant_scenario<S>(
     let scenario = scenario(Caller::new(&world, "ops", 200));
     let finished = Arc::new(AtomicBool::new(false));
     let end = Arc::clone(&finished);
+    let shared = Arc::clone(&world);
     sim.client("desk", async move {
+        shared.align_monotonic_clock().await;
         scenario.await;
         end.store(true, Ordering::Relaxed);
         Ok(())
@@ -194,27 +197,51 @@ async fn within(millis: u64, condition: impl Fn() -> bool) -> bool {
     false
 }
 
+/// Waits until a quorum acknowledges the leader again, and returns the time that this took.
+///
+/// The hosts' clocks differ by a fraction of a millisecond. A threshold for the age would let that
+/// fraction shift the later events, so this function waits for the age to fall.
+async fn wait_for_acknowledgement(leader: &Node) -> Duration {
+    let started = tokio::time::Instant::now();
+    loop {
+        let age = leader.freshness().age;
+        sleep(Duration::from_millis(1)).await;
+        if leader.freshness().age < age {
+            return started.elapsed();
+        }
+        assert!(started.elapsed() < Duration::from_secs(5), "the leader sends no heartbeat");
+    }
+}
+
 #[test]
 fn idle_leader_heartbeats_every_200_ms_and_survives_300_ms_but_not_750() {
     run_scenario(1, (5, 5), |mut ops| async move {
         let id = idle_cluster(&mut ops).await;
         let (leader, followers) = (node(&ops, id), [id % 3 + 1, (id + 1) % 3 + 1]);
-        let (age, term) = (|| leader.freshness().age.as_millis(), leader.metrics().term);
-        assert!(within(5_000, || age() >= 190).await, "it leaves out no heartbeat");
-        assert!(!within(5_000, || age() > 220).await, "it leaves out more than one");
+        let term = leader.metrics().term;
+
+        let mut longest = Duration::ZERO;
+        for _ in 0..30 {
+            longest = longest.max(wait_for_acknowledgement(&leader).await);
+        }
+        assert!(longest.as_millis() >= 180, "it leaves out no heartbeat");
+        assert!(longest.as_millis() <= 210, "it leaves out more than one");
+
         // Worst case: just before the next heartbeat.
-        assert!(within(1_000, || age() >= 190).await);
+        sleep(Duration::from_millis(180)).await;
         followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
         sleep(Duration::from_millis(300)).await;
         followers.iter().for_each(|follower| turmoil::release(host(id), host(*follower)));
         assert!(!within(2_000, || leader.metrics().term != term).await, "there was an election");
+
         // The followers have renewed the lease, so one of them cannot depose the leader.
         turmoil::hold(host(id), host(followers[0]));
         assert!(!within(1_500, || leader.metrics().term != term).await, "the lease stayed ended");
         turmoil::release(host(id), host(followers[0]));
         assert!(!within(1_000, || leader.metrics().term != term).await, "there was an election");
+
         // Best case: just after a heartbeat.
-        assert!(within(1_000, || age() <= 20).await);
+        wait_for_acknowledgement(&leader).await;
         followers.iter().for_each(|follower| turmoil::hold(host(id), host(*follower)));
         let is_candidate = |id: &u64| node(&ops, *id).metrics().term != term;
         assert!(within(750, || followers.iter().any(is_candidate)).await, "there is no election");

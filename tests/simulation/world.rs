@@ -1,8 +1,9 @@
 //! The state shared by all parts of a simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use holdfast_core::clock::Clock;
 use holdfast_core::domain::Timestamp;
@@ -10,6 +11,7 @@ use holdfast_core::fs::sim::SimFs;
 use holdfast_replication::raft::{MemberReport, MemberRole, Node};
 use holdfast_state::StateVersion;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::coverage::Sight;
 use super::credentials::{Credentials, START_TIME_MS};
@@ -122,6 +124,8 @@ pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) credentials: Arc<Credentials>,
     elapsed: Arc<AtomicU64>,
+    /// The reading of the hosts' monotonic clocks at the start of the run, if they share one.
+    monotonic_origin: OnceLock<Instant>,
     pub(crate) machines: Mutex<BTreeMap<u64, Machine>>,
     pub(crate) oracle: Mutex<Oracle>,
     /// Set once the cluster is initialised.
@@ -144,6 +148,7 @@ impl World {
             seed,
             credentials: Arc::new(Credentials::new()),
             elapsed: Arc::default(),
+            monotonic_origin: OnceLock::new(),
             machines: Mutex::default(),
             oracle: Mutex::new(Oracle::new(echo)),
             ready: AtomicBool::new(false),
@@ -153,6 +158,27 @@ impl World {
             change: Mutex::default(),
             removed: Mutex::default(),
         })
+    }
+
+    /// Makes [`Self::align_monotonic_clock`] give all hosts the same monotonic time.
+    ///
+    /// Turmoil starts each host's clock at the real time of the host's creation. A scenario calls
+    /// the nodes from its own host, so a pause of the test program would otherwise age everything
+    /// that the nodes remember.
+    pub(crate) fn share_monotonic_clock(&self) {
+        // A clock can only be advanced, so the origin lies beyond the real end of the run.
+        self.monotonic_origin.get_or_init(|| Instant::now() + Duration::from_hours(24));
+    }
+
+    /// Advances the calling host's monotonic clock to within a millisecond of the shared time. Does
+    /// nothing unless the clock is shared.
+    pub(crate) async fn align_monotonic_clock(&self) {
+        let Some(origin) = self.monotonic_origin.get() else { return };
+        let lag = *origin + Duration::from_millis(self.millis()) - Instant::now();
+
+        // Tokio's timers count whole milliseconds, so a fraction would lengthen every tick.
+        let whole_millis = u64::try_from(lag.as_millis()).unwrap();
+        tokio::time::advance(Duration::from_millis(whole_millis)).await;
     }
 
     /// Marks a client as busy until the returned guard is dropped. The cluster does not count as
