@@ -1,9 +1,10 @@
 //! Builds the lines of the report of keys that were disclosed and may still unlock their volumes.
 
+use holdfast_core::domain::Rules;
 use holdfast_core::report::Cell;
 
 use holdfast_state::query;
-use holdfast_state::{Device, KeySummary, Store, StoreError};
+use holdfast_state::{Device, KeySummary, Store, StoreError, Volume};
 
 /// Returns the cells, between the device name and the last contact, for each key of a device that
 /// must be replaced. Of the imported keys, the first [`SCAN_RECORDS`] are considered.
@@ -27,17 +28,21 @@ pub(crate) fn lines(
     let is_exposed = |key: &KeySummary| key.rotation_due || key.disclosed_at.is_some();
     keys.retain(|key| is_exposed(key) && key.status.is_current());
     let may_wait = device.volumes.iter().any(|volume| volume.rotation_deferrable);
-    let hours = if may_wait { query::disclosed_key_hours(store, device.id)? } else { 0 };
+    let rules = if may_wait { query::device_rules(store, device.id)? } else { Rules::default() };
+
     let line = |key: KeySummary| {
-        let waiting = device.volume(key.volume).filter(|_| !key.device_denied);
-        let waiting = waiting.filter(|it| key.rotation_due && it.rotation_deferrable && hours > 0);
-        let replacement = match waiting {
+        let volume = device.volume(key.volume);
+        let pending = volume
+            .filter(|_| !key.device_denied)
+            .filter(|volume| key.rotation_due || volume.exposed.contains(&key.protector));
+        let replacement = match pending {
             _ if key.device_denied => "blocked-while-denied",
-            Some(_) => "after-new-passphrase",
+            Some(volume) => replacement_of(volume, &rules),
             None => "immediate",
         };
-        let until = waiting.and_then(|volume| volume.rotation_deferred_until(hours));
-        let report = device.volume(key.volume).and_then(|volume| volume.compliance.as_ref());
+        let until = pending.and_then(|volume| volume.rotation_deferred_until(&rules));
+
+        let report = volume.and_then(|volume| volume.compliance.as_ref());
         let letter = report.map(|(report, _)| report.mount_point.to_string());
         vec![
             letter.unwrap_or_default().into(),
@@ -50,4 +55,15 @@ pub(crate) fn lines(
         ]
     };
     Ok(keys.into_iter().map(line).collect())
+}
+
+/// Returns the word for how a disclosed key leaves a volume of a device that is not denied.
+fn replacement_of(volume: &Volume, rules: &Rules) -> &'static str {
+    match volume.deferral_hours(rules) {
+        // The agent has replaced its own key, and has left the disclosed key of another tool.
+        _ if volume.key.is_some() && !volume.rotation_due => "manual",
+        0 => "immediate",
+        _ if volume.deferral_needs_rule => "after-time-limit",
+        _ => "after-new-passphrase",
+    }
 }

@@ -197,10 +197,10 @@ impl Context {
             return Ok(Vec::new());
         }
         let view = self.consensus().state_store();
-        let hours = query::disclosed_key_hours(view, device)?;
+        let rules = query::device_rules(view, device)?;
         let volumes = query::device(view, device)?.map(|it| it.volumes).unwrap_or_default();
         let volumes = volumes.iter().filter(|volume| due.contains(&volume.id));
-        let deferred = volumes.filter_map(|it| Some((it.id, it.rotation_deferred_until(hours)?)));
+        let deferred = volumes.filter_map(|it| Some((it.id, it.rotation_deferred_until(&rules)?)));
         Ok(deferred.filter(|(_, until)| *until > now).collect())
     }
 }

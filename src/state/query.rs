@@ -66,7 +66,7 @@ pub use compliance::evidence::{DeviceEvidence, device_evidence};
 pub use compliance::export::{ExportedKey, ExportedRecord, exported};
 pub use compliance::key_evidence::{ReportedDrives, reported_drives};
 pub use compliance::{
-    DeviceEvaluation, compliance_policies, compliance_policy, disclosed_key_hours, exemption_of,
+    DeviceEvaluation, compliance_policies, compliance_policy, device_rules, exemption_of,
     exemptions, parsed_policy, totals, verdict,
 };
 pub(super) use compliance::{exemption_from, exemptions_from, policy_version_from};

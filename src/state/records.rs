@@ -32,8 +32,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use holdfast_core::domain::{
     Actor, ApprovalId, ClusterId, DenialSubject, DeviceId, Fingerprint, FirmwareUuid, Grantee,
-    KeyVersion, NodeId, ProtectorId, ProtectorKind, RequestId, Sealed, ShareSet, Text, Timestamp,
-    User, VolumeCompliance, VolumeId, VolumeKind,
+    KeyVersion, NodeId, ProtectorId, ProtectorKind, RequestId, Rules, Sealed, ShareSet, Text,
+    Timestamp, User, VolumeCompliance, VolumeId, VolumeKind,
 };
 use sha2::{Digest as _, Sha256};
 
@@ -160,9 +160,12 @@ pub struct Volume {
     /// Whether the newest key must be rotated, because it was disclosed or an administrator ordered
     /// a rotation.
     pub rotation_due: bool,
-    /// Whether the only reason for the due rotation is the disclosure of a key on which the user
-    /// may depend until a new passphrase or PIN is set.
+    /// Whether the only reason for the due rotation is a disclosure, after which the user may still
+    /// need the key.
     pub rotation_deferrable: bool,
+    /// Whether that rotation is deferred only if the policy sets `disclosed_key_hours`, because the
+    /// user can set no new passphrase or PIN with the key.
+    pub deferral_needs_rule: bool,
     /// When the device first reported the volume after that disclosure; zero until then.
     pub rotation_deferred_at: Timestamp,
     /// Whether an administrator has ordered a new TPM enrolment for the state that `compliance`
@@ -172,7 +175,7 @@ pub struct Volume {
     pub findings: Vec<FindingRecord>,
     /// Whether the volume is gone, and still counts for the verdict because it had a finding.
     pub is_remembered: bool,
-    /// The last hash of the volume key that was reported for this system volume; 0 if none was.
+    /// The last hash of the volume key that was reported for this built-in volume; 0 if none was.
     pub volume_key_hash: u64,
     /// Whether another machine has begun to report that hash since this device's last report.
     pub is_key_contested: bool,
@@ -335,6 +338,7 @@ impl Volume {
             key: None,
             rotation_due: false,
             rotation_deferrable: false,
+            deferral_needs_rule: false,
             rotation_deferred_at: Timestamp::from_millis(0),
             tpm_ordered: false,
             findings: Vec::new(),
@@ -362,14 +366,27 @@ impl Volume {
     /// changed the record.
     pub(super) const fn set_rotation_due(&mut self, is_due: bool) -> bool {
         let changed = self.rotation_due != is_due || self.rotation_deferrable;
-        (self.rotation_due, self.rotation_deferrable) = (is_due, false);
+        self.rotation_due = is_due;
+        self.rotation_deferrable = false;
+        self.deferral_needs_rule = false;
         self.rotation_deferred_at = Timestamp::from_millis(0);
         changed
     }
 
-    /// Returns when the deferral of the rotation ends under a policy that allows `hours`; `None` if
-    /// the rotation cannot be deferred, or the device has not reported since the disclosure.
-    pub fn rotation_deferred_until(&self, hours: u16) -> Option<Timestamp> {
+    /// Returns the hours for which `rules` defer the due rotation; 0 if they do not.
+    pub fn deferral_hours(&self, rules: &Rules) -> u16 {
+        let lacks_rule = self.deferral_needs_rule && rules.disclosed_key_hours.is_none();
+        if self.rotation_deferrable && !lacks_rule {
+            rules.effective_disclosed_key_hours()
+        } else {
+            0
+        }
+    }
+
+    /// Returns when the deferral of the rotation ends under `rules`; `None` if the rotation is not
+    /// deferred, or the device has not reported since the disclosure.
+    pub fn rotation_deferred_until(&self, rules: &Rules) -> Option<Timestamp> {
+        let hours = self.deferral_hours(rules);
         let since = self.rotation_deferred_at.as_millis();
         let until = since.saturating_add(u64::from(hours) * 3_600_000);
         (since > 0 && hours > 0).then_some(Timestamp::from_millis(until))

@@ -73,7 +73,8 @@ pub struct Rules {
     /// Maximum interval between two compliance reports of a device, in minutes.
     pub report_minutes: Option<u16>,
     /// Hours for which a disclosed key stays on its volume while the user has set no new PIN or
-    /// passphrase, counted from the device's first report after the disclosure. Defaults to 72.
+    /// passphrase, counted from the device's first report after the disclosure. Defaults to 72 for
+    /// a key with which the user can set one, and to 0 for any other key.
     pub disclosed_key_hours: Option<u16>,
     /// Whether BitLocker key packages are escrowed with recovery passwords. Defaults to true.
     pub escrow_key_packages: Option<bool>,

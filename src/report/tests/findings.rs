@@ -98,6 +98,59 @@ fn volume_key_is_shared_if_both_machines_keep_reporting_it_until_each_is_re_encr
     assert_eq!(site.0.store().scan(Table::VolumeKeys, &[], &[], 9).unwrap().len(), 3);
 }
 
+/// Returns a site whose first two devices have a key of the data volume 9, and that volume as
+/// device `d` reports it.
+fn site_with_data_volume() -> (Site, impl Fn(u8, u64) -> VolumeCompliance) {
+    let mut site = Site::new();
+    for d in [1, 2] {
+        let escrow = escrow_of(d, 9, 10 + d, 0, 10 + d);
+        site.0.escrow(Escrow { volume_kind: VolumeKind::FixedData, ..escrow });
+    }
+
+    let now = site.0.now;
+    let home = move |d: u8, volume_key_hash| VolumeCompliance {
+        kind: VolumeKind::FixedData,
+        unlocks: [UnlockMethod::Password].into(),
+        mount_point: name("/home"),
+        volume_key_hash,
+        ..verified(9, (10 + d, 1), now)
+    };
+    (site, home)
+}
+
+#[test]
+fn clone_shares_a_volume_key_until_its_data_volume_is_re_encrypted_too() {
+    let (mut site, home) = site_with_data_volume();
+    let mut report = |d: u8, root_key: u64, home_key: Option<u64>| {
+        let root = VolumeCompliance { volume_key_hash: root_key, ..site.system(d) };
+        let home = home_key.map(|key| home(d, key));
+        site.report(d, [root].into_iter().chain(home).collect())
+    };
+
+    assert_eq!([1, 2, 1].map(|d| report(d, 7, Some(8))), [Compliant, Compliant, NonCompliant]);
+    assert_eq!(report(1, 20, Some(8)), NonCompliant, "the image still opens /home");
+    assert_eq!(report(1, 21, None), NonCompliant, "closing /home repairs nothing");
+    assert_eq!(report(1, 21, Some(22)), Compliant);
+}
+
+#[test]
+fn data_disk_that_moves_back_and_forth_shares_no_volume_key() {
+    // A machine may report only while it has a removable disk.
+    for (kind, reports_absence) in
+        [(VolumeKind::FixedData, true), (VolumeKind::RemovableData, false)]
+    {
+        let (mut site, home) = site_with_data_volume();
+        for d in [1, 2, 1, 2, 1] {
+            let disk = VolumeCompliance { kind, ..home(d, 8) };
+            site.report(d, vec![site.system(d), disk]);
+            assert!(!site.evidence(d).codes.contains(ReasonCodes::SHARED_VOLUME_KEY), "{kind:?}");
+            if reports_absence {
+                site.report(d, vec![site.system(d)]);
+            }
+        }
+    }
+}
+
 #[test]
 fn two_records_of_one_machine_do_not_share_a_volume_key() {
     let mut rig = Rig::ready();

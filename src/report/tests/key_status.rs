@@ -267,3 +267,28 @@ fn disclosed_luks2_key_waits_from_the_next_report_unless_a_rotation_is_ordered()
     rig.disclose(2, 0);
     assert_eq!(shown(&rig), immediate);
 }
+
+#[test]
+fn disclosed_foreign_key_waits_as_the_policy_sets_and_stays_listed_while_it_is_on_the_volume() {
+    let replacement = |rig: &Rig| {
+        let all = lines(rig, Report::NotRotated);
+        let line = all.into_iter().find(|line| line[2] == Cell::from(protector(9).to_string()));
+        line.map(|line| line[6].clone())
+    };
+    let mut rig = with_verified_key();
+    let text = PolicyText::new("[all]\ndisclosed_key_hours = 720\n".to_owned()).unwrap();
+    let policy = SetCompliancePolicy::new(0, text).unwrap();
+    rig.accept(operator(ROOT), CommandBody::SetCompliancePolicy(policy));
+    report(&mut rig, vec![inspected(&[1, 9], Some((1, 1)))]);
+    rig.escrow(escrow_of(1, 1, 9, KeyVersion::before_foreign(7).get(), 7));
+
+    rig.disclose(9, 0);
+    assert_eq!(replacement(&rig), Some("after-time-limit".into()));
+
+    rig.escrow(escrow_of(1, 1, 2, 1, 2));
+    report(&mut rig, vec![inspected(&[2, 9], Some((2, 2)))]);
+    assert_eq!(replacement(&rig), Some("manual".into()));
+
+    report(&mut rig, vec![inspected(&[2], Some((2, 2)))]);
+    assert_eq!(replacement(&rig), None);
+}

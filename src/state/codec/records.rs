@@ -135,7 +135,7 @@ message! {
     FindingRecord = FindingRecord { code, id, since, is_dismissed };
     Volume = Volume {
         findings, is_remembered, volume_key_hash, is_key_contested, is_bound,
-        run_keys, has_clones, tpm_ordered,
+        run_keys, has_clones, tpm_ordered, deferral_needs_rule,
         kind, key, rotation_due, rotation_deferrable, gone, key_imported, key_missing;
         rotation_deferred_at: rotation_deferred_at_ms,
         id: volume_id, compliance: (compliance, reported_at_ms), exposed: exposed_ids,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::{
     CompliancePolicy, DeviceId, DevicePolicy, DevicePosture, Exemption, ExemptionSubject,
-    GroupName, Timestamp, User, Verdict, VolumeId, limits,
+    GroupName, Rules, Timestamp, User, Verdict, VolumeId, limits,
 };
 
 use super::{
@@ -51,11 +51,10 @@ pub fn compliance_policy(store: &impl Store) -> Result<(u64, CompliancePolicy), 
     Ok((newest.version, parsed_policy(&newest)?))
 }
 
-/// Returns the hours for which the policy lets a disclosed LUKS2 key of a device wait for a new
-/// passphrase.
-pub fn disclosed_key_hours(store: &impl Store, device: DeviceId) -> Result<u16, StoreError> {
+/// Returns the rules of the current policy that apply to a device.
+pub fn device_rules(store: &impl Store, device: DeviceId) -> Result<Rules, StoreError> {
     let (_, policy) = compliance_policy(store)?;
-    Ok(policy.for_groups(&super::groups_of(store, device)?).rules.effective_disclosed_key_hours())
+    Ok(policy.for_groups(&super::groups_of(store, device)?).rules)
 }
 
 /// Parses a stored version of the compliance policy.

@@ -47,11 +47,11 @@ pub(super) const FIELDS: [Field; 15] = [
         "disclosed_key_hours",
         "Hours until a disclosed key is replaced",
     )
-    .hint("0 to 720. The default is 72. It applies to Linux and to Windows with a PIN, and ends with a new passphrase or PIN."),
+    .hint("0 to 720. A new passphrase or PIN ends the wait. The default is 72 where the user can set one, and otherwise 0."),
     Field::select("enforce_on_windows", "Enforce the policy on Windows", YES_OR_NO)
         .hint("The default is No: the agent escrows and reports, but encrypts nothing."),
     Field::select("remove_foreign_keys", "Remove foreign recovery passwords", YES_OR_NO)
-        .hint("The default is No. With Yes, the keys in MBAM, Active Directory and Entra ID stop working."),
+        .hint("The default is No. With Yes and enforcement on Windows, the keys in MBAM, Active Directory and Entra ID stop working."),
     Field::select("used_space_only", "BitLocker encrypts only the used space", YES_OR_NO)
         .hint("The default is No."),
     Field::select("escrow_key_packages", "Escrow BitLocker key packages", YES_OR_NO)

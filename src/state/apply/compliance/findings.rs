@@ -4,6 +4,8 @@
 //! A disk that has moved to another machine brings its volume key along, so a key is shared only if
 //! the earlier machine reports it again afterwards. The index of volume keys is read when a device
 //! reports a new key, and at the next report of the devices that had the key before.
+//!
+//! Removable volumes are left out, because they move back and forth between two reports.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,6 +26,34 @@ fn index_key(hash: u64, device: DeviceId) -> Bytes {
 /// Returns the hashes under which a device is in the index.
 fn key_hashes(device: &Device) -> BTreeSet<u64> {
     device.volumes.iter().map(|volume| volume.volume_key_hash).filter(|hash| *hash != 0).collect()
+}
+
+/// The volumes of a device before a report is applied.
+pub(in crate::apply) struct EarlierVolumes {
+    /// The hashes under which the device is in the index.
+    hashes: BTreeSet<u64>,
+    /// The volumes that were not gone.
+    present: BTreeSet<VolumeId>,
+}
+
+impl EarlierVolumes {
+    pub(in crate::apply) fn of(device: &Device) -> Self {
+        let present = device.volumes.iter().filter(|volume| !volume.gone);
+        Self { hashes: key_hashes(device), present: present.map(|volume| volume.id).collect() }
+    }
+}
+
+/// Gives a volume a new hash. The finding belongs to the key, so a new volume id keeps it and a
+/// re-encryption ends it.
+fn replace_volume_key(device: &mut Device, id: VolumeId, hash: u64) {
+    let mut same_key = device.volumes.iter().filter(|volume| volume.volume_key_hash == hash);
+    let known = same_key.find_map(Volume::shared_key).copied();
+
+    if let Some(volume) = device.volume_mut(id) {
+        volume.findings.retain(|record| !record.is_shared_key());
+        volume.findings.extend(known);
+        volume.volume_key_hash = hash;
+    }
 }
 
 /// Decides which volumes still count although the new report omits them. A volume that another one
@@ -48,19 +78,22 @@ impl Batch<'_> {
         &mut self,
         device: &mut Device,
         reports: &[VolumeCompliance],
+        earlier: &EarlierVolumes,
     ) -> Result<(), StoreError> {
-        let systems = reports.iter().filter(|it| it.kind == VolumeKind::OperatingSystem);
+        let built_in = reports.iter().filter(|it| it.kind != VolumeKind::RemovableData);
         // A header that cannot be read now has no hash, which repairs nothing.
-        for report in systems.filter(|report| report.volume_key_hash != 0) {
+        for report in built_in.filter(|report| report.volume_key_hash != 0) {
             let hash = report.volume_key_hash;
             let Some(volume) = device.volume(report.volume) else { continue };
-            let is_new = volume.volume_key_hash != hash;
+            // A disk that was away may have been in another machine.
+            let is_new = volume.volume_key_hash != hash || !earlier.present.contains(&volume.id);
             if !is_new && !volume.is_key_contested {
                 continue;
             }
-            if is_new {
-                self.replace_volume_key(device, report.volume, hash)?;
+            if volume.volume_key_hash != hash {
+                replace_volume_key(device, report.volume, hash);
             }
+
             let is_shared = self.compare_volume_key(device, hash, is_new)?;
             let Some(volume) = device.volume_mut(report.volume) else { continue };
             volume.is_key_contested = false;
@@ -71,27 +104,21 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Gives a volume a new hash, and takes those of the gone volumes out of the index. The finding
-    /// belongs to the key, so a new volume id keeps it and a re-encryption ends it.
-    fn replace_volume_key(
+    /// Makes the index list a device under the hashes of exactly the volumes in its record.
+    pub(in crate::apply) fn index_volume_keys(
         &mut self,
-        device: &mut Device,
-        id: VolumeId,
-        hash: u64,
+        device: &Device,
+        earlier: &EarlierVolumes,
     ) -> Result<(), StoreError> {
-        let before = key_hashes(device);
-        let mut same_key = device.volumes.iter().filter(|volume| volume.volume_key_hash == hash);
-        let known = same_key.find_map(Volume::shared_key).copied();
-        for volume in device.volumes.iter_mut().filter(|volume| volume.gone || volume.id == id) {
-            volume.findings.retain(|record| !record.is_shared_key());
-            volume.findings.extend(known.filter(|_| volume.id == id));
-            volume.volume_key_hash = if volume.id == id { hash } else { 0 };
-        }
+        let hashes = key_hashes(device);
 
-        for unused in before.difference(&key_hashes(device)) {
+        for unused in earlier.hashes.difference(&hashes) {
             self.txn.remove(Table::VolumeKeys, &index_key(*unused, device.id))?;
         }
-        self.txn.put(Table::VolumeKeys, &index_key(hash, device.id), Bytes::new())
+        for added in hashes.difference(&earlier.hashes) {
+            self.txn.put(Table::VolumeKeys, &index_key(*added, device.id), Bytes::new())?;
+        }
+        Ok(())
     }
 
     /// Returns true if a volume key of `device` is shared, and marks the other machines that have it.
@@ -102,14 +129,15 @@ impl Batch<'_> {
         is_new: bool,
     ) -> Result<bool, StoreError> {
         let has_key = |volume: &Volume| volume.volume_key_hash == hash;
+        let is_known = |volume: &Volume| volume.shared_key().is_some_and(|it| !it.is_dismissed);
         let others = self.other_machines(device, hash)?;
         let mut theirs = others.iter().flat_map(|other| &other.volumes).filter(|it| has_key(it));
         // No disk moves through that many machines, and not all of them could be marked.
         let is_shared = others.len() + 1 >= MAX_KEY_HOLDERS
-            || theirs.any(|it| !is_new || it.shared_key().is_some_and(|it| !it.is_dismissed));
+            || theirs.any(|it| is_known(it) || !(is_new || it.gone));
         for other in others {
             let mut marked = Device::clone(&other);
-            for volume in marked.volumes.iter_mut().filter(|it| has_key(it)) {
+            for volume in marked.volumes.iter_mut().filter(|it| has_key(it) && !it.gone) {
                 match is_shared {
                     true => volume.note_shared_key(self.meta.audit.sequence),
                     false => volume.is_key_contested = true,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use holdfast_core::domain::{VolumeCompliance, VolumeId, limits};
 
 use crate::apply::Batch;
-use crate::apply::compliance::findings::remember_missing_volumes;
+use crate::apply::compliance::findings::{EarlierVolumes, remember_missing_volumes};
 use crate::query::{read_record, referenced_key};
 use crate::records::{Device, Volume, keys};
 use crate::{StoreError, Table, codec};
@@ -18,6 +18,7 @@ impl Batch<'_> {
         device: &mut Device,
         reports: &[VolumeCompliance],
     ) -> Result<(), StoreError> {
+        let earlier = EarlierVolumes::of(device);
         remember_missing_volumes(device, reports);
         device.volumes.iter_mut().for_each(|volume| volume.gone = true);
         for report in reports {
@@ -34,16 +35,18 @@ impl Batch<'_> {
                 volume.rotation_deferred_at = self.meta.time;
             }
         }
-        self.track_volume_keys(device, reports)?;
+        self.track_volume_keys(device, reports, &earlier)?;
         // Every USB stick is a volume, so volumes without a key are dropped and not archived.
         for volume in take_oldest(device, |volume| volume.key.is_none()) {
             self.release_volume(device, volume.id)?;
         }
-        for volume in take_oldest(device, |volume| volume.key.is_some() && volume.gone) {
+        for mut volume in take_oldest(device, |volume| volume.key.is_some() && volume.gone) {
+            // The index of volume keys does not cover the archive.
+            volume.volume_key_hash = 0;
             let key = keys::archived_volume(device.id, volume.id);
             self.txn.put(Table::ArchivedVolumes, &key, codec::encode(&volume))?;
         }
-        Ok(())
+        self.index_volume_keys(device, &earlier)
     }
 
     /// Returns true if the newest key is known not to be on a volume that the device has reported.
@@ -95,9 +98,7 @@ fn take_oldest(device: &mut Device, counts: fn(&Volume) -> bool) -> Vec<Volume> 
     if excess == 0 {
         return Vec::new();
     }
-    // A volume stays while the index of volume keys refers to it.
-    let unused = counted.filter(|volume| volume.gone && volume.volume_key_hash == 0);
-    let mut oldest: Vec<Volume> = unused.cloned().collect();
+    let mut oldest: Vec<Volume> = counted.filter(|volume| volume.gone).cloned().collect();
     oldest.sort_by_key(|it| (it.is_remembered, it.compliance.as_ref().map(|(_, at)| *at), it.id));
     oldest.truncate(excess);
     device.volumes.retain(|volume| oldest.iter().all(|old| old.id != volume.id));

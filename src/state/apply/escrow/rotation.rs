@@ -77,28 +77,32 @@ impl Batch<'_> {
     }
 }
 
-/// Makes the agent replace a disclosed key that unlocks a volume. That may wait if the user needs
-/// the key until a new passphrase or PIN is set.
+/// Makes the agent replace a disclosed key that unlocks a volume. The policy may defer that, and
+/// does by default if the user needs the key to set a new passphrase or PIN.
 pub(in crate::apply) fn rotate_disclosed_key(
     device: &mut Device,
     volume: VolumeId,
     key: &KeyRecord,
 ) {
-    // The agents of that release cannot replace a forgotten PIN. A disclosure in the source system
-    // of an import is long past.
-    let offers_pin =
-        !device.agent_version.as_str().starts_with("0.1.") && key.first_disclosed_at.is_some();
+    // The agents of that release cannot replace a forgotten PIN.
+    let offers_pin = !device.agent_version.as_str().starts_with("0.1.");
     let Some(volume) = device.volume_mut(volume) else { return };
-    let is_deferrable = match key.protector_kind {
+
+    // A disclosure in the source system of an import is long past.
+    let is_deferrable = key.first_disclosed_at.is_some();
+    let allows_new_secret = match key.protector_kind {
         ProtectorKind::Luks2RecoveryKey => !key.is_imported(),
         ProtectorKind::BitLockerRecoveryPassword => offers_pin && volume.needs_pin(),
         ProtectorKind::SnapdRecoveryKey | ProtectorKind::FleetPassphrase => false,
     };
+
     // A further disclosure neither extends a deferral nor defers an ordered rotation.
     if volume.key.is_some() && !(volume.rotation_due && is_deferrable) {
         volume.set_rotation_due(true);
         volume.rotation_deferrable = is_deferrable;
     }
+    volume.deferral_needs_rule |= volume.rotation_deferrable && !allows_new_secret;
+
     if volume.key.is_none_or(|newest| newest.protector != key.at.protector) {
         volume.exposed.insert(key.at.protector);
     }

@@ -47,3 +47,17 @@ fn repaired_findings_are_forgotten_when_a_volume_has_more_than_16() {
         assert_eq!(findings(&rig, 1).len() as u64, if id <= 16 { id } else { 1 });
     }
 }
+
+#[test]
+fn index_of_volume_keys_stays_as_small_as_the_record_of_the_device() {
+    let mut rig = Rig::ready();
+    for number in 1..=200 {
+        let data = compliance(number, EncryptionState::Encrypted);
+        let data = VolumeCompliance { volume_key_hash: number.into(), ..data };
+        rig.accept(agent(1), report(1, vec![data]));
+    }
+
+    let volumes = query::device(rig.store(), device(1)).unwrap().unwrap().volumes;
+    let entries = rig.store().scan(Table::VolumeKeys, &[], &[], 200).unwrap();
+    assert_eq!([volumes.len(), entries.len()], [limits::MAX_DEVICE_VOLUMES; 2]);
+}

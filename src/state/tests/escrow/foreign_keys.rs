@@ -110,7 +110,7 @@ fn foreign_key_has_no_self_service_and_the_restrictions_of_every_device_that_lis
 }
 
 #[test]
-fn disclosed_password_waits_only_on_a_volume_with_a_pin() {
+fn disclosed_password_waits_by_default_only_on_a_volume_with_a_pin() {
     for (method, waits) in [(UnlockMethod::Tpm, false), (UnlockMethod::TpmPin, true)] {
         for (p, exposed) in [(1, 0), (9, 1)] {
             let mut rig = rig();
@@ -119,7 +119,8 @@ fn disclosed_password_waits_only_on_a_volume_with_a_pin() {
             rig.disclose(p, 0);
             let volume = first_volume(&rig);
             assert!(volume.rotation_due);
-            assert_eq!((volume.rotation_deferrable, volume.exposed.len()), (waits, exposed));
+            assert_eq!(volume.deferral_hours(&Rules::default()) > 0, waits);
+            assert_eq!(volume.exposed.len(), exposed);
         }
     }
 }

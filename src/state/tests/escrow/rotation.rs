@@ -63,7 +63,7 @@ fn deferral_starts_with_the_next_report_is_not_extended_and_ends_with_an_order()
     let mut rig = Rig::ready();
     let until = |rig: &Rig| {
         let device = query::device(rig.store(), device(1)).unwrap().unwrap();
-        device.volume(volume(1)).unwrap().rotation_deferred_until(8)
+        device.volume(volume(1)).unwrap().rotation_deferred_until(&Rules::default())
     };
     let mut steps = history().into_iter().skip(3);
     let [escrow, disclosure, report] = std::array::from_fn(|_| steps.next().unwrap());
@@ -134,6 +134,30 @@ fn rotation_waits_for_a_new_pin_only_if_the_agent_can_set_one() {
         rig.accept(agent(1), CommandBody::ReportCompliance(report));
         rig.disclose(1, 1);
         let device = query::device(rig.store(), device(1)).unwrap().unwrap();
-        assert_eq!(device.volumes[0].rotation_deferrable, waits, "{agent_version}");
+        let hours = device.volumes[0].deferral_hours(&Rules::default());
+        assert_eq!(hours > 0, waits, "{agent_version}");
+    }
+}
+
+#[test]
+fn explicit_disclosed_key_hours_hold_for_every_kind_of_key() {
+    for (protector_kind, default_hours) in [
+        (ProtectorKind::Luks2RecoveryKey, 72),
+        (ProtectorKind::BitLockerRecoveryPassword, 0),
+        (ProtectorKind::SnapdRecoveryKey, 0),
+    ] {
+        let mut rig = Rig::ready();
+        rig.escrow(Escrow { protector_kind, ..escrow_of(1, 1, 1, 0, 1) });
+        let hours = |rig: &Rig, disclosed_key_hours| {
+            let device = query::device(rig.store(), device(1)).unwrap().unwrap();
+            device.volumes[0].deferral_hours(&Rules { disclosed_key_hours, ..Rules::default() })
+        };
+
+        rig.disclose(1, 0);
+        let by_rule = [None, Some(0), Some(720)].map(|rule| hours(&rig, rule));
+        assert_eq!(by_rule, [default_hours, 0, 720], "{protector_kind:?}");
+
+        rig.accept(operator(ROOT), order(1, None));
+        assert_eq!(hours(&rig, Some(720)), 0, "an order does not wait");
     }
 }

@@ -457,8 +457,6 @@ impl Model {
     fn mark_disclosed(&mut self, n: usize) {
         let key = &mut self.keys[n];
         key.disclosed_at = Some(self.time);
-        let is_deferrable =
-            key.escrow.protector_kind == ProtectorKind::Luks2RecoveryKey && key.importer.is_none();
         let Escrow { device: owner, volume, protector, .. } = key.escrow;
 
         let mut affected = Vec::from_iter(key.newest.then_some((owner, volume)));
@@ -473,11 +471,9 @@ impl Model {
         }
 
         for key in self.keys.iter_mut().filter(|key| key.newest) {
-            if affected.contains(&(key.escrow.device, key.escrow.volume))
-                && !(key.rotation_due && is_deferrable)
-            {
+            if affected.contains(&(key.escrow.device, key.escrow.volume)) && !key.rotation_due {
                 key.rotation_due = true;
-                key.deferred_at = is_deferrable.then_some(0);
+                key.deferred_at = Some(0);
             }
         }
     }
