@@ -5,7 +5,7 @@
 //! - `own` identifies the agent's protectors, `drive` reads a volume's state, and `keys` generates,
 //!   verifies and removes recovery keys.
 //! - `decision` selects what the policy requires next, `group_policy` reads Windows' own settings,
-//!   `hazards` decides whether the agent may act, and `encrypt` makes the change.
+//!   `hazards` detects what forbids a change, and `encrypt` makes the change.
 //! - `exposure` locates the keys that are stored in files.
 //! - `unlocks` provides the regular unlock method, and `names` handles Windows volume names.
 //!
@@ -43,7 +43,6 @@ use tokio::time::timeout;
 pub use self::api::{Conversion, EncryptableVolumes, Instance};
 pub use self::code::{BitLockerError, Code};
 use self::drive::{Drive, volume_error};
-pub use self::hazards::Hazard;
 pub use self::unlocks::WindowsUnlocks;
 #[cfg(windows)]
 pub use self::wmi::Wmi;
@@ -54,8 +53,9 @@ use holdfast_core::domain::{
 
 use super::spool::EscrowedKey;
 use super::volume::{
-    Demands, EncryptionBlocker, EncryptionPlan, Enforcement, Fingerprint, KeyName, KeyVerification,
-    NewKey, Progress, RecoveryOutcome, UnlockSecret, Volume, VolumeProvider, VolumeState,
+    Change, Demands, EncryptionBlocker, EncryptionPlan, Enforcement, Fingerprint, KeyName,
+    KeyVerification, NewKey, Progress, RecoveryOutcome, UnlockSecret, Volume, VolumeProvider,
+    VolumeState,
 };
 use super::{VolumeError, dependencies};
 
@@ -170,9 +170,17 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         self.with_drive(path, move |drive| drive.enforce(&key, &demands, has_tpm)).await
     }
 
-    async fn check_may_encrypt(&self, path: &Path, demands: Demands) -> Result<(), VolumeError> {
-        let hazard = self.with_drive(path, move |drive| drive.hazard(&demands)).await?;
-        hazard.map_or(Ok(()), |hazard| Err(VolumeError::Hazard { path: path.to_owned(), hazard }))
+    async fn check_change(
+        &self,
+        path: &Path,
+        change: Change,
+        demands: Demands,
+    ) -> Result<(), VolumeError> {
+        self.with_drive(path, move |drive| drive.check_change(change, &demands)).await
+    }
+
+    async fn min_pin_digits(&self, path: &Path) -> Result<u32, VolumeError> {
+        self.with_drive(path, |drive| drive.min_pin_digits()).await
     }
 
     async fn read_foreign_key(

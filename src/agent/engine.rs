@@ -301,7 +301,7 @@ impl Agent {
         if report {
             self.update_notice().await;
         }
-        self.update_prompts(&reports, &found);
+        self.update_prompts(&reports, &found).await;
         self.update_status(&reports, &found);
         self.fault(Component::Dependencies, dependencies::failures());
         let is_saved = self.save_status();

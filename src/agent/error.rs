@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use holdfast_core::domain::ProtectorId;
 
-use super::bitlocker::{BitLockerError, Hazard};
-use super::volume::{EncryptionBlocker, Unsupported};
+use super::bitlocker::BitLockerError;
+use super::volume::{EncryptionBlocker, Refusal, Unsupported};
 
 /// An error from a volume operation. The message suggests a remedy, and never contains any part of
 /// a secret.
@@ -175,9 +175,9 @@ pub enum VolumeError {
     /// A user who wants to replace a PIN has not typed a recovery password of the volume.
     #[error("this is not a current recovery key of this computer: check it, or ask for it again")]
     WrongRecoveryPassword,
-    /// The policy must not be enforced on a BitLocker volume.
-    #[error("{} is left unchanged: {hazard}", path.display())]
-    Hazard { path: PathBuf, hazard: Hazard },
+    /// The agent must not make the change to this volume.
+    #[error("{} is left unchanged: {refusal}", path.display())]
+    Refused { path: PathBuf, refusal: Refusal },
     /// A BitLocker operation failed or was refused.
     #[error("{} could not {what}: {fault}", path.display())]
     BitLocker {

@@ -94,6 +94,14 @@ pub(crate) struct Prompt {
     /// When the chance to answer ends, in milliseconds since the Unix epoch; `None` if never. For a
     /// missing PIN, when the chance to postpone ends; `None` if it has ended.
     pub(crate) until_ms: Option<u64>,
+    /// The minimum length of the answer if that is a PIN, in digits.
+    #[serde(default = "default_min_pin_digits")]
+    pub(crate) min_pin_digits: u32,
+}
+
+/// Returns the minimum for the prompt of an older service, which runs until it is restarted.
+const fn default_min_pin_digits() -> u32 {
+    crate::volume::MIN_PIN_DIGITS
 }
 
 impl Prompt {

@@ -39,7 +39,7 @@ use super::servers::uploader::{DeliveryError, Servers, UploadEvent, deliver};
 use super::spool::{Spool, SpoolError};
 use super::unlock_changes::MAX_PENDING_CHANGES;
 use super::volume::store::{RotationCause, VolumeRecord, VolumeStateStore};
-use super::volume::{KeyName, KeyVerification, Volume, VolumeProvider};
+use super::volume::{Change, KeyName, KeyVerification, Volume, VolumeProvider};
 
 pub use secrets::{
     AdminKeyStatus, RegularUnlock, SavedKey, UnlockAvailability, UnlockInput, UnlockProvider,
@@ -280,6 +280,15 @@ where
     }
 
     async fn recover_volume(&self, path: &Path) -> Result<(), VolumeError> {
+        // A header that this agent has only partly written can't be inspected before its repair.
+        if let Ok(volume) = self.parts.provider.inspect(path).await {
+            match self.check_change(&volume, Change::Repair).await {
+                // The next round reports that another system manages the volume.
+                Err(VolumeError::Refused { .. }) => return Ok(()),
+                checked => checked?,
+            }
+        }
+
         for what in self.parts.provider.recover(path).await? {
             tracing::warn!(path = %path.display(), ?what, event = "agent.volume_recovered", "cleaned up an interrupted change to the volume");
         }

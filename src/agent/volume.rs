@@ -14,6 +14,7 @@ mod findings;
 pub(crate) mod managed;
 pub mod other_keys;
 mod passphrase;
+mod permission;
 mod provider;
 mod secret;
 pub mod store;
@@ -29,9 +30,10 @@ use holdfast_core::domain::{
 };
 use sha2::{Digest as _, Sha256};
 
-pub use enforcement::{Demands, Enforcement, ProtectionHistory};
+pub use enforcement::{Demands, Enforcement, MIN_PIN_DIGITS, ProtectionHistory};
 pub use findings::{Finding, FindingKind};
 pub use passphrase::{PassphraseSlots, SecretMatch};
+pub use permission::{Change, HazardKind, Refusal};
 pub use provider::VolumeProvider;
 pub(crate) use secret::without_line_end;
 pub use secret::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret};

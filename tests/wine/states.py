@@ -123,9 +123,11 @@ def perform(pc, action, is_first):
         key = f"{pc.disclosed.password}\n" if pc.disclosed else ""
         for wrong in (PIN, new_password()) if key else ():
             assert "not a current recovery key" in pc.agent("prompt", typed=f"{wrong}\n{PIN}\n{PIN}\n", exits=(5,))
-        assert "6 to 20 digits" in pc.agent("prompt", typed=f"{key}12345\n12345\n", exits=(2,))
-        assert "repetition" in pc.agent("prompt", typed=f"{key}000000\n000000\n", exits=(2,))
-        assert "The PIN is set" in pc.agent("prompt", typed=f"{key}{PIN}\n{PIN}\n")
+        lengths = f"{pc.bitlocker.policy.get('MinimumPIN', 6)} to 20 digits"
+        assert lengths in pc.agent("prompt", typed=f"{key}12345\n12345\n", exits=(2,))
+        assert "repetition" in pc.agent("prompt", typed=f"{key}00000000\n00000000\n", exits=(2,))
+        said = " ".join(pc.agent("prompt", typed=f"{key}{PIN}\n{PIN}\n").split())
+        assert lengths in said and "The PIN is set" in said, said
         assert [protector.password for protector in pc.c.of_kind(TPM_AND_PIN)] == [PIN]
         assert "0x1" in pc.windows.wine("reg", "query", FVE, "/v", "UseAdvancedStartup")
         pc.passwords.add(PIN)

@@ -10,7 +10,7 @@ use super::code::{BitLockerError, Code};
 use super::drive::{ConversionStatus, Drive};
 use super::own::ProtectorInfo;
 use crate::VolumeError;
-use crate::volume::{Demands, Enforcement, Progress, VolumeState};
+use crate::volume::{Change, Demands, Enforcement, Progress, VolumeState};
 
 /// Time after which the agent ends an indefinite suspension although Windows has not restarted.
 /// With Fast Startup, a machine that is shut down every evening never restarts.
@@ -71,31 +71,40 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         let is_recovery_only = self.protectors.iter().all(|one| one.is_for_recovery);
         match state {
             VolumeState::Plain { blocker: Some(blocker) } => Ok(blocked(&blocker.to_string())),
-            VolumeState::Plain { blocker: None } => self.if_permitted(Self::for_plain),
+            VolumeState::Plain { blocker: None } => {
+                self.if_permitted(Change::Encrypt, Self::for_plain)
+            }
             VolumeState::Encrypting(progress) => match self.drive.conversion_status()? {
                 ConversionStatus::Encrypting { paused: true, .. } => {
-                    self.if_permitted(|_| Ok(Action::Resume(progress)))
+                    self.if_permitted(Change::RestoreProtection, |_| Ok(Action::Resume(progress)))
                 }
                 _ => Ok(Action::None(Enforcement::Encrypting(progress))),
             },
-            VolumeState::Suspended => self.if_permitted(Self::for_suspended),
+            VolumeState::Suspended if self.demands.history.was_protected() => {
+                self.if_permitted(Change::RestoreProtection, Self::for_suspended)
+            }
+            VolumeState::Suspended => self.if_permitted(Change::Encrypt, Self::for_suspended),
             VolumeState::Locked if is_recovery_only => Ok(blocked(LOCKED)),
             VolumeState::Protected if is_recovery_only => {
-                self.if_permitted(Self::for_recovery_only)
+                self.if_permitted(Change::RestoreProtection, Self::for_recovery_only)
             }
-            VolumeState::Protected if self.lacks_pin()? => self.if_permitted(Self::ask_for_pin),
+            VolumeState::Protected if self.lacks_pin()? => {
+                self.if_permitted(Change::AddRequiredPin, Self::ask_for_pin)
+            }
             _ => Ok(Action::None(Enforcement::Done)),
         }
     }
 
-    /// Decides with `next` if the policy may be enforced. Every change passes through here.
+    /// Decides with `next` if the change is permitted. Every action passes through here.
     fn if_permitted(
         &self,
+        change: Change,
         next: impl FnOnce(&Self) -> Result<Action, VolumeError>,
     ) -> Result<Action, VolumeError> {
-        match self.drive.hazard(self.demands)? {
-            Some(hazard) => Ok(blocked(&hazard.to_string())),
-            None => next(self),
+        match self.drive.check_change(change, self.demands) {
+            Ok(()) => next(self),
+            Err(VolumeError::Refused { refusal, .. }) => Ok(blocked(&refusal.to_string())),
+            Err(error) => Err(error),
         }
     }
 
@@ -129,7 +138,8 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         let Some(method) = self.drive.encryption_method(&self.demands.rules)? else {
             return Ok(blocked(WEAK_CIPHER));
         };
-        if self.lacks_pin()? {
+        // During the grace period, the encryption would not start without the PIN either.
+        if self.lacks_pin()? && (self.demands.may_postpone() || self.is_tpm_alone_forbidden()?) {
             return self.ask_for_pin();
         }
         // A user who has set the PIN has chosen not to postpone the encryption.
@@ -144,8 +154,13 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if self.restarts_until_resumed()? > 0 {
             return Ok(blocked(SUSPENDED_FOR_RESTARTS));
         }
-        // A volume that was protected without a PIN is better off with that protection again.
-        let needs_pin_first = !history.was_protected() || !self.has_regular_unlock();
+        // The TPM alone protects better than a clear key, so the PIN usually follows later. A
+        // protected volume that has lost its unlock method may have had a PIN.
+        let needs_pin_first = if history.was_protected() {
+            !self.has_regular_unlock()
+        } else {
+            self.is_tpm_alone_forbidden()?
+        };
         if needs_pin_first && self.lacks_pin()? {
             return self.ask_for_pin();
         }
@@ -204,9 +219,14 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if !self.is_system() || self.demands.is_exempt || asks_for_pin(self.protectors) {
             return Ok(false);
         }
-        // Without a TPM, Windows' startup options do not apply.
         Ok(self.demands.rules.tpm == Some(TpmRequirement::WithPin)
-            || self.has_tpm && self.drive.windows_requires_pin()?)
+            || self.is_tpm_alone_forbidden()?)
+    }
+
+    /// Returns true if Group Policy does not let the TPM unlock the volume without a PIN.
+    fn is_tpm_alone_forbidden(&self) -> Result<bool, VolumeError> {
+        // Without a TPM, Windows' startup options do not apply.
+        Ok(self.is_system() && self.has_tpm && self.drive.windows_requires_pin()?)
     }
 
     /// Returns the request for a PIN, unless it is known that the agent could not add it.

@@ -11,10 +11,9 @@ use super::group_policy::{FULL, USED_SPACE_ONLY};
 use super::own::{ProtectorInfo, REGULAR_UNLOCK_NAME};
 use crate::VolumeError;
 use crate::spool::EscrowedKey;
-use crate::volume::{Demands, Enforcement};
+use crate::volume::{Change, Demands, Enforcement, MIN_PIN_DIGITS};
 
-/// The lengths of a PIN that Windows accepts by default, in digits.
-const MIN_PIN_DIGITS: u32 = 6;
+/// The maximum length of a PIN that Windows accepts, in digits.
 const MAX_PIN_DIGITS: u32 = 20;
 
 /// Returns true if the digits repeat a shorter group, or count up or down.
@@ -83,7 +82,12 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 self.add_regular_unlock()?;
                 self.enable_protection(key)?;
                 tracing::info!(path = %self.path().display(), "turned protection on");
-                Ok(Enforcement::Done)
+
+                // A required PIN is asked for now, and not only in the next round.
+                Ok(match self.decide(key, demands, has_tpm)? {
+                    Action::None(result) => result,
+                    _ => Enforcement::Done,
+                })
             }
         }
     }
@@ -128,11 +132,12 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         let protectors = self.protectors_with(key)?;
         let may_change = demands.is_key_disclosed && asks_for_pin(&protectors);
         if may_change {
+            self.check_change(Change::RequestedUnlockMethod, demands)?;
             self.check_password(typed_key.ok_or(VolumeError::WrongRecoveryPassword)?)?;
         } else if self.decide(key, demands, has_tpm)? != Action::None(Enforcement::Pin) {
             return Err(self.wrong_state("not waiting for a PIN"));
         }
-        let minimum = self.minimum_pin_length()?.clamp(MIN_PIN_DIGITS, MAX_PIN_DIGITS);
+        let minimum = self.min_pin_digits()?;
         let has_length =
             u32::try_from(pin.len()).is_ok_and(|n| (minimum..=MAX_PIN_DIGITS).contains(&n));
         // Other characters depend on the keyboard layout, which is always US before Windows starts.
@@ -161,6 +166,11 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             return self.with_context("add a PIN", Err(missing));
         }
         self.delete_protectors(ProtectorInfo::is_tpm_only)
+    }
+
+    /// Returns the minimum length of a PIN that both the agent and Group Policy accept.
+    pub(super) fn min_pin_digits(&self) -> Result<u32, VolumeError> {
+        Ok(self.minimum_pin_length()?.clamp(MIN_PIN_DIGITS, MAX_PIN_DIGITS))
     }
 
     fn delete_protectors(&self, is_match: fn(&ProtectorInfo) -> bool) -> Result<(), VolumeError> {

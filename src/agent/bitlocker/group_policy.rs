@@ -20,6 +20,9 @@ const ENABLED: u32 = 1;
 pub(super) const FULL: u32 = 0;
 pub(super) const USED_SPACE_ONLY: u32 = 1;
 
+/// The `EncryptionMethod` that leaves the choice to Windows.
+const UNSPECIFIED_METHOD: u32 = 0;
+
 /// The values of `EncryptionMethod` that Group Policy can select.
 const METHODS: [(u32, CipherStrength); 4] = [
     (3, CipherStrength::Aes128),
@@ -39,18 +42,34 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         self.setting(if self.kind() == VolumeKind::OperatingSystem { system } else { data })
     }
 
-    /// Returns the `EncryptionMethod` for `Encrypt`, where 0 leaves the choice to Windows. Returns
-    /// `None` if Group Policy selects a cipher that is weaker than `rules` permit.
+    /// Returns the `EncryptionMethod` for `Encrypt`; `None` if Group Policy selects a cipher that
+    /// is weaker than `rules` permit. Windows chooses if every choice meets the rules, because a
+    /// given method can turn off hardware acceleration.
     pub(super) fn encryption_method(&self, rules: &Rules) -> Result<Option<u32>, VolumeError> {
-        let Some(required) = rules.cipher else { return Ok(Some(0)) };
+        let Some(required) = rules.cipher else { return Ok(Some(UNSPECIFIED_METHOD)) };
         let selected =
             self.setting_for("EncryptionMethodWithXtsOs", "EncryptionMethodWithXtsFdv")?;
-        let mut sufficient = METHODS.into_iter().filter(|(_, cipher)| cipher.meets(required));
-        let chosen = sufficient.find(|(method, cipher)| match selected {
+
+        // Unless Group Policy selects a cipher, Windows uses XTS-AES with either key size.
+        let choices = METHODS.into_iter().filter(|(method, cipher)| match selected {
             Some(selected) => selected == *method,
             None => cipher.meets(CipherStrength::XtsAes128),
         });
-        Ok(chosen.map(|(method, _)| method))
+        let sufficient = choices.clone().find(|(_, cipher)| cipher.meets(required));
+        let Some((method, _)) = sufficient else { return Ok(None) };
+
+        let may_choose = choices.clone().all(|(_, cipher)| cipher.meets(required))
+            && !self.may_choose_other_cipher(selected.is_some())?;
+        Ok(Some(if may_choose { UNSPECIFIED_METHOD } else { method }))
+    }
+
+    /// Returns true if Group Policy may make Windows choose the drive's own encryption, or the
+    /// cipher of a setting from before XTS-AES.
+    fn may_choose_other_cipher(&self, has_xts_setting: bool) -> Result<bool, VolumeError> {
+        let hardware = self.setting_for("OSHardwareEncryption", "FDVHardwareEncryption")?;
+        let legacy =
+            self.setting("EncryptionMethodNoDiffuser")?.or(self.setting("EncryptionMethod")?);
+        Ok(hardware == Some(ENABLED) || (legacy.is_some() && !has_xts_setting))
     }
 
     /// Returns the `EncryptionFlags` that Group Policy enforces, if it does.

@@ -142,10 +142,6 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         own: &EscrowedKey,
     ) -> Result<(), VolumeError> {
         self.key_of(&self.protectors_with(own)?, own.protector())?;
-        if self.holds_second_windows()? {
-            let why = "the volume holds another Windows, whose owner may depend on it";
-            return Err(VolumeError::RemovalRefused { id, path: self.path().to_owned(), why });
-        }
         let deleted = self.windows.delete_key_protector(self.name(), &self.password(id)?.id);
         self.with_context("remove a foreign recovery password", deleted)
     }

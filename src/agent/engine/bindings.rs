@@ -19,7 +19,9 @@ use crate::reconciler::{ReconcileError, VolumeReport};
 use crate::status::{BindingSummary, Component};
 use crate::unlock_changes::Author;
 use crate::volume::binding::{BindingGoal, BindingStep, ListedBinding, UnlockOrders, next_step};
-use crate::volume::{ProtectorType, UnlockSecret, Volume, VolumeProvider as _, VolumeState};
+use crate::volume::{
+    Change, ProtectorType, UnlockSecret, Volume, VolumeProvider as _, VolumeState,
+};
 use crate::{VolumeError, platform};
 
 /// Time after which a pass starts no further step that may run clevis, because prompts and control
@@ -258,7 +260,9 @@ impl Agent {
                     self.report_binding(pass, binding, BindingStatus::Removed, "").await?;
                 }
                 Some(BindingStep::Remove(binding)) => {
-                    self.reconciler.begin_unlock_change(&volume, Author::Agent)?;
+                    self.reconciler
+                        .begin_unlock_change(&volume, Change::RemoveBinding, Author::Agent)
+                        .await?;
                     let removed = self.finder.remove_binding(path, binding).await;
                     self.reconciler.finish_unlock_change(path).await;
                     removed?;
@@ -298,7 +302,8 @@ impl Agent {
         let key = self.link.create_binding(device, id).await?;
         pass.orders.record_creation(id, key.thumbprint());
         // What another program has changed during the call must not be attributed to the agent.
-        self.reconciler.begin_unlock_change(&self.finder.inspect(path).await?, Author::Agent)?;
+        let current = self.finder.inspect(path).await?;
+        self.reconciler.begin_unlock_change(&current, Change::AddBinding, Author::Agent).await?;
         let added =
             self.finder.add_binding(path, &unlock, &key, &TokenUrls { device, servers }).await;
         self.reconciler.finish_unlock_change(path).await;

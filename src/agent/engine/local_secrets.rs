@@ -8,7 +8,7 @@ use crate::VolumeError;
 use crate::reconciler::{ReconcileError, UnlockProvider as _, VolumeReport, WaitReason};
 use crate::status::Component;
 use crate::volume::other_keys::OtherOwner;
-use crate::volume::{UnlockSecret, Volume, VolumeProvider as _, VolumeState};
+use crate::volume::{Change, UnlockSecret, Volume, VolumeProvider as _, VolumeState};
 
 impl Agent {
     /// Returns the configured volumes and, unless that is turned off, the system's and those that
@@ -99,6 +99,7 @@ impl Agent {
             if report.protected
                 && matches!(report.waiting, WaitReason::Nothing | WaitReason::Tpm(_))
             {
+                self.check_repair(&report.path).await?;
                 protected.push(report.path.as_path());
             } else if matches!(report.waiting, WaitReason::Inspection(_)) {
                 // A volume that cannot be inspected now may need the secret.
@@ -114,6 +115,12 @@ impl Agent {
         self.finder.remove_installer_secret(&protected, &waiting).await
     }
 
+    /// Checks that the results of tests with the installer's secret may be written to a header.
+    async fn check_repair(&self, path: &Path) -> Result<(), VolumeError> {
+        let volume = self.finder.inspect(path).await?;
+        self.reconciler.check_change(&volume, Change::Repair).await
+    }
+
     /// Tests the key slots that were written since the last round with the installer's secret.
     async fn test_new_slots(&self, reports: &[VolumeReport]) -> Result<(), VolumeError> {
         let unlocks = self.reconciler.unlocks();
@@ -126,6 +133,7 @@ impl Agent {
                 if self.finder.has_untested_slot(path).await?
                     && let Some(secret) = unlocks.installer_secret().await?
                 {
+                    self.check_repair(path).await?;
                     self.finder.test_new_slots(path, &secret).await?;
                 }
                 Ok::<_, VolumeError>(())

@@ -24,8 +24,8 @@ use crate::prompt::{
 use crate::reconciler::UnlockProvider as _;
 use crate::unlock_changes::Author;
 use crate::volume::{
-    Fingerprint, PassphraseSlots, ProtectorType, SecretMatch, UnlockOrigin, UnlockSecret, Volume,
-    VolumeProvider as _, VolumeState, without_line_end,
+    Change, Fingerprint, PassphraseSlots, ProtectorType, SecretMatch, UnlockOrigin, UnlockSecret,
+    Volume, VolumeProvider as _, VolumeState, without_line_end,
 };
 
 /// A volume that the user's secrets may apply to, and the results of their tests.
@@ -111,7 +111,8 @@ impl Agent {
         let copies = self.slots_of_new_passphrase(&plan, &new).await?;
         let changed = async {
             for target in &plan.targets {
-                self.begin_unlock_change(&target.volume, author.clone())?;
+                self.begin_unlock_change(&target.volume, Change::UserPassphrase, author.clone())
+                    .await?;
             }
             self.replace(&plan, (&new, &copies), confirmed).await.map_err(|error| {
                 CliError::failed(format!(

@@ -11,7 +11,9 @@ use crate::platform;
 use crate::prompt::{Answer, Prompt, PromptKind, Reply, Typed};
 use crate::reconciler::{ReconcileError, UnlockInput, VolumeReport, WaitReason};
 use crate::unlock_changes::Author;
-use crate::volume::{ProtectorType, UnlockSecret, Volume, VolumeProvider as _};
+use crate::volume::{
+    Change, MIN_PIN_DIGITS, ProtectorType, UnlockSecret, Volume, VolumeProvider as _,
+};
 
 impl Agent {
     /// Returns the questions for users as of the last round, whether or not a server is reachable.
@@ -25,47 +27,62 @@ impl Agent {
             && self.reconciler.delivery_error().is_none()
     }
 
-    pub(super) fn update_prompts(&mut self, reports: &[VolumeReport], found: &[Volume]) {
-        let prompt = |report: &VolumeReport| {
-            let volume = found.iter().find(|volume| volume.path == report.path)?;
-            let id = volume.id?;
-            if matches!(report.waiting, WaitReason::OtherSystem(_)) {
-                return None;
+    pub(super) async fn update_prompts(&mut self, reports: &[VolumeReport], found: &[Volume]) {
+        let mut prompts: Vec<_> =
+            reports.iter().filter_map(|report| self.prompt_for(report, found)).collect();
+
+        for prompt in prompts.iter_mut().filter(|prompt| prompt.kind.is_pin()) {
+            match self.finder.min_pin_digits(&prompt.path).await {
+                Ok(digits) => prompt.min_pin_digits = digits,
+                // The minimum is read again to check the answer, which shows a lasting failure.
+                Err(error) => tracing::info!(%error, "the prompt states the default PIN length"),
             }
-            if report.waiting == WaitReason::Pin {
-                let until_ms = self.reconciler.grace_ends().map(Timestamp::as_millis);
-                let (kind, path) = (PromptKind::NewPin, volume.path.clone());
-                return Some(Prompt { kind, volume: id, path, name: name_of(volume), until_ms });
-            }
-            let record = self.reconciler.volume_store().get(id);
-            let until_ms = record.and_then(|record| self.reconciler.deferred_until(record));
-            let until_ms = until_ms.or_else(|| self.reconciler.earlier_key_deferred_until(volume));
-            let has_passphrase =
-                volume.protectors.iter().any(|one| one.kind == ProtectorType::Passphrase);
-            let kind = if until_ms.is_some() && platform::Provider::ENFORCES_POLICY {
-                let with_pin = [ProtectorType::TpmPin, ProtectorType::TpmPinStartupKey];
-                let has_pin = volume.protectors.iter().any(|one| with_pin.contains(&one.kind));
-                has_pin.then_some(PromptKind::ForgottenPin)?
-            } else if until_ms.is_some() {
-                PromptKind::NewPassphrase
-            } else if volume.changed_keys().any(|(_, slot)| slot.is_some()) {
-                PromptKind::OverwrittenSlot
-            } else if has_passphrase && self.lacks_secret(report, volume) {
-                PromptKind::CurrentPassphrase
-            } else if report.protected && volume.has_installer_passphrase() {
-                PromptKind::InstallerPassphrase
-            } else {
-                return None;
-            };
-            Some(Prompt {
-                kind,
-                volume: id,
-                path: volume.path.clone(),
-                name: name_of(volume),
-                until_ms,
-            })
+        }
+        self.prompts = prompts;
+    }
+
+    /// Returns the question for users about the volume of a report, if there is one.
+    fn prompt_for(&self, report: &VolumeReport, found: &[Volume]) -> Option<Prompt> {
+        let volume = found.iter().find(|volume| volume.path == report.path)?;
+        let id = volume.id?;
+        let prompt = |kind, until_ms| Prompt {
+            kind,
+            volume: id,
+            path: volume.path.clone(),
+            name: name_of(volume),
+            until_ms,
+            min_pin_digits: MIN_PIN_DIGITS,
         };
-        self.prompts = reports.iter().filter_map(prompt).collect();
+
+        if matches!(report.waiting, WaitReason::OtherSystem(_)) {
+            return None;
+        }
+        if report.waiting == WaitReason::Pin {
+            let until_ms = self.reconciler.grace_ends().map(Timestamp::as_millis);
+            return Some(prompt(PromptKind::NewPin, until_ms));
+        }
+
+        let record = self.reconciler.volume_store().get(id);
+        let until_ms = record.and_then(|record| self.reconciler.deferred_until(record));
+        let until_ms = until_ms.or_else(|| self.reconciler.earlier_key_deferred_until(volume));
+        let has_passphrase =
+            volume.protectors.iter().any(|one| one.kind == ProtectorType::Passphrase);
+
+        // The policy can also defer the rotation of a key with which the user can set nothing.
+        let kind = if until_ms.is_some() && platform::Provider::ENFORCES_POLICY {
+            volume.asks_for_pin().then_some(PromptKind::ForgottenPin)?
+        } else if until_ms.is_some() {
+            (!volume.is_managed_by_snapd()).then_some(PromptKind::NewPassphrase)?
+        } else if volume.changed_keys().any(|(_, slot)| slot.is_some()) {
+            PromptKind::OverwrittenSlot
+        } else if has_passphrase && self.lacks_secret(report, volume) {
+            PromptKind::CurrentPassphrase
+        } else if report.protected && volume.has_installer_passphrase() {
+            PromptKind::InstallerPassphrase
+        } else {
+            return None;
+        };
+        Some(prompt(kind, until_ms))
     }
 
     /// Tests a user's answer to a pending prompt, and keeps it for the next round. A wrong secret
@@ -138,7 +155,7 @@ impl Agent {
         let pin = Secret::new(std::mem::take(&mut *answer.secret));
         let typed = answer.more_secrets.pop().map(secret_of).transpose()?;
         let key = typed.and_then(|it| it.recovery_key(ProtectorKind::BitLockerRecoveryPassword));
-        self.begin_unlock_change(volume, author)?;
+        self.begin_unlock_change(volume, Change::RequestedUnlockMethod, author).await?;
         let set = self.reconciler.set_pin(&volume.path, pin, key).await;
         self.reconciler.finish_unlock_change(&volume.path).await;
         if let Err(ReconcileError::Volume(
@@ -160,6 +177,7 @@ impl Agent {
         volume: &Volume,
         secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
+        self.reconciler.check_change(volume, Change::Repair).await?;
         self.finder.reclaim_changed_slot(&volume.path, secret).await?;
         let after = self.finder.inspect(&volume.path).await?;
         if after.changed_keys().count() < volume.changed_keys().count() {
@@ -179,13 +197,14 @@ impl Agent {
         Ok(())
     }
 
-    /// Saves who is about to change a volume's unlock methods. No change is made without that.
-    pub(super) fn begin_unlock_change(
+    /// Checks a change of a volume's unlock methods, and saves who is about to make it.
+    pub(super) async fn begin_unlock_change(
         &mut self,
         volume: &Volume,
+        change: Change,
         author: Author,
     ) -> Result<(), CliError> {
-        self.reconciler.begin_unlock_change(volume, author).map_err(|error| {
+        self.reconciler.begin_unlock_change(volume, change, author).await.map_err(|error| {
             let what = format!("{} was not changed: {error}", volume.path.display());
             CliError::new(Exit::Unavailable, what)
         })

@@ -7,8 +7,9 @@ use holdfast_core::domain::{ExemptionSubject, User, UserDomains, VolumeId};
 use serde::{Deserialize, Serialize};
 
 use super::{Agent, DiscoveredVolumes, RoundOutcome, volume_cli_error};
+use crate::VolumeError;
 use crate::reconciler::UnlockInput;
-use crate::volume::VolumeProvider as _;
+use crate::volume::{Change, VolumeProvider as _};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "order", rename_all = "kebab-case", deny_unknown_fields)]
@@ -138,12 +139,14 @@ impl Agent {
         }
         if let Some(secret) =
             input.secret.as_ref().filter(|_| volume.changed_keys().next().is_some())
-            && self.reconciler.other_owner(volume).is_none()
         {
-            self.finder
-                .reclaim_changed_slot(&volume.path, secret)
-                .await
-                .map_err(volume_cli_error)?;
+            let reclaimed = match self.reconciler.check_change(volume, Change::Repair).await {
+                Ok(()) => self.finder.reclaim_changed_slot(&volume.path, secret).await,
+                // The next round reports that another system manages the volume.
+                Err(VolumeError::Refused { .. }) => Ok(()),
+                Err(error) => Err(error),
+            };
+            reclaimed.map_err(volume_cli_error)?;
         }
         if input.tpm2 {
             self.reconciler.request_tpm_repair(volume);

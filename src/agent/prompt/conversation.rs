@@ -64,7 +64,8 @@ impl Conversation<'_> {
             None => "This can no longer be postponed.".to_owned(),
         };
         let text = format!(
-            "Your organisation requires a PIN that you type each time this computer starts. Choose 6 to 20 digits. If you forget the PIN, your help desk can unlock the computer. {deadline}"
+            "Your organisation requires a PIN that you type each time this computer starts. Choose {} to 20 digits. If you forget the PIN, your help desk can unlock the computer. {deadline}",
+            prompt.min_pin_digits
         );
         self.choose_pin(prompt, &text, Answer::default()).await
     }
@@ -75,11 +76,12 @@ impl Conversation<'_> {
             time(prompt.until_ms.unwrap_or_default())
         );
         self.agent.send(&UserRequest::CheckSeat, &Answer::default()).await?;
+        let question = format!("Choose a new PIN of {} to 20 digits.", prompt.min_pin_digits);
         let mut refusal = None;
         for _ in 0..MAX_TRIES {
             let Some(key) = self.ask_again(&text, true, refusal.take())? else { break };
             let answer = Answer { more_secrets: vec![key], ..Answer::default() };
-            match self.choose_pin(prompt, "Choose a new PIN of 6 to 20 digits.", answer).await {
+            match self.choose_pin(prompt, &question, answer).await {
                 Err(error) if error.exit() == Exit::Denied => refusal = Some(error),
                 outcome => return outcome,
             }

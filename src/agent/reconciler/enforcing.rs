@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use holdfast_client::console::time;
 use holdfast_core::crypto::Secret;
-use holdfast_core::domain::{RecoveryKey, Requirement, Timestamp, VolumeId};
+use holdfast_core::domain::{RecoveryKey, Requirement, Timestamp, VolumeId, VolumeKind};
 
 use super::encrypting::has_elapsed;
 use super::{ReconcileError, Reconciler, UnlockProvider, VolumeReport, WaitReason};
@@ -61,7 +61,11 @@ where
             is_current: rules.is_some() && !is_reporting,
             rules: rules.unwrap_or_default(),
             grace_ends: self.grace_ends(),
-            is_requested: !self.enforcement.unrequested.contains(&volume.path),
+            // An agent that encrypts by itself manages an unencrypted volume only on request.
+            is_requested: !P::ENFORCES_POLICY
+                || !self.enforcement.unrequested.contains(&volume.path),
+            other_owner: self.other_owner(volume),
+            is_removable: volume.kind == VolumeKind::RemovableData,
             is_exempt: self
                 .parts
                 .servers
@@ -226,7 +230,7 @@ where
         }
         tracing::info!(path = %path.display(), "a user has set the startup PIN");
         let mut record = self.record(id, None);
-        if self.deferred_until(&record).is_some() {
+        if volume.asks_for_pin() && self.deferred_until(&record).is_some() {
             record.unlock_methods.note_changed_pin();
             record.request_rotation(RotationCause::Servers, self.parts.clock.now());
         } else {

@@ -12,8 +12,9 @@ use holdfast_core::runtime::random_u64;
 
 use super::encrypting::has_elapsed;
 use super::{ReconcileError, Reconciler, UnlockProvider, WaitReason};
+use crate::VolumeError;
 use crate::servers::uploader::Servers;
-use crate::volume::{ProtectorType, Volume, VolumeProvider, VolumeState};
+use crate::volume::{Change, ProtectorType, Refusal, Volume, VolumeProvider, VolumeState};
 
 fn foreign_keys(volume: &Volume) -> BTreeSet<ProtectorId> {
     let ids = volume.protectors.iter().filter_map(|protector| match protector.kind {
@@ -75,6 +76,32 @@ where
         servers.escrow(&sealed).await.map(drop).map_err(failed)
     }
 
+    /// Returns the disclosed foreign passwords on a volume, unless the user may still need them.
+    pub(super) fn disclosed_foreign_keys(&self, volume: &Volume, id: VolumeId) -> Vec<ProtectorId> {
+        let mut keys = foreign_keys(volume);
+        let is_deferred = self.deferred_until(&self.record(id, None)).is_some();
+        keys.retain(|key| !is_deferred && self.exposed.contains(key));
+        keys.into_iter().collect()
+    }
+
+    /// Returns why a disclosed foreign password is still on a volume that needs no further step.
+    async fn kept_disclosed_key(
+        &self,
+        volume: &Volume,
+        id: VolumeId,
+    ) -> Result<Option<WaitReason>, ReconcileError> {
+        let Some(key) = self.disclosed_foreign_keys(volume, id).pop() else { return Ok(None) };
+
+        match self.check_change(volume, Change::RemoveDisclosedForeignKey).await {
+            Ok(()) => Ok(None),
+            Err(VolumeError::Refused { .. }) => Ok(Some(WaitReason::Person(format!(
+                "the disclosed recovery password {} stays, because the disk may belong to somebody else: its owner has to remove the password (manage-bde -protectors -delete)",
+                key.prefix()
+            )))),
+            Err(error) => Err(error.into()),
+        }
+    }
+
     /// Removes the foreign passwords if the policy requires that, and returns what keeps the agent
     /// from doing so permanently.
     pub(super) async fn remove_foreign_keys(
@@ -82,7 +109,12 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<WaitReason, ReconcileError> {
-        let (demands, present) = (self.demands(volume, id), foreign_keys(volume));
+        if let Some(waiting) = self.kept_disclosed_key(volume, id).await? {
+            return Ok(waiting);
+        }
+
+        let demands = self.demands(volume, id);
+        let present = foreign_keys(volume);
         let mut record = self.record(id, None);
         if demands.rules.remove_foreign_keys != Some(true) {
             if demands.is_current && record.foreign_removal.take().is_some() {
@@ -90,6 +122,27 @@ where
             }
             return Ok(WaitReason::Nothing);
         }
+        if present.is_empty() || volume.state != VolumeState::Protected {
+            return Ok(WaitReason::Nothing);
+        }
+
+        match self.check_change(volume, Change::RemoveForeignKey).await {
+            // The rule does not apply to these volumes, so nothing is wrong with them.
+            Err(VolumeError::Refused {
+                refusal:
+                    Refusal::Exempt
+                    | Refusal::Removable
+                    | Refusal::Detachable(_)
+                    | Refusal::SecondWindows,
+                ..
+            }) => return Ok(WaitReason::Nothing),
+            Err(VolumeError::Refused { refusal, .. }) => {
+                let why = format!("its foreign recovery passwords stay: {refusal}");
+                return Ok(WaitReason::Person(why));
+            }
+            checked => checked?,
+        }
+
         let removal = record.foreign_removal.get_or_insert_with(|| present.clone());
         if let Some(added) = present.difference(removal).next() {
             return Ok(WaitReason::Person(format!(
@@ -98,11 +151,8 @@ where
             )));
         }
         // A user who has no other way to unlock the volume may depend on one of the passwords.
-        let is_due = demands.is_current
-            && !demands.is_key_disclosed
-            && volume.state == VolumeState::Protected
-            && !volume.lacks_regular_unlock()
-            && !present.is_empty();
+        let is_due =
+            demands.is_current && !demands.is_key_disclosed && !volume.lacks_regular_unlock();
         let Some(own) = self.escrowed_key(id)?.filter(|_| is_due) else {
             return Ok(WaitReason::Nothing);
         };

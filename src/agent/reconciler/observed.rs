@@ -1,6 +1,6 @@
 //! Collects the observed state of a volume, which is the planner's input.
 
-use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+use holdfast_core::domain::{KeyVersion, VolumeId};
 
 use super::encrypting::has_elapsed;
 use super::steps::admin_keys;
@@ -12,7 +12,9 @@ use crate::planner::{EncryptionPhase, ObservedState};
 use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
 use crate::volume::store::VolumeRecord;
-use crate::volume::{KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState};
+use crate::volume::{
+    Change, KeyName, KeyStatus, ProtectorType, Volume, VolumeProvider, VolumeState,
+};
 
 impl<P, S, U> Reconciler<P, S, U>
 where
@@ -70,9 +72,8 @@ where
         let was_escrowed = on_volume
             .iter()
             .any(|key| record.receipt == Some(key.id) || self.has_receipt(id, key.version));
-        // A user who has forgotten the PIN may depend on the disclosed password.
-        let may_remove = encrypted && self.deferred_until(&record).is_none();
-        let exposed = if may_remove { exposed(volume, &self.exposed) } else { Vec::new() };
+        let exposed =
+            if encrypted { self.removable_disclosed_keys(volume, id).await } else { Vec::new() };
         Ok(ObservedState {
             phase,
             on_volume: [on_volume, exposed].concat(),
@@ -90,6 +91,21 @@ where
             key_in_memory: own.map(|key| key.name),
             rotation_due: record.is_rotation_due() || self.needs_key_package(volume, &record),
         })
+    }
+
+    /// Returns the disclosed recovery passwords that the agent did not create and may remove. Like
+    /// an older key of the agent, each is removed once a new key unlocks the volume.
+    async fn removable_disclosed_keys(&self, volume: &Volume, id: VolumeId) -> Vec<KeyName> {
+        let disclosed = self.disclosed_foreign_keys(volume, id);
+
+        // A failed check must not hold up the agent's own key. The check is repeated, and its
+        // result is reported, once that key needs no further step.
+        if disclosed.is_empty()
+            || self.check_change(volume, Change::RemoveDisclosedForeignKey).await.is_err()
+        {
+            return Vec::new();
+        }
+        disclosed.into_iter().map(|id| KeyName { id, version: KeyVersion::NONE }).collect()
     }
 
     /// Restores the token of the last verified key if only the token was removed, because the key
@@ -110,6 +126,7 @@ where
         if !missing || phase(&volume.state) != EncryptionPhase::Encrypted {
             return Ok(false);
         }
+        self.check_change(volume, Change::Repair).await?;
         let named = self.parts.provider.restore_token(&volume.path, name).await?;
         if named {
             tracing::warn!(path = %volume.path.display(), key = %name.id.prefix(), event = "agent.token_restored", "the LUKS token of a recovery key was removed, but not its key slot: restored the token");
@@ -240,18 +257,6 @@ fn recovery_keys(volume: &Volume) -> Vec<KeyName> {
         Some((_, KeyStatus::Changed)) | None => None,
     });
     present.collect()
-}
-
-/// Returns the disclosed recovery passwords that the agent did not create. Like an older key of the
-/// agent, each is removed once a new key unlocks the volume.
-fn exposed(volume: &Volume, exposed: &[ProtectorId]) -> Vec<KeyName> {
-    let foreign = volume.protectors.iter().filter_map(|protector| match protector.kind {
-        ProtectorType::RecoveryPassword(id) if exposed.contains(&id) => {
-            Some(KeyName { id, version: KeyVersion::NONE })
-        }
-        _ => None,
-    });
-    foreign.collect()
 }
 
 fn phase(state: &VolumeState) -> EncryptionPhase {

@@ -1,11 +1,13 @@
-//! Decides whether this system may change a volume. See [`crate::volume::other_keys`].
+//! Decides whether this system may change a volume. [`Change`] has the conditions of each change,
+//! and [`crate::volume::other_keys`] explains ownership.
 
 use holdfast_core::domain::{VolumeId, VolumeKind};
 
 use super::{AdminKeyStatus, ReconcileError, Reconciler, UnlockProvider, WaitReason};
+use crate::VolumeError;
 use crate::servers::uploader::Servers;
 use crate::volume::other_keys::OtherOwner;
-use crate::volume::{KeyName, KeyStatus, Volume, VolumeProvider};
+use crate::volume::{Change, KeyName, KeyStatus, Volume, VolumeProvider};
 
 /// Returns the recovery keys and admin keys of any agent that are on a volume.
 fn agent_keys(volume: &Volume) -> Vec<KeyName> {
@@ -22,6 +24,19 @@ where
     S: Servers + Sync,
     U: UnlockProvider,
 {
+    /// Checks that the agent may make a change to the freshly inspected `volume`.
+    ///
+    /// # Errors
+    /// Returns [`VolumeError::Refused`] if it may not, and another error if that is unknown.
+    pub(crate) async fn check_change(
+        &self,
+        volume: &Volume,
+        change: Change,
+    ) -> Result<(), VolumeError> {
+        let demands = self.demands(volume, self.id_of(volume));
+        self.parts.provider.check_change(&volume.path, change, demands).await
+    }
+
     /// Returns the owner of a volume that this system must leave unchanged; `None` if it may
     /// manage the volume and replace the keys on it.
     pub fn other_owner(&self, volume: &Volume) -> Option<OtherOwner> {

@@ -106,7 +106,7 @@ impl WaitReason {
                 VolumeError::NoFreeSlot { .. }
                 | VolumeError::NoFreeToken { .. }
                 | VolumeError::HeaderFull { .. }
-                | VolumeError::Hazard { .. }
+                | VolumeError::Refused { .. }
                 | VolumeError::Blocked { .. },
             ) => Self::Volume(error.to_string()),
             ReconcileError::Volume(_)

@@ -10,7 +10,7 @@ use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
 use crate::volume::store::{RotationCause, VerificationRecord};
 use crate::volume::{
-    EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, Protector,
+    Change, EncryptionPlan, KeyName, KeyStatus, KeyVerification, NewKey, Progress, Protector,
     ProtectorType, UnlockOrigin, UnlockSecret, Volume, VolumeProvider, VolumeState,
 };
 
@@ -27,6 +27,10 @@ where
         observed: &ObservedState,
         step: &Step,
     ) -> Result<(), ReconcileError> {
+        if let Some(change) = change_of(step, volume) {
+            self.check_change(volume, change).await?;
+        }
+
         let path = &volume.path;
         match step {
             Step::GenerateKey(version) => self.generate_key(volume, id, observed, *version).await,
@@ -252,11 +256,6 @@ where
         self.check_key_can_be_added(volume, id).await?;
         if P::ENFORCES_POLICY {
             let is_plain = matches!(volume.state, VolumeState::Plain { .. });
-            if is_plain {
-                // The first key already writes BitLocker's metadata to the volume.
-                let demands = self.demands(volume, id);
-                self.parts.provider.check_may_encrypt(&volume.path, demands).await?;
-            }
             // The key is added now, and the recovery screen would ask for a key that no server has.
             self.parts.servers.check_available()?;
             // After a crash, only this record shows that the key is not another system's.
@@ -440,7 +439,8 @@ where
             .ok_or(ReconcileError::NoUnlockMethod)?;
         let by = self.unlock_secret(volume, id).await?;
         // Only `protect` supplies an unlock method, and only an administrator can run it.
-        self.begin_unlock_change(volume, Author::administrator())?;
+        self.begin_unlock_change(volume, Change::RequestedUnlockMethod, Author::administrator())
+            .await?;
         let added = match new {
             RegularUnlock::Secret(secret) => {
                 self.parts.provider.add_unlock(&volume.path, &by, &secret).await
@@ -472,6 +472,32 @@ where
             self.parts.unlocks.forget(volume);
         }
     }
+}
+
+/// Returns the kind of change that a step makes or prepares; `None` if it leaves the volume as it is.
+fn change_of(step: &Step, volume: &Volume) -> Option<Change> {
+    let is_plain = matches!(volume.state, VolumeState::Plain { .. });
+
+    Some(match step {
+        // The first key already writes BitLocker's metadata to the volume.
+        Step::GenerateKey(_) if is_plain => Change::Encrypt,
+        Step::BeginEncryption => Change::Encrypt,
+        Step::Encrypt => Change::RestoreProtection,
+        Step::AbandonEncryption => Change::Repair,
+        Step::RemoveKey(old) if old.version == KeyVersion::NONE => {
+            Change::RemoveDisclosedForeignKey
+        }
+        Step::GenerateKey(_) | Step::AddKey | Step::AddAdminKey | Step::RemoveKey(_) => {
+            Change::OwnKey
+        }
+        Step::AddUnlockMethod => Change::RequestedUnlockMethod,
+        Step::EscrowAgain(_)
+        | Step::VerifyKey
+        | Step::AwaitReceipt
+        | Step::AwaitVolume(_)
+        | Step::Nothing
+        | Step::Exhausted => return None,
+    })
 }
 
 /// Returns the ids of the agent's admin keys that are on the volume.

@@ -9,7 +9,7 @@ use holdfast_core::domain::VolumeId;
 use super::{ReconcileError, Reconciler, UnlockProvider, WaitReason};
 use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
-use crate::volume::{ProtectorType, Volume, VolumeProvider};
+use crate::volume::{Change, ProtectorType, Volume, VolumeProvider};
 
 /// The digests for which a new TPM enrolment is requested.
 #[derive(Debug, Default)]
@@ -82,7 +82,7 @@ where
         let is_local =
             volume.stale_tpm_digest().is_some_and(|it| self.tpm_requests.local.contains(&it));
         let author = if is_local { Author::administrator() } else { Author::Agent };
-        self.begin_unlock_change(volume, author)?;
+        self.begin_unlock_change(volume, Change::RequestedUnlockMethod, author).await?;
         let repaired = self.replace_stale_tpm(volume, id, None).await;
         self.finish_unlock_change(&volume.path).await;
         repaired

@@ -10,7 +10,7 @@ use super::{ReconcileError, Reconciler, UnlockProvider};
 use crate::servers::uploader::Servers;
 use crate::unlock_changes::Author;
 use crate::volume::store::VolumeRecord;
-use crate::volume::{Volume, VolumeProvider};
+use crate::volume::{Change, Volume, VolumeProvider};
 
 impl<P, S, U> Reconciler<P, S, U>
 where
@@ -18,16 +18,19 @@ where
     S: Servers + Sync,
     U: UnlockProvider,
 {
-    /// Saves the author of the change that is about to be made to the freshly inspected `volume`.
-    /// [`Self::finish_unlock_change`] must follow, whether or not the change succeeds.
+    /// Checks a change that is about to be made to the freshly inspected `volume`, and saves its
+    /// author. [`Self::finish_unlock_change`] must follow, whether or not the change succeeds.
     ///
     /// # Errors
-    /// Fails if the change could not be reported. It must then not be made.
-    pub(crate) fn begin_unlock_change(
+    /// Fails if the change is not permitted or could not be reported. It must then not be made.
+    pub(crate) async fn begin_unlock_change(
         &mut self,
         volume: &Volume,
+        change: Change,
         author: Author,
     ) -> Result<(), ReconcileError> {
+        self.check_change(volume, change).await?;
+
         let mut record = self.record(self.id_of(volume), Some(&volume.path));
         // The author must not be named for what has changed since the last round.
         record.observe_unlock_methods(volume, Author::Unknown, self.parts.clock.now());

@@ -68,17 +68,20 @@ pub(crate) fn remove_duplicates<'a>(
         let Some(of) = of.filter(|of| **of != volume.path) else { return true };
         let (path, is_same) = (volume.path.clone(), bytes_of(&volume.path) == bytes_of(of));
         // A copy has the same volume key, so whatever opens the copy also decrypts the original.
-        let exposed = volume.findings.iter().filter(|it| it.kind <= FindingKind::EmptyPassphrase);
-        for finding in exposed.filter(|_| !is_same) {
+        let opening = volume.findings.iter().filter(|it| it.kind != FindingKind::Unexamined);
+        for finding in opening.filter(|_| !is_same) {
             let text = format!("on its copy {}, {}", path.display(), finding.text);
-            findings.push((of.clone(), Finding::exposed(None, text)));
+            findings.push((of.clone(), Finding::new(finding.kind, None, text)));
         }
         duplicates.push(Duplicate { path, of: of.clone(), is_same_storage: is_same });
         false
     });
     for (of, finding) in findings {
-        if let Some(original) = found.iter_mut().find(|volume| volume.path == of) {
-            original.add_finding(finding);
+        let Some(original) = found.iter_mut().find(|volume| volume.path == of) else { continue };
+        // The original's own finding comes first, because the user is asked to repair that one.
+        if finding.kind != FindingKind::InstallerPassphrase || !original.has_installer_passphrase()
+        {
+            original.add_finding(Finding::exposed(None, finding.text));
         }
     }
     duplicates
@@ -146,6 +149,24 @@ mod tests {
         remove_duplicates(&mut found, |_| None, |_| None);
         let text = "on its copy /dev/vdb, a key is exposed".to_owned();
         assert_eq!(found[0].findings, [Finding::exposed(None, text)]);
+    }
+
+    #[test]
+    fn installers_passphrase_on_a_copy_exposes_an_original_that_no_longer_has_it() {
+        use FindingKind::{ExposedKey, InstallerPassphrase};
+
+        for (original_has_it, expected) in [(true, InstallerPassphrase), (false, ExposedKey)] {
+            let mut original = volume(("/dev/vda", VolumeState::Protected));
+            let mut copy = volume(("/dev/vdb", VolumeState::Locked));
+            let finding = Finding::new(InstallerPassphrase, Some(0), String::new());
+            original.findings.extend(original_has_it.then(|| finding.clone()));
+            copy.add_finding(finding);
+
+            let mut found = vec![original, copy];
+            remove_duplicates(&mut found, |_| None, |_| None);
+            let kinds: Vec<_> = found[0].findings.iter().map(|finding| finding.kind).collect();
+            assert_eq!(kinds, [expected]);
+        }
     }
 
     #[test]

@@ -5,7 +5,11 @@ use std::time::Duration;
 use holdfast_core::domain::{Rules, Timestamp, VolumeKind};
 use serde::{Deserialize, Serialize};
 
+use super::other_keys::OtherOwner;
 use super::{Progress, ProtectorType, Volume, VolumeState};
+
+/// The minimum length of a startup PIN, unless the operating system requires more.
+pub const MIN_PIN_DIGITS: u32 = 6;
 
 /// What the policy and the administrator require of one volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +23,10 @@ pub struct Demands {
     pub is_requested: bool,
     /// True if the volume or its device is exempt from the policy.
     pub is_exempt: bool,
+    /// The system that manages the volume instead of this one, if there is one.
+    pub other_owner: Option<OtherOwner>,
+    /// True if the volume is removable.
+    pub is_removable: bool,
     /// False while the response to a report may still change the rules or the exemptions.
     pub is_current: bool,
     /// True while a disclosed key stays on the volume, because the user may have forgotten the PIN.
@@ -80,6 +88,14 @@ impl Volume {
     pub(crate) fn lacks_regular_unlock(&self) -> bool {
         use ProtectorType::{RecoveryKey, RecoveryPassword};
         self.protectors.iter().all(|one| matches!(one.kind, RecoveryKey | RecoveryPassword(_)))
+    }
+
+    /// Returns true if the TPM unlocks the volume only with a PIN.
+    pub(crate) fn asks_for_pin(&self) -> bool {
+        use ProtectorType::{Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey};
+        let kinds = || self.protectors.iter().map(|one| &one.kind);
+        kinds().any(|kind| matches!(kind, TpmPin | TpmPinStartupKey))
+            && !kinds().any(|kind| matches!(kind, Tpm | TpmStartupKey))
     }
 }
 

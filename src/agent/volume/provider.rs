@@ -11,8 +11,9 @@ use holdfast_core::domain::{
 };
 
 use super::{
-    Demands, EncryptionPlan, Enforcement, Fingerprint, KeyName, KeyVerification, NewKey,
-    PassphraseSlots, Progress, RecoveryOutcome, SecretMatch, UnlockSecret, Volume,
+    Change, Demands, EncryptionPlan, Enforcement, Fingerprint, KeyName, KeyVerification,
+    MIN_PIN_DIGITS, NewKey, PassphraseSlots, Progress, RecoveryOutcome, SecretMatch, UnlockSecret,
+    Volume,
 };
 use crate::VolumeError;
 use crate::spool::EscrowedKey;
@@ -46,13 +47,23 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(Enforcement::Done) }
     }
 
-    /// Checks that the policy may be enforced on an unencrypted volume, before it gets a key.
-    fn check_may_encrypt(
+    /// Checks that a change may be made to a volume. A provider that can detect hazards overrides
+    /// this method.
+    fn check_change(
+        &self,
+        path: &Path,
+        change: Change,
+        demands: Demands,
+    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
+        std::future::ready(change.check(path, &demands, |_| Ok(None)))
+    }
+
+    /// Returns the minimum length of a startup PIN for a volume, in digits.
+    fn min_pin_digits(
         &self,
         _path: &Path,
-        _demands: Demands,
-    ) -> impl Future<Output = Result<(), VolumeError>> + Send {
-        async { Ok(()) }
+    ) -> impl Future<Output = Result<u32, VolumeError>> + Send {
+        async { Ok(MIN_PIN_DIGITS) }
     }
 
     /// Returns a recovery password that another tool has added.

@@ -298,18 +298,20 @@ impl Computer {
                         assert!(refused.to_string().contains("recovery key"), "{refused}");
                     }
                 }
+                let minimum = self.windows.0.lock().policy.get("MinimumPIN").copied().unwrap_or(6);
+                let lengths = format!("{minimum} to 20 digits");
                 for invalid in ["12345", "12345a", &"1".repeat(21)] {
                     let refused =
                         agent.set_pin(system, pin(invalid), key.clone()).await.unwrap_err();
-                    assert!(refused.to_string().contains("6 to 20 digits"), "{refused}");
+                    assert!(refused.to_string().contains(&lengths), "{refused}");
                 }
-                for guessable in ["000000", "1212121", "123123", "7890123", "654321"] {
+                for guessable in ["00000000", "121212121", "12341234", "78901234", "87654321"] {
                     let refused =
                         agent.set_pin(system, pin(guessable), key.clone()).await.unwrap_err();
                     assert!(refused.to_string().contains("repetition"), "{refused}");
                 }
-                agent.set_pin(system, pin("739146"), key).await.unwrap();
-                let is_new = |one: &FakeProtector| one.password == "739146";
+                agent.set_pin(system, pin("73914682"), key).await.unwrap();
+                let is_new = |one: &FakeProtector| one.password == "73914682";
                 assert!(self.windows.with("C:", |it| it.protectors.iter().any(is_new)));
             }
             "no-pin" => drop(agent.set_pin(system, pin("582047"), None).await.unwrap_err()),

@@ -1,8 +1,11 @@
 //! Tests of the transition from unencrypted to protected, including failures along the way.
 
+use holdfast_core::domain::CipherStrength;
+
 use super::*;
 use crate::bitlocker::decision::SUSPENSION_LIMIT;
 use crate::bitlocker::fake::FakeVolume;
+use crate::volume::Refusal;
 
 #[tokio::test]
 async fn encryption_starts_after_key_is_verified_and_tpm_is_added() {
@@ -161,6 +164,7 @@ async fn machine_stays_bootable_after_a_crash_while_its_pin_is_set() {
                 .await
         };
         windows.0.lock().policy.insert("MinimumPIN".to_owned(), 8);
+        assert_eq!(provider.min_pin_digits(Path::new(C)).await.unwrap(), 8);
         assert!(matches!(set("1234567").await, Err(VolumeError::InvalidPin(8))));
         windows.0.lock().crash_after = Some(steps);
         set("73914682").await.unwrap_err();
@@ -231,18 +235,19 @@ async fn data_volume_with_a_password_does_not_wait_for_the_os_volume() {
 #[tokio::test]
 async fn naming_a_volume_permits_nothing_that_would_stop_a_system_from_starting() {
     let windows = FakeWindows::new();
+    let provider = provider(&windows);
     let hazard =
-        async || match provider(&windows).check_may_encrypt(Path::new("D:"), demands()).await {
-            Err(VolumeError::Hazard { hazard, .. }) => Some(hazard),
+        async || match provider.check_change(Path::new("D:"), Change::Encrypt, demands()).await {
+            Err(VolumeError::Refused { refusal, .. }) => Some(refusal),
             other => other.map(|()| None).unwrap(),
         };
     windows.0.lock().is_server = true;
     windows.with("D:", |volume| volume.bus_type = Some(15));
     assert_eq!(hazard().await, None);
     windows.with("D:", |volume| volume.root_files = Some(vec!["Windows".to_owned()]));
-    assert_eq!(hazard().await, Some(Hazard::SecondWindows));
+    assert_eq!(hazard().await, Some(Refusal::SecondWindows));
     windows.0.lock().drivers.insert("veracrypt".to_owned(), 0);
-    assert_eq!(hazard().await, Some(Hazard::OtherProduct("VeraCrypt")));
+    assert_eq!(hazard().await, Some(Refusal::OtherProduct("VeraCrypt")));
 }
 
 #[tokio::test]
@@ -283,4 +288,27 @@ async fn nothing_is_encrypted_without_a_tpm() {
     let error = begin(&provider(&windows), C, &new_key).await.unwrap_err().to_string();
     assert!(error.contains("no compatible TPM"), "{error}");
     assert_eq!(windows.with(C, |volume| volume.conversion.status), 0);
+}
+
+#[test]
+fn windows_chooses_the_cipher_if_every_choice_meets_the_minimum() {
+    use CipherStrength::{Aes128, Aes256, XtsAes128, XtsAes256};
+
+    for (cipher, setting, method) in [
+        (Aes128, None, Some(0)),
+        (XtsAes128, None, Some(0)),
+        (Aes256, None, Some(7)),
+        (XtsAes256, None, Some(7)),
+        (XtsAes256, Some(("EncryptionMethodWithXtsOs", 7)), Some(0)),
+        (XtsAes256, Some(("EncryptionMethodWithXtsOs", 6)), None),
+        (XtsAes128, Some(("EncryptionMethodNoDiffuser", 3)), Some(6)),
+        (XtsAes128, Some(("OSHardwareEncryption", 1)), Some(6)),
+    ] {
+        let windows = FakeWindows::new();
+        windows.0.lock().policy.extend(setting.map(|(name, value)| (name.to_owned(), value)));
+        let rules = Rules { cipher: Some(cipher), ..Rules::default() };
+
+        let drive = Drive::find(&windows, Path::new(C)).unwrap();
+        assert_eq!(drive.encryption_method(&rules).unwrap(), method, "{cipher:?} {setting:?}");
+    }
 }

@@ -49,3 +49,18 @@ async fn bitlocker_volume_of_a_second_windows_is_left_unchanged() {
     // The system volume came from an image, or Windows was installed into it again.
     windows.with("C:", |volume| assert_eq!(volume.passwords(), [servers.0.lock().disclosed()]));
 }
+
+#[tokio::test]
+async fn interrupted_change_of_another_system_is_left_to_that_system() {
+    let world = World::new();
+    let mut owner = start(&disk(), &world);
+    round(&mut owner).await;
+    let interrupted = KeyName { id: ProtectorId::from_bytes([9; 16]), version: KeyVersion::new(2) };
+    world.0.lock().incomplete = Some(interrupted);
+
+    start(&disk(), &world).recover(&[Path::new(PATH)]).await;
+    assert_eq!(world.0.lock().incomplete, Some(interrupted));
+
+    owner.recover(&[Path::new(PATH)]).await;
+    assert_eq!(world.0.lock().incomplete, None);
+}

@@ -42,7 +42,7 @@ pub(super) struct Inner {
     /// `interrupts_next_add` interrupts the next key addition half-way; `unsettled` is the key
     /// whose addition was interrupted.
     pub(super) interrupts_next_add: bool,
-    incomplete: Option<KeyName>,
+    pub(super) incomplete: Option<KeyName>,
     /// A key whose token was removed while its slot remains.
     pub(super) tokenless: Option<KeyName>,
     /// True if the disk corrupts the next key that is added.
