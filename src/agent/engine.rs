@@ -289,7 +289,10 @@ impl Agent {
                 done = self.reconcile(report).await;
             }
         }
-        Box::pin(self.reconcile_bindings(done.as_ref().ok())).await;
+        if Box::pin(self.reconcile_bindings(done.as_ref().ok())).await {
+            // The status lists a binding among the volume's unlock methods.
+            done = Box::pin(self.reconcile(false)).await;
+        }
         let unsent = self.send_unlock_changes().await.err();
         let (pause, outage) = (self.link.requested_delay(), self.link.outage());
         self.link.disconnect();

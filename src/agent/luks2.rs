@@ -303,6 +303,7 @@ impl VolumeProvider for Luks2 {
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
         let mut volumes = self.list_volumes().await?;
         self.examine_unlock_methods(&mut volumes).await;
+        volumes.iter_mut().for_each(installer::advise_wipe);
         Ok(volumes)
     }
 
@@ -498,8 +499,16 @@ impl VolumeProvider for Luks2 {
         self.has_server_files().await
     }
 
-    async fn check_binding_capacity(&self, path: &Path) -> Result<(), VolumeError> {
-        self.read_volume(path).await?.place_binding().map(drop)
+    async fn needs_several_factors(&self, path: &Path) -> Result<bool, VolumeError> {
+        Ok(exposure::needs_several_factors(&self.read_volume(path).await?.metadata))
+    }
+
+    async fn check_binding_capacity(
+        &self,
+        path: &Path,
+        urls: &TokenUrls,
+    ) -> Result<(), VolumeError> {
+        self.read_volume(path).await?.place_binding(urls).map(drop)
     }
 
     async fn add_binding(

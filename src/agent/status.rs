@@ -97,7 +97,7 @@ pub struct BindingSummary {
     pub path: PathBuf,
     pub binding_id: String,
     pub status: BindingStatus,
-    /// Why the test has failed or the boot cannot use the binding; empty if it is ready.
+    /// Why the test has failed or the boot cannot use the binding, or a remark on a working one.
     pub cause: String,
 }
 
@@ -194,6 +194,9 @@ pub struct Status {
     /// The bindings for network unlock, as of the last response to a report.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub network_unlock: Vec<BindingSummary>,
+    /// Why data volumes are not bound, one sentence for each. These are not faults.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub network_unlock_notes: Vec<String>,
 }
 
 impl State for Status {

@@ -206,6 +206,12 @@ impl Protector {
     pub(crate) const fn is_regular(&self) -> bool {
         self.own.is_none() && self.binding().is_none()
     }
+
+    /// Returns true if the protector unlocks the volume without a recovery: it is a regular unlock
+    /// method or a complete binding.
+    pub(crate) fn opens_without_recovery(&self) -> bool {
+        self.is_regular() || self.binding().is_some_and(|binding| binding.urls.is_some())
+    }
 }
 
 /// The progress of an encryption.

@@ -18,7 +18,9 @@ use super::Agent;
 use crate::reconciler::{ReconcileError, VolumeReport};
 use crate::status::{BindingSummary, Component};
 use crate::unlock_changes::Author;
-use crate::volume::binding::{BindingGoal, BindingStep, ListedBinding, UnlockOrders, next_step};
+use crate::volume::binding::{
+    BindingBlocker, BindingGoal, BindingStep, ListedBinding, UnlockOrders, next_step,
+};
 use crate::volume::{
     Change, ProtectorType, UnlockSecret, Volume, VolumeProvider as _, VolumeState,
 };
@@ -34,6 +36,12 @@ const RETRY_BACKOFF: Backoff =
     Backoff::new(Duration::from_secs(600), Duration::from_secs(6 * 3600));
 /// Timeout for connecting to a server's port for network unlock.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The fault of a server's host that is set up for network unlock.
+const HOSTS_SERVER: &str = "this host is a Holdfast server, which must boot without the cluster: remove network_unlock from the agent's configuration";
+/// The remark on the binding of a data volume if the root volume is encrypted.
+const KEY_FILE_ADVICE: &str =
+    "prefer a key file on the encrypted root volume, which needs no network";
 
 /// The reason why a volume does not have the binding that it should have.
 #[derive(Debug, thiserror::Error)]
@@ -82,11 +90,60 @@ impl BindingMemory {
     }
 }
 
-/// The inputs of one pass over all volumes.
+/// The state of one pass over all volumes.
 struct Pass {
     orders: UnlockOrders,
     supplied: Option<(PathBuf, UnlockSecret)>,
     stop_at: Instant,
+    /// True if the operating system volume is encrypted, so that it can hold key files.
+    is_root_encrypted: bool,
+    outcome: PassOutcome,
+}
+
+/// The results of one pass. Each text is a sentence for the status.
+#[derive(Default)]
+struct PassOutcome {
+    /// The faults that a retry may end.
+    failures: Vec<String>,
+    /// The faults that only an administrator can end.
+    conflicts: Vec<String>,
+    /// Why data volumes are not bound.
+    notes: Vec<String>,
+    /// True if a header may have been changed.
+    has_changed: bool,
+}
+
+impl PassOutcome {
+    /// Records that a volume gets no new binding.
+    fn record_blocker(&mut self, volume: &Volume, blocker: BindingBlocker, is_bound: bool) {
+        let path = volume.path.display();
+        if is_bound {
+            self.conflicts.push(format!(
+                "{path}: {}: see \"Which volumes are bound\" in the manual",
+                kept_binding_remark(blocker)
+            ));
+            return;
+        }
+
+        let text = format!("{path} is not bound for network unlock, because {blocker}");
+        match blocker {
+            BindingBlocker::NotAllowed | BindingBlocker::Removable => {}
+            // The administrator and the machine both expect an unattended boot.
+            _ if volume.kind == VolumeKind::OperatingSystem => self.conflicts.push(text),
+            _ => self.notes.push(text),
+        }
+    }
+}
+
+fn kept_binding_remark(blocker: BindingBlocker) -> String {
+    format!("the binding is kept, but would not be created now, because {blocker}")
+}
+
+/// What a pass has decided for one volume.
+#[derive(Clone, Copy)]
+struct VolumePlan<'a> {
+    goal: BindingGoal<'a>,
+    blocker: Option<BindingBlocker>,
 }
 
 impl Pass {
@@ -116,9 +173,9 @@ async fn resolve_servers(addresses: &[String], problems: &mut Vec<String>) -> Ve
     servers
 }
 
-/// Describes the servers of a binding that accept no connection; empty if there are none. The test
-/// with clevis passes as long as one server answers.
-async fn unreachable_servers(volume: &Volume, id: BindingId) -> String {
+/// Describes each server of a binding that accepts no connection. The test with clevis passes as
+/// long as one server answers.
+async fn unreachable_servers(volume: &Volume, id: BindingId) -> Vec<String> {
     let urls =
         volume.bindings().into_iter().find(|one| one.id == id).and_then(|it| it.urls.clone());
     let mut failed = Vec::new();
@@ -127,7 +184,7 @@ async fn unreachable_servers(volume: &Volume, id: BindingId) -> String {
             failed.push(format!("the machine cannot reach {server}"));
         }
     }
-    failed.join("; ")
+    failed
 }
 
 /// Returns true if the header has been read, accepts changes, and has a slot besides its bindings
@@ -157,31 +214,44 @@ impl Agent {
         volumes
     }
 
-    /// Reconciles the bindings of all volumes, if this round has received orders.
+    /// Reconciles the bindings of all volumes, if this round has received orders. Returns true if a
+    /// header may have been changed.
     pub(super) async fn reconcile_bindings(
         &mut self,
         done: Option<&(Vec<VolumeReport>, Vec<Volume>)>,
-    ) {
+    ) -> bool {
         let (orders, supplied) = (self.link.take_unlock_orders(), self.bindings.supplied.take());
         if !platform::Provider::HAS_NETWORK_UNLOCK {
-            return;
+            return false;
         }
         let orders = orders.filter(|orders| orders.device == self.profile.device.id);
         let (Some(orders), Some((reports, found))) = (orders, done) else {
             if self.bindings.needs_report() {
                 self.schedule_retry();
             }
-            return;
+            return false;
         };
-        let mut pass = Pass { orders, supplied, stop_at: Instant::now() + PASS_TIME_LIMIT };
-        let problems = self.run_pass(&mut pass, reports, found).await;
-        let problems = problems.unwrap_or_else(|error| vec![error.to_string()]);
-        if problems.is_empty() {
+
+        let is_root_encrypted = found.iter().any(|volume| {
+            volume.kind == VolumeKind::OperatingSystem && volume.depends_on_unlock_methods()
+        });
+        let stop_at = Instant::now() + PASS_TIME_LIMIT;
+        let outcome = PassOutcome::default();
+        let mut pass = Pass { orders, supplied, stop_at, is_root_encrypted, outcome };
+        if let Err(error) = self.run_pass(&mut pass, reports, found).await {
+            pass.outcome.failures.push(error.to_string());
+        }
+
+        let PassOutcome { failures, conflicts, notes, has_changed } = pass.outcome;
+        if failures.is_empty() {
             self.bindings.retry = None;
         } else {
             self.schedule_retry();
         }
-        self.fault(Component::NetworkUnlock, (!problems.is_empty()).then(|| problems.join("; ")));
+        let faults = [failures, conflicts].concat();
+        self.fault(Component::NetworkUnlock, (!faults.is_empty()).then(|| faults.join("; ")));
+        self.status.lock().network_unlock_notes = notes;
+
         let summary = |one: &ListedBinding| {
             let path = found.iter().find(|volume| volume.id == Some(one.volume))?.path.clone();
             let (binding_id, cause) =
@@ -192,6 +262,7 @@ impl Agent {
             pass.orders.bindings.iter().filter_map(summary).collect();
         self.bindings.tests.retain(|id, _| pass.orders.bindings.iter().any(|one| one.id == *id));
         (self.bindings.last_orders, self.bindings.tests_all) = (Some(pass.orders), false);
+        has_changed
     }
 
     fn schedule_retry(&mut self) {
@@ -199,52 +270,100 @@ impl Agent {
         *at = Instant::now() + backoff.next_delay();
     }
 
-    /// Takes all possible steps, and returns the description of each problem.
+    /// Takes all possible steps, and records the results in the pass.
     async fn run_pass(
         &mut self,
         pass: &mut Pass,
         reports: &[VolumeReport],
         found: &[Volume],
-    ) -> Result<Vec<String>, VolumeError> {
-        let (mut problems, mut servers) = (Vec::new(), None);
-        if self.config.network_unlock && pass.orders.allowed {
-            if self.finder.hosts_server().await? {
-                problems.push("this host is a Holdfast server, which must boot without the cluster: remove network_unlock from the agent's configuration".to_owned());
-            } else {
-                servers = Some(resolve_servers(&pass.orders.addresses, &mut problems).await);
-            }
-        }
+    ) -> Result<(), VolumeError> {
+        let servers = self.servers_to_bind(pass).await?;
+
         for volume in found.iter().filter(|volume| is_changeable(volume)) {
             let Some(id) = volume.id else { continue };
             let report = reports.iter().find(|report| report.volume_id == Some(id));
-            let is_built_in = volume.kind != VolumeKind::RemovableData;
-            let goal = match &servers {
-                None => BindingGoal::Unbound,
-                Some(servers) if is_built_in && report.is_some_and(|it| it.protected) => {
-                    BindingGoal::Bound(servers)
-                }
-                Some(_) => BindingGoal::Bound(&[]),
-            };
             let present = volume.bindings();
             let mut urls = present.iter().filter_map(|one| one.urls.as_ref());
             let is_own = report.is_some()
                 || pass.orders.of_volume(id).next().is_some()
                 || urls.any(|it| it.device == pass.orders.device) && !volume.is_foreign;
-            if is_own
-                && next_step(id, &present, &pass.orders, goal).is_some()
-                && let Err(error) = self.take_binding_steps(pass, (volume, id), goal).await
-            {
-                problems.push(format!("{}: {error}", volume.path.display()));
+            if !is_own {
+                continue;
+            }
+
+            let servers = servers.as_deref();
+            if let Err(error) = self.reconcile_volume(pass, (volume, id), report, servers).await {
+                pass.outcome.failures.push(format!("{}: {error}", volume.path.display()));
             }
         }
-        Ok(problems)
+        Ok(())
+    }
+
+    /// Returns the addresses of each server, of which a refused device has none; `None` if the
+    /// machine must have no binding.
+    async fn servers_to_bind(
+        &self,
+        pass: &mut Pass,
+    ) -> Result<Option<Vec<Vec<SocketAddr>>>, VolumeError> {
+        if !self.config.network_unlock {
+            return Ok(None);
+        }
+        if self.finder.hosts_server().await? {
+            pass.outcome.conflicts.extend(pass.orders.allowed.then(|| HOSTS_SERVER.to_owned()));
+            return Ok(None);
+        }
+        if !pass.orders.allowed {
+            return Ok(Some(Vec::new()));
+        }
+
+        Ok(Some(resolve_servers(&pass.orders.addresses, &mut pass.outcome.failures).await))
+    }
+
+    /// Reconciles the bindings of a volume of this machine. `report` is `None` if the volume is not
+    /// managed, and `servers` is the result of [`Self::servers_to_bind`].
+    async fn reconcile_volume(
+        &mut self,
+        pass: &mut Pass,
+        (volume, id): (&Volume, VolumeId),
+        report: Option<&VolumeReport>,
+        servers: Option<&[Vec<SocketAddr>]>,
+    ) -> Result<(), BindingError> {
+        let blocker = match servers {
+            None => None,
+            Some(_) if !pass.orders.allowed => Some(BindingBlocker::NotAllowed),
+            Some(_) => {
+                let needs_several = self.finder.needs_several_factors(&volume.path).await?;
+                BindingBlocker::of(volume, &self.link.rules(), needs_several)
+            }
+        };
+        let may_create = blocker.is_none() && report.is_some_and(|it| it.protected);
+        let goal = match servers {
+            None => BindingGoal::Unbound,
+            Some(servers) if may_create => BindingGoal::Bound(servers),
+            Some(_) => BindingGoal::Bound(&[]),
+        };
+
+        let present = volume.bindings();
+        let mut stepped = Ok(());
+        if next_step(id, &present, &pass.orders, goal).is_some() {
+            let plan = VolumePlan { goal, blocker };
+            stepped = self.take_binding_steps(pass, (volume, id), plan).await;
+        }
+
+        if let Some(blocker) = blocker {
+            let mut urls = present.iter().filter_map(|one| one.urls.as_ref());
+            let is_bound = pass.orders.of_volume(id).next().is_some()
+                || urls.any(|it| it.device != pass.orders.device);
+            pass.outcome.record_blocker(volume, blocker, is_bound);
+        }
+        stepped
     }
 
     async fn take_binding_steps(
         &mut self,
         pass: &mut Pass,
         (found, id): (&Volume, VolumeId),
-        goal: BindingGoal<'_>,
+        plan: VolumePlan<'_>,
     ) -> Result<(), BindingError> {
         let (path, mut is_assessed) = (&found.path, false);
         for _ in 0..MAX_STEPS {
@@ -255,7 +374,7 @@ impl Agent {
             if self.reconciler.other_owner(&volume).is_some() {
                 return Ok(());
             }
-            match next_step(id, &volume.bindings(), &pass.orders, goal) {
+            match next_step(id, &volume.bindings(), &pass.orders, plan.goal) {
                 Some(BindingStep::Revoke(binding)) => {
                     self.report_binding(pass, binding, BindingStatus::Removed, "").await?;
                 }
@@ -263,6 +382,7 @@ impl Agent {
                     self.reconciler
                         .begin_unlock_change(&volume, Change::RemoveBinding, Author::Agent)
                         .await?;
+                    pass.outcome.has_changed = true;
                     let removed = self.finder.remove_binding(path, binding).await;
                     self.reconciler.finish_unlock_change(path).await;
                     removed?;
@@ -272,7 +392,7 @@ impl Agent {
                     self.create_binding(pass, (&volume, id), servers).await?;
                 }
                 Some(BindingStep::Assess(listed)) if !is_assessed => {
-                    self.assess_binding(pass, &volume, &listed).await?;
+                    self.assess_binding(pass, &volume, &listed, plan.blocker).await?;
                     is_assessed = true;
                 }
                 Some(BindingStep::Assess(_)) | None => return Ok(()),
@@ -290,7 +410,8 @@ impl Agent {
     ) -> Result<(), BindingError> {
         pass.check_time()?;
         let (path, device) = (&volume.path, pass.orders.device);
-        self.finder.check_binding_capacity(path).await?;
+        let urls = TokenUrls { device, servers };
+        self.finder.check_binding_capacity(path, &urls).await?;
         let supplied = pass.supplied.take_if(|(of, _)| of == path);
         let unlock = match (self.reconciler.unlock_secret(volume, id).await, supplied) {
             (Ok(secret), _) => secret,
@@ -304,8 +425,8 @@ impl Agent {
         // What another program has changed during the call must not be attributed to the agent.
         let current = self.finder.inspect(path).await?;
         self.reconciler.begin_unlock_change(&current, Change::AddBinding, Author::Agent).await?;
-        let added =
-            self.finder.add_binding(path, &unlock, &key, &TokenUrls { device, servers }).await;
+        pass.outcome.has_changed = true;
+        let added = self.finder.add_binding(path, &unlock, &key, &urls).await;
         self.reconciler.finish_unlock_change(path).await;
         added?;
         tracing::info!(path = %path.display(), binding = %key.thumbprint(), "added a binding for network unlock");
@@ -318,6 +439,7 @@ impl Agent {
         pass: &mut Pass,
         volume: &Volume,
         listed: &ListedBinding,
+        blocker: Option<BindingBlocker>,
     ) -> Result<(), BindingError> {
         let interval = Duration::from_secs(self.config.keys.verify_interval_s);
         let mut failure = (!listed.status.is_tested()).then(|| listed.cause.clone());
@@ -337,19 +459,23 @@ impl Agent {
             }
             due = Instant::now() + if failure.is_none() { interval } else { backoff.next_delay() };
         }
-        let (status, cause) = match failure {
+
+        let (status, mut cause) = match failure {
             Some(cause) => (BindingStatus::Untested, cause),
-            None => match self.finder.boot_blocker(volume).await {
-                Ok(None) if is_due || !listed.cause.is_empty() => {
-                    (BindingStatus::Ready, unreachable_servers(volume, listed.id).await)
-                }
-                Ok(None) => (BindingStatus::Ready, String::new()),
-                Ok(Some(cause)) => (BindingStatus::NotAtBoot, cause.to_owned()),
-                Err(error) => {
-                    (BindingStatus::NotAtBoot, format!("the boot can't be examined: {error}"))
-                }
-            },
+            None => self.boot_status(volume).await,
         };
+        if matches!(status, BindingStatus::Ready | BindingStatus::Tested) {
+            let is_advised = status == BindingStatus::Tested && pass.is_root_encrypted;
+            let advice = is_advised.then(|| KEY_FILE_ADVICE.to_owned());
+            cause = blocker.map(kept_binding_remark).or(advice).unwrap_or_default();
+            // A server that was unreachable is tried again in every pass.
+            if is_due || listed.cause != cause {
+                let unreachable = unreachable_servers(volume, listed.id).await;
+                let remark = (!cause.is_empty()).then_some(cause);
+                cause = remark.into_iter().chain(unreachable).collect::<Vec<_>>().join("; ");
+            }
+        }
+
         // The servers store this form, and any other would differ from their orders in each round.
         let cause = VolumeFailure::lossy(0, &cause).text.to_string();
         if (status, &cause) != (listed.status, &listed.cause) {
@@ -357,6 +483,21 @@ impl Agent {
         }
         self.bindings.tests.insert(listed.id, (due, backoff));
         if status.is_tested() { Ok(()) } else { Err(BindingError::Test(cause)) }
+    }
+
+    /// Returns the status of a binding that has passed its test, and why the boot cannot use it.
+    async fn boot_status(&self, volume: &Volume) -> (BindingStatus, String) {
+        if volume.kind != VolumeKind::OperatingSystem {
+            return (BindingStatus::Tested, String::new());
+        }
+
+        match self.finder.boot_blocker(volume).await {
+            Ok(None) => (BindingStatus::Ready, String::new()),
+            Ok(Some(cause)) => (BindingStatus::NotAtBoot, cause.to_owned()),
+            Err(error) => {
+                (BindingStatus::NotAtBoot, format!("the boot can't be examined: {error}"))
+            }
+        }
     }
 
     async fn report_binding(

@@ -27,8 +27,11 @@ use crate::volume::binding::Binding;
 
 /// The type of the placeholder. Some programs decrypt a clevis token even if it has no slot.
 const PLACEHOLDER_TYPE: &str = "holdfast-binding";
-/// Maximum size of a binding's token as JSON, in bytes.
-const MAX_TOKEN_BYTES: usize = 3900;
+/// The generator of P-256 (SEC 1, in hexadecimal), which substitutes for a binding's public key
+/// when a token is measured.
+const SAMPLE_KEY: &str = "036b17d1f2e12c4247f8bce6e563a440f277037d812deb33a0f4a13945d898c296";
+/// A slot number with the most digits.
+const SAMPLE_SLOT: u8 = 29;
 /// Number of key slots, and of tokens, that a binding leaves free for the rotation of keys.
 const RESERVED_SLOTS: u8 = 2;
 /// Bytes of the JSON area that a binding leaves free: the slot and the token of one key, because
@@ -89,14 +92,24 @@ fn generate(key: &Point, urls: &TokenUrls, slot: u8) -> Result<(RecoveryKey, Val
     Ok((passphrase, json!({ "type": "clevis", "keyslots": slots, "jwe": jwe, "holdfast": fields })))
 }
 
+/// Returns the size in bytes of the token for these URLs, before the servers have created its key.
+/// All other parts of a token have a fixed length.
+fn token_bytes(urls: &TokenUrls) -> Result<usize, VolumeError> {
+    let key = Point::from_sec1(&hex::decode(SAMPLE_KEY).unwrap_or_default())
+        .map_err(|error| VolumeError::io("the clevis token", io::Error::other(error)))?;
+    let (_, token) = generate(&key, urls, SAMPLE_SLOT)?;
+
+    Ok(token.to_string().len())
+}
+
 impl Luks2Volume {
     /// Returns the slot and the token number for another binding, or why none can be added.
-    pub(super) fn place_binding(&self) -> Result<(u8, u8), VolumeError> {
+    pub(super) fn place_binding(&self, urls: &TokenUrls) -> Result<(u8, u8), VolumeError> {
         let program = format!("{CLEVIS}-luks-pass");
         if let Err(error) = Path::new(&program).metadata() {
             return Err(VolumeError::io(format!("install clevis-luks: {program}"), error));
         }
-        let placement = self.find_placement(MAX_TOKEN_BYTES + RESERVED_BYTES)?;
+        let placement = self.find_placement(token_bytes(urls)? + RESERVED_BYTES)?;
         let path = self.disk.path.clone();
         if self.metadata.free_slots().0 <= RESERVED_SLOTS {
             Err(VolumeError::NoFreeSlot { path })
@@ -135,7 +148,7 @@ impl Luks2 {
         urls: &TokenUrls,
     ) -> Result<(), VolumeError> {
         let (path, id) = (&volume.disk.path, key.thumbprint());
-        let (slot, number) = volume.place_binding()?;
+        let (slot, number) = volume.place_binding(urls)?;
         let (passphrase, token) = generate(key, urls, slot)?;
         let fields = json!({ "binding_id": id.to_string(), "slot": slot });
         let placeholder = json!({ "type": PLACEHOLDER_TYPE, "keyslots": [], "holdfast": fields });
@@ -191,12 +204,17 @@ mod tests {
     use crate::testing::DEVICE;
     use crate::volume::binding::MAX_URLS;
 
-    fn longest_token() -> (BindingId, Value) {
-        let generator = "036b17d1f2e12c4247f8bce6e563a440f277037d812deb33a0f4a13945d898c296";
-        let key = Point::from_sec1(&hex::decode(generator).unwrap()).unwrap();
-        let servers = (60_000_u16..).map(|port| SocketAddr::from(([0xabcd_u16; 8], port)));
-        let urls = TokenUrls { device: DEVICE, servers: servers.take(MAX_URLS).collect() };
-        (key.thumbprint(), generate(&key, &urls, 29).unwrap().1)
+    /// Returns the URLs of servers that differ in their ports.
+    fn urls(host: &str) -> TokenUrls {
+        let servers = (7406..).map(|port| SocketAddr::new(host.parse().unwrap(), port));
+        TokenUrls { device: DEVICE, servers: servers.take(MAX_URLS).collect() }
+    }
+
+    fn token_for(urls: &TokenUrls) -> (BindingId, Value) {
+        // This is twice the generator, so that the key differs from the sample.
+        let point = "037cf27b188d034f7e8a52380304b51ac3c08969e277f21b35a60b48fc47669978";
+        let key = Point::from_sec1(&hex::decode(point).unwrap()).unwrap();
+        (key.thumbprint(), generate(&key, urls, 29).unwrap().1)
     }
 
     /// Returns the slot of the token's binding, and whether the binding is complete.
@@ -213,14 +231,18 @@ mod tests {
     }
 
     #[test]
-    fn longest_token_is_within_the_limit() {
-        let bytes = longest_token().1.to_string().len();
-        assert!(bytes <= MAX_TOKEN_BYTES, "{bytes}");
+    fn space_is_demanded_for_the_real_size_of_a_token() {
+        for host in ["192.0.2.1", "2001:db8:abcd:abcd:abcd:abcd:abcd:abcd"] {
+            let urls = urls(host);
+            let (_, token) = token_for(&urls);
+
+            assert_eq!(token_bytes(&urls).unwrap(), token.to_string().len());
+        }
     }
 
     #[test]
     fn slot_belongs_to_a_binding_at_each_step_but_only_with_its_marker() {
-        let (id, mut token) = longest_token();
+        let (id, mut token) = token_for(&urls("192.0.2.1"));
         let marker = marker_iterations(marker_id(id));
         let fields = json!({ "binding_id": id.to_string(), "slot": 29 });
         let placeholder = json!({ "type": PLACEHOLDER_TYPE, "keyslots": [], "holdfast": fields });

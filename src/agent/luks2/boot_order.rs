@@ -13,7 +13,7 @@ const ZFS_KEY_STORE: &str = "/run/keystore";
 
 /// The part of the boot that unlocks a volume, from the first to the last.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+enum Stage {
     BootLoader,
     Root,
     Initramfs,
@@ -24,8 +24,6 @@ pub(super) enum Stage {
 struct BootMount {
     source: String,
     point: PathBuf,
-    /// Whether `local-fs.target`, and with it the network, waits for the mount.
-    precedes_network: bool,
 }
 
 fn boot_mounts(fstab: &Path) -> io::Result<Vec<BootMount>> {
@@ -38,18 +36,10 @@ fn boot_mounts(fstab: &Path) -> io::Result<Vec<BootMount>> {
         let source = fields.next().filter(|source| !source.starts_with('#'))?.to_owned();
         let point = fields.next()?.replace("\\040", " ").into();
         let mut options = fields.nth(1).unwrap_or_default().split(',');
-        let precedes_network = !options.clone().any(|one| matches!(one, "_netdev" | "nofail"));
         let is_deferred = options.any(|one| matches!(one, "noauto" | "x-systemd.automount"));
-        (!is_deferred).then_some(BootMount { source, point, precedes_network })
+        (!is_deferred).then_some(BootMount { source, point })
     };
     Ok(String::from_utf8_lossy(&table).lines().filter_map(mount).collect())
-}
-
-/// Returns true if the boot waits for one of the mount points before it starts the network.
-pub(super) fn is_mounted_before_network(fstab: &Path, points: &[PathBuf]) -> io::Result<bool> {
-    Ok(boot_mounts(fstab)?
-        .iter()
-        .any(|mount| mount.precedes_network && points.contains(&mount.point)))
 }
 
 fn or_empty<T>(path: &Path, table: io::Result<Vec<T>>) -> Vec<T> {
@@ -68,7 +58,7 @@ fn holds_system(volume: &Volume) -> bool {
     volume.kind == VolumeKind::OperatingSystem || volume.mount_points.iter().any(is_system)
 }
 
-pub(super) fn stage(volume: &Volume, entry: Option<&Entry>) -> Stage {
+fn stage(volume: &Volume, entry: Option<&Entry>) -> Stage {
     let holds = |directory: &str| volume.mount_points.iter().any(|at| at == Path::new(directory));
     let has = |option| entry.is_some_and(|entry| entry.option(option).is_some());
     if volume.kind == VolumeKind::OperatingSystem {

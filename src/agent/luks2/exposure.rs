@@ -32,6 +32,7 @@ use self::key_tests::{KeyTests, TestedKey};
 use self::memory::Memory;
 use self::survey::{Candidate, Survey};
 pub(crate) use self::tokens::has_secure_boot;
+pub(super) use self::tokens::needs_several_factors;
 use super::Luks2;
 use super::disks::places::Access;
 use super::metadata::Metadata;

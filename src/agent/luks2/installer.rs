@@ -14,13 +14,17 @@ use super::header::Header;
 use super::metadata::Metadata;
 use super::{Luks2, Luks2Volume, own, snapd};
 use crate::VolumeError;
-use crate::volume::{Finding, FindingKind, KeyStatus, ProtectorType, UnlockSecret, Volume};
+use crate::volume::{
+    Finding, FindingKind, KeyStatus, Protector, ProtectorType, UnlockSecret, Volume,
+};
 
 const TOKEN_TYPE: &str = "holdfast-installer";
 /// The JSON key under which the record is stored in the token.
 const FIELDS: &str = "holdfast";
 /// The number of Base64 characters of a salt that identify a slot. The JSON area is small.
 const SALT_CHARS: usize = 12;
+/// The end of a finding's text for a machine without users, where nobody knows the passphrase.
+const WIPE_ADVICE: &str = " or, once the volume is shown as protected and the machine has booted unattended, remove it (systemd-cryptenroll --wipe-slot=password)";
 
 /// The results of the tests of a volume's slots, each slot as the start of its salt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,6 +101,35 @@ impl InstallerSlots {
     }
 }
 
+/// Returns true if `systemd-cryptenroll --wipe-slot=password`, which removes every slot without a
+/// token, would remove exactly the installer's slots, and leave a recovery key and a method that
+/// boots without the servers. The volume's key files must have been examined.
+fn can_wipe_passwords(volume: &Volume) -> bool {
+    use ProtectorType::{ExternalKey, Network, Passphrase, RecoveryKey, Tpm};
+
+    let has = |kind: ProtectorType| volume.protectors.iter().any(|one| one.kind == kind);
+    let is_recovery_key = |one: &Protector| {
+        one.kind == RecoveryKey && matches!(one.own, Some((_, KeyStatus::Present)))
+    };
+    let passphrases = volume.protectors.iter().filter(|one| one.kind == Passphrase);
+    let wiped: BTreeSet<_> = passphrases.map(|one| one.slot).collect();
+
+    // Any other finding may stand for a key file, or for a method that does not work.
+    volume.findings.iter().all(|finding| finding.kind == FindingKind::InstallerPassphrase)
+        && wiped == volume.findings.iter().map(|finding| finding.slot).collect()
+        && !has(ExternalKey)
+        && volume.protectors.iter().any(is_recovery_key)
+        && (has(Tpm) || has(Network))
+}
+
+/// Adds the remedy that needs no secret to the findings of the installer's passphrase, if it is safe
+/// for the volume.
+pub(super) fn advise_wipe(volume: &mut Volume) {
+    if can_wipe_passwords(volume) {
+        volume.findings.iter_mut().for_each(|finding| finding.text.push_str(WIPE_ADVICE));
+    }
+}
+
 impl Luks2Volume {
     /// Returns the slots that hold or may hold the installer's passphrase according to the header.
     pub(super) fn installer_slots(&self) -> InstallerSlots {
@@ -122,7 +155,7 @@ impl Luks2 {
         let InstallerSlots { known, unexamined } = InstallerSlots::read(metadata, header, has_file);
         for slot in known {
             let text = format!(
-                "the installer's passphrase opens key slot {slot}: have the user replace it (holdfast-agent set-passphrase) or, once the machine has booted without it, remove the slot (cryptsetup luksKillSlot)"
+                "the installer's passphrase opens key slot {slot}: replace it (holdfast-agent set-passphrase)"
             );
             let kind = FindingKind::InstallerPassphrase;
             volume.add_finding(Finding::new(kind, Some(slot), text));
@@ -208,5 +241,59 @@ impl Luks2 {
         let number = number.ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
         let token = json!({ "type": TOKEN_TYPE, "keyslots": [], FIELDS: record });
         self.tool.write_token(path, number, &token, earlier.is_some()).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use holdfast_core::domain::{BindingId, KeyVersion, ProtectorId};
+
+    use super::*;
+    use crate::volume::binding::Binding;
+    use crate::volume::{KeyName, VolumeState};
+
+    /// Returns a volume with these methods, whose slot 0 the installer's passphrase opens.
+    fn installed(methods: &[ProtectorType]) -> Volume {
+        let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
+        let protector = |(slot, kind): (u8, &ProtectorType)| Protector {
+            kind: kind.clone(),
+            own: (*kind == ProtectorType::RecoveryKey).then_some((name, KeyStatus::Present)),
+            slot: Some(slot),
+            identity: None,
+        };
+
+        let mut volume = Volume::bare("/dev/vda".as_ref(), None, VolumeState::Protected);
+        volume.protectors = (0..).zip(methods).map(protector).collect();
+        volume.add_finding(Finding::new(FindingKind::InstallerPassphrase, Some(0), String::new()));
+        volume
+    }
+
+    fn is_advised(mut volume: Volume) -> bool {
+        advise_wipe(&mut volume);
+        volume.findings.iter().any(|finding| finding.text == WIPE_ADVICE)
+    }
+
+    #[test]
+    fn wipe_is_advised_only_if_it_loses_no_key_and_the_boot_needs_no_server() {
+        use ProtectorType::{ExternalKey, Network, Passphrase, RecoveryKey, Tpm};
+        let bound =
+            ProtectorType::Binding(Binding { id: BindingId::from_bytes([1; 32]), urls: None });
+
+        for (methods, expected) in [
+            (vec![Passphrase, RecoveryKey, Tpm], true),
+            (vec![Passphrase, RecoveryKey, Network, bound.clone()], true),
+            (vec![Passphrase, RecoveryKey, bound], false),
+            (vec![Passphrase, RecoveryKey], false),
+            (vec![Passphrase, Tpm], false),
+            (vec![Passphrase, RecoveryKey, Tpm, ExternalKey], false),
+            (vec![ExternalKey, RecoveryKey, Tpm], false),
+            (vec![Passphrase, RecoveryKey, Tpm, Passphrase], false),
+        ] {
+            assert_eq!(is_advised(installed(&methods)), expected, "{methods:?}");
+        }
+
+        let mut with_keyscript = installed(&[Passphrase, RecoveryKey, Tpm]);
+        with_keyscript.add_finding(Finding::unexamined(None, String::new()));
+        assert!(!is_advised(with_keyscript));
     }
 }

@@ -208,7 +208,7 @@ where
 {
     pub(super) fn waiting(&self, volume: &Volume, id: VolumeId, step: &Step) -> WaitReason {
         match step {
-            Step::Nothing if !volume.protectors.iter().any(|one| one.is_regular()) => {
+            Step::Nothing if !volume.protectors.iter().any(|one| one.opens_without_recovery()) => {
                 // Without a key that unlocks the volume, no unlock method can be added, whatever
                 // the user supplies for that.
                 let opens = self.keys_in_memory.contains_key(&id)
@@ -273,7 +273,7 @@ where
                 || self.has_receipt(id, KeyVersion::new(verification.version))
         });
         let mut opened_by = Vec::new();
-        for other in volume.protectors.iter().filter(|protector| protector.is_regular()) {
+        for other in volume.protectors.iter().filter(|one| one.opens_without_recovery()) {
             let kind = other.kind.to_string();
             if !opened_by.contains(&kind) {
                 opened_by.push(kind);

@@ -66,6 +66,7 @@ impl Show for StatusView {
         output = output.line("");
         output = output.table(["volume", "state", "since", "key", "verified", "opened by"], rows);
         output = status.volumes.iter().fold(output.line(""), VolumeStatus::append_details);
+        output = output.lines(status.network_unlock_notes.clone());
         status.network_unlock.iter().fold(output, |output, binding| {
             let (path, phrase) = (binding.path.display(), binding.status.phrase());
             let separator = if binding.cause.is_empty() { "" } else { ": " };

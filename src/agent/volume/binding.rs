@@ -10,12 +10,15 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use holdfast_core::crypto::tang::token::TokenUrls;
-use holdfast_core::domain::{BindingId, BindingStatus, DeviceId, VolumeId};
+use holdfast_core::domain::{
+    BindingId, BindingStatus, DeviceId, Requirement, Rules, VolumeId, VolumeKind,
+};
 use holdfast_proto::v1;
 
-/// Maximum number of URLs in a token. A default header has no space to replace a larger token, and
-/// every quorum of up to five servers includes one of any three.
-pub(crate) const MAX_URLS: usize = 3;
+use super::{ProtectorType, Volume};
+
+/// Maximum number of URLs in a token.
+pub(crate) const MAX_URLS: usize = holdfast_core::domain::limits::MAX_BINDING_SERVERS;
 
 /// A binding that an agent has written to a header.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +58,7 @@ impl UnlockOrders {
                 volume: order.volume_id.parse().ok()?,
                 status: match order.status() {
                     v1::BindingStatus::Ready => BindingStatus::Ready,
+                    v1::BindingStatus::Tested => BindingStatus::Tested,
                     v1::BindingStatus::NotAtBoot => BindingStatus::NotAtBoot,
                     _ => BindingStatus::Untested,
                 },
@@ -95,9 +99,47 @@ impl UnlockOrders {
     }
 }
 
+/// The reason why the agent neither creates nor replaces a binding of a volume. An existing binding
+/// stays, because it may be the volume's only way to boot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BindingBlocker {
+    #[error(
+        "the servers refuse network unlock to this device (holdfast device show has the reason)"
+    )]
+    NotAllowed,
+    #[error("the volume is removable")]
+    Removable,
+    #[error("a key file opens the volume")]
+    KeyFile,
+    #[error("another unlock method needs several factors, which a binding bypasses")]
+    SeveralFactors,
+    #[error("the policy requires the TPM, which a binding bypasses")]
+    PolicyRequiresTpm,
+    #[error("the policy forbids data volumes to unlock automatically")]
+    PolicyForbidsAutoUnlock,
+}
+
+impl BindingBlocker {
+    /// Returns the blocker of a discovered volume on a device that may use network unlock.
+    pub(crate) fn of(volume: &Volume, rules: &Rules, needs_several_factors: bool) -> Option<Self> {
+        let has_key_file =
+            volume.protectors.iter().any(|one| one.kind == ProtectorType::ExternalKey);
+
+        match volume.kind {
+            VolumeKind::RemovableData => Some(Self::Removable),
+            _ if needs_several_factors => Some(Self::SeveralFactors),
+            VolumeKind::OperatingSystem => rules.tpm.map(|_| Self::PolicyRequiresTpm),
+            VolumeKind::FixedData if has_key_file => Some(Self::KeyFile),
+            VolumeKind::FixedData => (rules.auto_unlock == Some(Requirement::Forbidden))
+                .then_some(Self::PolicyForbidsAutoUnlock),
+        }
+    }
+}
+
 /// The state that the bindings of a volume should reach.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum BindingGoal<'a> {
+    /// No binding, because the machine does not consent or hosts a server.
     Unbound,
     /// One tested binding. Contains the addresses of each server, which are empty if its lookup has
     /// failed. Without any server, an existing binding is kept and none is created.
@@ -134,10 +176,25 @@ pub(crate) fn next_step(
             _ => return Some(BindingStep::Revoke(listed.id)),
         }
     }
-    if let Some(unlisted) = present.iter().find(|one| live.iter().all(|it| it.0.id != one.id)) {
-        return Some(BindingStep::Remove(unlisted.id));
+    let BindingGoal::Bound(servers) = goal else {
+        return present.first().map(|one| BindingStep::Remove(one.id));
+    };
+
+    // The orders do not cover the machine's earlier device ids, whose bindings may still boot it.
+    let has_successor = live.iter().any(|(listed, _)| listed.status.is_tested());
+    let is_obsolete = |one: &&&Binding| match &one.urls {
+        Some(urls) if urls.device != orders.device => has_successor,
+        _ => live.iter().all(|(listed, _)| listed.id != one.id),
+    };
+    if let Some(obsolete) = present.iter().find(is_obsolete) {
+        return Some(BindingStep::Remove(obsolete.id));
     }
-    let BindingGoal::Bound(servers) = goal else { return None };
+
+    // A test would fail because of the servers' refusal, and its result would outlast the refusal.
+    if !orders.allowed {
+        return None;
+    }
+
     let Some(&(newest, current)) = live.last() else {
         let wanted = choose_addresses(servers, &BTreeSet::new());
         return (!wanted.is_empty()).then_some(BindingStep::Create(wanted));
@@ -145,7 +202,7 @@ pub(crate) fn next_step(
     let wanted = choose_addresses(servers, current);
     Some(if wanted.is_empty() || (!newest.replace && wanted == *current) {
         BindingStep::Assess(newest.clone())
-    } else if live.len() > 1 {
+    } else if present.len() > 1 {
         // A header has space for two tokens, and the newest has never passed a test.
         BindingStep::Revoke(newest.id)
     } else {

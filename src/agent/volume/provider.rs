@@ -345,10 +345,20 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(false) }
     }
 
+    /// Returns true if an unlock method of the volume needs several factors, such as the TPM and a
+    /// Tang server.
+    fn needs_several_factors(
+        &self,
+        _path: &Path,
+    ) -> impl Future<Output = Result<bool, VolumeError>> + Send {
+        async { Err(VolumeError::WrongKind) }
+    }
+
     /// Checks that a binding can be added and tested, and leaves space for the rotation of keys.
     fn check_binding_capacity(
         &self,
         _path: &Path,
+        _urls: &TokenUrls,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send {
         async { Err(VolumeError::WrongKind) }
     }
@@ -382,7 +392,8 @@ pub trait VolumeProvider: Send + Sync {
         async { Err(VolumeError::WrongKind) }
     }
 
-    /// Returns why the boot cannot use a binding of the volume, with the remedy; `None` if it can.
+    /// Returns why the boot cannot use a binding of the operating system volume, with the remedy;
+    /// `None` if it can.
     fn boot_blocker(
         &self,
         _volume: &Volume,

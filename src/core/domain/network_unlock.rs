@@ -53,13 +53,15 @@ crate::named_enum! {
         Ready = "ready" => "tested, and the boot is set up to use it",
         /// The binding is not in the volume's header.
         Removed = "removed" => "removed from the volume",
+        /// The test has passed on a data volume, whose boot the agent does not examine.
+        Tested = "tested" => "tested, but the boot of a data volume is not examined",
     }
 }
 
 impl BindingStatus {
     /// Returns true if the last test has passed.
     pub const fn is_tested(self) -> bool {
-        matches!(self, Self::NotAtBoot | Self::Ready)
+        matches!(self, Self::NotAtBoot | Self::Ready | Self::Tested)
     }
 }
 

@@ -4,7 +4,7 @@ use holdfast_devtools::local_cluster::wait_for;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::support::harness::{WAIT_TIMEOUT, disclosure};
+use crate::support::harness::{WAIT_TIMEOUT, disclosure, write_file};
 use crate::support::machine::{Machine, PASSPHRASE, machine};
 use crate::support::require;
 
@@ -53,7 +53,7 @@ async fn bound(machine: &Machine, part: &str) -> Value {
         let (status, mut tokens) = (machine.status().await, tokens(machine).await);
         let urls = shell(machine, "clevis luks list -d $0").await.unwrap_or_default();
         let is_bound = tokens.len() == 1
-            && status["network_unlock"][0]["status"] == "not-at-boot"
+            && status["network_unlock"][0]["status"] == "tested"
             && urls.matches(&machine.device().to_string()).count() == 3
             && urls.contains(part);
         if is_bound { Ok(tokens.remove(0)) } else { Err(format!("{status} {urls}")) }
@@ -61,8 +61,33 @@ async fn bound(machine: &Machine, part: &str) -> Value {
     wait_for("the disk is bound", WAIT_TIMEOUT * 3, check).await.unwrap()
 }
 
+/// Binds the disk with clevis to three Tang servers that do not exist, `threshold` of which must
+/// answer. Their keys are on Tang's default curve.
+async fn bind_to_tang(machine: &Machine, threshold: u8) {
+    let script = r#"key=$(jose jwk gen -i '{"alg":"ECMR","crv":"P-521"}' | jose jwk pub -i-)
+        jose jwk gen -i '{"alg":"ES512"}' -o $0.jwk
+        echo "{\"keys\":[$key,$(jose jwk pub -i $0.jwk)]}" | jose jws sig -I- -k $0.jwk -o $0.adv
+        pins=$(for host in 1 2 3; do
+            echo "{\"url\":\"http://192.0.2.$host:7500\",\"adv\":\"$0.adv\"}"; done | paste -sd,)
+        printf %s "$1" | clevis luks bind -y -k - -d $0 sss \
+            "{\"t\":$threshold,\"pins\":{\"tang\":[$pins]}}""#;
+    shell(machine, &format!("threshold={threshold}; {script}")).await.unwrap();
+}
+
+/// Returns the text of the agent's fault of network unlock; empty if there is none.
+async fn fault(machine: &Machine) -> String {
+    let status = machine.status().await;
+    let mut faults = status["faults"].as_array().unwrap().iter();
+    let fault = faults.find(|fault| fault["of"] == "network unlock");
+    fault.map(|fault| fault["what"].to_string()).unwrap_or_default()
+}
+
 async fn permit(machine: &Machine, network: &str) {
-    let groups = ["settings", "set", "network_unlock.groups", "pilot"];
+    permit_group(machine, "pilot", network).await;
+}
+
+async fn permit_group(machine: &Machine, group: &str, network: &str) {
+    let groups = ["settings", "set", "network_unlock.groups", group];
     let args = [&groups[..], &["network_unlock.networks", network]].concat();
     machine.fleet.admin(&args).await.assert_code(0);
 }
@@ -82,12 +107,7 @@ async fn protected_machine() -> Machine {
 async fn binding_needs_both_consents_survives_a_server_and_spares_foreign_slots() {
     let mut machine = protected_machine().await;
     assert!(tokens(&machine).await.is_empty(), "the servers have not agreed");
-    let foreign = r#"key=$(jose jwk gen -i '{"alg":"ECMR","crv":"P-256"}' | jose jwk pub -i-)
-        jose jwk gen -i '{"alg":"ES256"}' -o $0.jwk
-        echo "{\"keys\":[$key,$(jose jwk pub -i $0.jwk)]}" | jose jws sig -I- -k $0.jwk -o $0.adv
-        printf %s "$1" | clevis luks bind -y -k - -d $0 tang \
-            "{\"url\":\"http://192.0.2.1\",\"adv\":\"$0.adv\"}""#;
-    shell(&machine, foreign).await.unwrap();
+    bind_to_tang(&machine, 1).await;
     let before = header(&machine).await;
     machine.configure(NO_CONSENT);
     permit(&machine, LOOPBACK).await;
@@ -125,7 +145,7 @@ async fn disclosure_replaces_the_binding_once_the_new_one_passes_its_test() {
     let new = bound(&machine, "").await;
     assert!(new != old && both.contains(&new));
     let disk = machine.disk().await;
-    assert_eq!(disk["opened_by"], serde_json::json!(["passphrase"]));
+    assert_eq!(disk["opened_by"], serde_json::json!(["passphrase", "network unlock"]));
     assert!(!disk["findings"].to_string().contains("clevis"), "{disk}");
 }
 
@@ -146,4 +166,61 @@ async fn found_device_and_moved_server_cause_new_bindings() {
     harness.cluster.start_node(3).await.unwrap();
     let moved = bound(&machine, "127.0.0.1:1/").await;
     assert!(unlocks(&machine, &moved).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_way_to_boot_is_healthy_and_survives_a_mistake_in_the_groups() {
+    require::tools(&["systemd-cryptenroll"]);
+    let machine = protected_machine().await;
+    permit(&machine, LOOPBACK).await;
+    let token = bound(&machine, "").await;
+
+    shell(&machine, "systemd-cryptenroll --wipe-slot=password $0 </dev/null").await.unwrap();
+    report(&machine).await;
+    let disk = machine.disk().await;
+    assert_eq!(disk["status"], "protected", "{disk}");
+    assert_eq!(disk["opened_by"], serde_json::json!(["network unlock"]));
+    let before = header(&machine).await;
+
+    machine.fleet.admin(&["device", "group", "create", "racks"]).await.assert_code(0);
+    permit_group(&machine, "racks", LOOPBACK).await;
+    report(&machine).await;
+    assert_eq!(header(&machine).await, before);
+    assert!(fault(&machine).await.contains("the servers refuse"));
+    assert!(!unlocks(&machine, &token).await);
+
+    permit(&machine, LOOPBACK).await;
+    assert!(unlocks(&machine, &token).await);
+    assert_eq!(bound(&machine, "").await, token);
+    assert_eq!(fault(&machine).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn several_factors_and_the_policy_prevent_a_binding_but_remove_none() {
+    let machine = protected_machine().await;
+    bind_to_tang(&machine, 2).await;
+    permit(&machine, LOOPBACK).await;
+    report(&machine).await;
+    assert!(tokens(&machine).await.is_empty());
+    let status = machine.status().await;
+    assert!(status["network_unlock_notes"].to_string().contains("several factors"), "{status}");
+
+    shell(&machine, "clevis luks unbind -f -d $0 -s 1").await.unwrap();
+    let token = bound(&machine, "").await;
+
+    let policy = machine.dir.join("policy.toml");
+    write_file(&policy, b"[all]\nencrypt_fixed_data = 'required'\nauto_unlock = 'forbidden'\n");
+    machine.fleet.admin(&["policy", "set", policy.to_str().unwrap()]).await.assert_code(0);
+    assert_eq!(bound(&machine, "").await, token);
+    assert!(fault(&machine).await.contains("the policy forbids"));
+    let device = machine.device().to_string();
+    let shown = machine.fleet.admin(&["device", "show", &device, "-o", "json"]).await;
+    let bindings = shown.assert_code(0).json()["network_unlock"]["bindings"].to_string();
+    assert!(bindings.contains("the policy forbids"), "{bindings}");
+
+    machine.fleet.admin(&["device", "revoke-binding", &device]).await.assert_code(0);
+    report(&machine).await;
+    assert!(tokens(&machine).await.is_empty());
+    assert_eq!(machine.disk().await["opened_by"], serde_json::json!(["passphrase"]));
+    assert_eq!(fault(&machine).await, "");
 }

@@ -1,5 +1,7 @@
-//! Determines whether the boot is set up to use a binding. The initramfs itself is read, because an
-//! installed package does not show that the image was rebuilt.
+//! Determines whether the boot is set up to use a binding of the root volume. The initramfs itself
+//! is read, because an installed package does not show that the image was rebuilt.
+//!
+//! Data volumes are not examined, because their boot depends on the order of all systemd units.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -12,7 +14,6 @@ use zeroize::Zeroizing;
 
 use crate::VolumeError;
 use crate::luks2::Luks2;
-use crate::luks2::boot_order::{Stage, is_mounted_before_network, stage};
 use crate::luks2::crypttab::Entry;
 use crate::luks2::exposure::boot_files::{below, list, pe_sections, version};
 use crate::luks2::exposure::initramfs::{self, Visitor};
@@ -34,12 +35,8 @@ const BOOT_LOADER: &str = "GRUB has to unlock the volume, and cannot use the net
 const NO_IMAGE: &str = "no initramfs was found in /boot or /efi: mount the boot partition";
 const NO_CLEVIS: &str = "the initramfs lacks clevis: install clevis-initramfs or clevis-dracut, and rebuild the image (update-initramfs -u -k all, or dracut -f)";
 const NO_NETWORK: &str = "the initramfs does not start the network: set hostonly_cmdline=yes in /etc/dracut.conf.d and run dracut -f, or boot with the kernel argument rd.neednet=1";
-const NO_ENTRY: &str = "the boot does not unlock the volume: list it in /etc/crypttab with the option _netdev, and without noauto";
 const OTHER_KEY: &str = "/etc/crypttab names a key file or a keyscript, so the boot does not ask clevis: replace it with none";
 const STALE_TOKEN: &str = "the boot may try a clevis token whose key slot is gone: find it with cryptsetup luksDump, and run cryptsetup token remove";
-const NO_ASKPASS: &str =
-    "clevis does not answer at boot: install clevis-systemd, and enable clevis-luks-askpass.path";
-const NO_NETDEV: &str = "the boot may need the volume before the network: add _netdev in /etc/crypttab and /etc/fstab, and enable remote-cryptsetup.target";
 
 /// The last initramfs that was read, with its [`version`].
 #[derive(Default, Clone)]
@@ -140,24 +137,6 @@ fn initramfs_blocker(root: &Path, cache: &ImageCache) -> io::Result<Option<&'sta
     Ok(image.blocker(&std::fs::read(root.join("proc/cmdline"))?))
 }
 
-/// Returns why systemd does not unlock a volume with clevis after the initramfs.
-fn systemd_blocker(root: &Path, entry: Option<&Entry>) -> Option<&'static str> {
-    let is_enabled = |unit: &str| {
-        let targets = ["cryptsetup", "remote-cryptsetup", "remote-fs", "multi-user", "sysinit"];
-        let links = targets.map(|target| format!("systemd/system/{target}.target.wants/{unit}"));
-        ["etc", "usr/lib"].iter().any(|top| links.iter().any(|it| root.join(top).join(it).exists()))
-    };
-    let Some(entry) = entry.filter(|it| it.option("noauto").is_none()) else {
-        return Some(NO_ENTRY);
-    };
-    if !is_enabled("clevis-luks-askpass.path") {
-        return Some(NO_ASKPASS);
-    }
-    let follows_network =
-        entry.option("_netdev").is_some() && is_enabled("remote-cryptsetup.target");
-    (!follows_network).then_some(NO_NETDEV)
-}
-
 impl Luks2 {
     pub(in crate::luks2) async fn find_boot_blocker(
         &self,
@@ -165,24 +144,20 @@ impl Luks2 {
     ) -> Result<Option<&'static str>, VolumeError> {
         let read = self.read_volume(&volume.path).await?;
         let entry = self.crypttab_entries(&read)?.into_iter().next();
-        let (stage, holds_boot) = (stage(volume, entry.as_ref()), read.disk.holds_boot);
+        let holds_boot = read.disk.holds_boot;
         let (root, cache) = (self.options.root.clone(), self.boot_image.clone());
         let mut clevis = read.metadata.tokens().values().filter(|token| token.kind == "clevis");
         if clevis.any(|token| token.slots().next().is_none()) {
             return Ok(Some(STALE_TOKEN));
         }
-        let points = volume.mount_points.clone();
         let find = move || {
             let has_key = |it: &Entry| it.key_file().is_some() || it.option("keyscript").is_some();
             if holds_boot && ["boot/grub", "boot/grub2"].iter().any(|it| root.join(it).exists()) {
                 Ok(Some(BOOT_LOADER))
             } else if entry.as_ref().is_some_and(has_key) {
                 Ok(Some(OTHER_KEY))
-            } else if matches!(stage, Stage::Root | Stage::Initramfs) {
-                initramfs_blocker(&root, &cache)
             } else {
-                let is_early = is_mounted_before_network(&root.join("etc/fstab"), &points)?;
-                Ok(systemd_blocker(&root, entry.as_ref()).or(is_early.then_some(NO_NETDEV)))
+                initramfs_blocker(&root, &cache)
             }
         };
         self.blocking(Path::new("the boot configuration"), find).await
@@ -231,19 +206,5 @@ mod tests {
         put(root, "lib/modules/6.10/modules.dep", "");
         put(root, "boot/initrd.img-6.10", &archive(&[]));
         assert_eq!(with(&[INITRAMFS_TOOLS_HOOK]), Some(NO_CLEVIS));
-    }
-
-    #[test]
-    fn data_volume_needs_crypttab_the_password_agent_and_the_network() {
-        let dir = tempfile::tempdir().unwrap();
-        let with = |options: &str| {
-            systemd_blocker(dir.path(), Entry::parse(&format!("a /dev/a none {options}")).as_ref())
-        };
-        assert_eq!(with("noauto"), Some(NO_ENTRY));
-        assert_eq!(with("_netdev"), Some(NO_ASKPASS));
-        put(dir.path(), "etc/systemd/system/cryptsetup.target.wants/clevis-luks-askpass.path", "");
-        assert_eq!(with("_netdev"), Some(NO_NETDEV));
-        put(dir.path(), "etc/systemd/system/multi-user.target.wants/remote-cryptsetup.target", "");
-        assert_eq!((with("luks"), with("_netdev")), (Some(NO_NETDEV), None));
     }
 }

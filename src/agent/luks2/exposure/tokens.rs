@@ -82,11 +82,60 @@ pub(super) fn examine(volume: &mut Volume, metadata: &Metadata, has_secure_boot:
 fn requirement(token: &Token, lacks_secure_boot: bool) -> Option<Requirement> {
     match token.kind.as_str() {
         "systemd-tpm2" => systemd_tpm2(token, lacks_secure_boot),
-        "clevis" => {
-            let header = token.rest.get("jwe").and_then(|jwe| jwe.get("protected")?.as_str());
-            Some(clevis(header.unwrap_or_default(), lacks_secure_boot, MAX_PIN_DEPTH))
-        }
+        "clevis" => Some(clevis(protected_header(token), lacks_secure_boot, MAX_PIN_DEPTH)),
         _ => None,
+    }
+}
+
+/// Returns the encoded header of a Clevis token's JWE; empty if there is none.
+fn protected_header(token: &Token) -> &str {
+    token.rest.get("jwe").and_then(|jwe| jwe.get("protected")?.as_str()).unwrap_or_default()
+}
+
+/// Decodes the header with which a JWE starts.
+fn decode_header(jwe: &str) -> Option<Value> {
+    let json = URL_SAFE_NO_PAD.decode(jwe.split('.').next()?).ok()?;
+    serde_json::from_slice(&json).ok()
+}
+
+/// Returns true if a key slot's token needs several factors: a device and its PIN, or several Clevis
+/// pins.
+pub(in crate::luks2) fn needs_several_factors(metadata: &Metadata) -> bool {
+    let opening = metadata.opening_slots();
+    let has_slot = |token: &&Token| token.slots().any(|slot| opening.contains(&slot));
+
+    metadata.tokens().values().filter(has_slot).any(token_needs_several_factors)
+}
+
+fn token_needs_several_factors(token: &Token) -> bool {
+    let is_set = |field: &str| token.rest.get(field) == Some(&Value::Bool(true));
+
+    match token.kind.as_str() {
+        "systemd-tpm2" => is_set("tpm2-pin"),
+        "systemd-fido2" => is_set("fido2-clientPin-required") || is_set("fido2-uv-required"),
+        "systemd-pkcs11" => true,
+        "clevis" => pin_needs_several_factors(protected_header(token), MAX_PIN_DEPTH),
+        _ => false,
+    }
+}
+
+/// Returns true if the Clevis pin in a JWE, or any pin beneath it, needs several factors. A pin that
+/// cannot be read may do so.
+fn pin_needs_several_factors(jwe: &str, depth: u8) -> bool {
+    let Some(header) = decode_header(jwe).filter(|_| depth > 0) else { return true };
+
+    match header.pointer("/clevis/pin").and_then(Value::as_str) {
+        Some("sss") => {
+            let threshold = header.pointer("/clevis/sss/t").and_then(Value::as_u64);
+            let shares = header.pointer("/clevis/sss/jwe").and_then(Value::as_array);
+            let needs_several = |share: &Value| {
+                let share = share.as_str().unwrap_or_default();
+                pin_needs_several_factors(share, depth.saturating_sub(1))
+            };
+            threshold != Some(1) || shares.into_iter().flatten().any(needs_several)
+        }
+        Some("pkcs11") | None => true,
+        Some(_) => false,
     }
 }
 
@@ -143,9 +192,7 @@ fn tpm(pcrs: &[u64], lacks_secure_boot: bool) -> Requirement {
 /// Returns the requirement of the Clevis pin in a JWE, which starts with its encoded header.
 fn clevis(jwe: &str, lacks_secure_boot: bool, depth: u8) -> Requirement {
     let malformed = Requirement::Unknown("its Clevis token is malformed");
-    let header = URL_SAFE_NO_PAD.decode(jwe.split('.').next().unwrap_or_default()).ok();
-    let header = header.and_then(|json| serde_json::from_slice::<Value>(&json).ok());
-    let Some(header) = header.filter(|_| depth > 0) else { return malformed };
+    let Some(header) = decode_header(jwe).filter(|_| depth > 0) else { return malformed };
     let text = |pointer: &str| header.pointer(pointer).and_then(Value::as_str);
     match text("/clevis/pin") {
         Some("null") => Requirement::Nothing(
@@ -192,7 +239,47 @@ fn is_loopback(url: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+
+    fn pin(name: &str) -> String {
+        URL_SAFE_NO_PAD.encode(json!({ "clevis": { "pin": name } }).to_string())
+    }
+
+    fn sss(threshold: u8, shares: &[String]) -> String {
+        let clevis = json!({ "pin": "sss", "sss": { "t": threshold, "jwe": shares } });
+        URL_SAFE_NO_PAD.encode(json!({ "clevis": clevis }).to_string())
+    }
+
+    #[test]
+    fn threshold_above_one_or_a_pin_is_several_factors() {
+        let clevis = |header: String| json!({ "type": "clevis", "jwe": { "protected": header } });
+        let any_server = sss(1, &[pin("tang"), pin("tang"), pin("tang")]);
+        let tpm_and_server = sss(2, &[pin("tpm2"), any_server.clone()]);
+
+        for (mut token, expected) in [
+            (clevis(pin("tang")), false),
+            (clevis(pin("tpm2")), false),
+            (clevis(any_server), false),
+            (clevis(sss(1, &[pin("tpm2"), pin("tang")])), false),
+            (clevis(sss(2, &[pin("tang"), pin("tang")])), true),
+            (clevis(tpm_and_server.clone()), true),
+            (clevis(sss(1, &[tpm_and_server])), true),
+            (clevis(pin("pkcs11")), true),
+            (clevis("malformed".to_owned()), true),
+            (json!({ "type": "systemd-tpm2", "tpm2-pin": false }), false),
+            (json!({ "type": "systemd-tpm2", "tpm2-pin": true }), true),
+            (json!({ "type": "systemd-fido2", "fido2-clientPin-required": false }), false),
+            (json!({ "type": "systemd-fido2", "fido2-clientPin-required": true }), true),
+            (json!({ "type": "systemd-pkcs11" }), true),
+        ] {
+            token["keyslots"] = json!(["1"]);
+            let parsed: Token = serde_json::from_str(&token.to_string()).unwrap();
+
+            assert_eq!(token_needs_several_factors(&parsed), expected, "{token}");
+        }
+    }
 
     #[test]
     fn secure_boot_is_on_only_if_the_variable_is_one() {

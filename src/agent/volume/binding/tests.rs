@@ -1,8 +1,11 @@
 //! Tests of the planner for bindings.
 
+use holdfast_core::domain::TpmRequirement;
+
 use super::BindingStep::{Assess, Create, Remove, Revoke};
 use super::*;
 use crate::testing::{DEVICE, volume};
+use crate::volume::{Protector, VolumeState};
 
 fn id(number: u8) -> BindingId {
     BindingId::from_bytes([number; 32])
@@ -64,6 +67,66 @@ fn unwanted_binding_is_revoked_and_then_removed() {
     assert_eq!(next_step(volume(1), &[&one], &listing(&[1]), goal), Some(Revoke(id(1))));
     assert_eq!(next_step(volume(1), &[&one], &listing(&[]), goal), Some(Remove(id(1))));
     assert_eq!(next_step(volume(1), &[], &listing(&[]), goal), None);
+}
+
+#[test]
+fn binding_of_a_refused_device_stays_untested_until_it_is_revoked() {
+    let one = binding(1, &[1]);
+    let refused = |numbers| UnlockOrders { allowed: false, ..listing(numbers) };
+
+    assert_eq!(step(&[&one], &refused(&[1]), &[]), None);
+    assert_eq!(step(&[&one], &refused(&[]), &[]), Some(Remove(id(1))));
+}
+
+#[test]
+fn binding_of_an_earlier_device_id_stays_until_its_successor_is_tested() {
+    let urls = TokenUrls { device: DeviceId::from_bytes([0xee; 16]), servers: hosts(&[1]) };
+    let earlier = Binding { id: id(1), urls: Some(urls) };
+    let new = binding(2, &[1]);
+    let mut orders = listing(&[]);
+
+    assert_eq!(step(&[&earlier], &orders, &[]), None);
+    assert_eq!(step(&[&earlier], &orders, &[&[1]]), Some(Create(hosts(&[1]))));
+    let without_consent = next_step(volume(1), &[&earlier], &orders, BindingGoal::Unbound);
+    assert_eq!(without_consent, Some(Remove(id(1))));
+
+    orders.record_creation(volume(1), id(2));
+    assert_eq!(step(&[&earlier, &new], &orders, &[&[1]]), Some(Assess(orders.bindings[0].clone())));
+    assert_eq!(step(&[&earlier, &new], &orders, &[&[2]]), Some(Revoke(id(2))));
+
+    orders.record_status(id(2), BindingStatus::Tested, "");
+    assert_eq!(step(&[&earlier, &new], &orders, &[&[1]]), Some(Remove(id(1))));
+}
+
+#[test]
+fn volume_is_not_bound_against_its_other_methods_or_the_policy() {
+    use BindingBlocker::*;
+    use ProtectorType::{ExternalKey, Network, Passphrase, Tpm};
+    use VolumeKind::{FixedData, OperatingSystem, RemovableData};
+
+    let none = Rules::default();
+    let tpm = Rules { tpm: Some(TpmRequirement::Required), ..Rules::default() };
+    let pin = Rules { tpm: Some(TpmRequirement::WithPin), ..Rules::default() };
+    let manual = Rules { auto_unlock: Some(Requirement::Forbidden), ..Rules::default() };
+
+    for (kind, method, rules, needs_several_factors, expected) in [
+        (OperatingSystem, Network, &none, false, None),
+        (OperatingSystem, Network, &none, true, Some(SeveralFactors)),
+        (OperatingSystem, Tpm, &tpm, false, Some(PolicyRequiresTpm)),
+        (OperatingSystem, Passphrase, &pin, false, Some(PolicyRequiresTpm)),
+        (OperatingSystem, ExternalKey, &manual, false, None),
+        (FixedData, Passphrase, &pin, false, None),
+        (FixedData, Network, &none, true, Some(SeveralFactors)),
+        (FixedData, ExternalKey, &none, false, Some(KeyFile)),
+        (FixedData, Passphrase, &manual, false, Some(PolicyForbidsAutoUnlock)),
+        (RemovableData, Passphrase, &none, false, Some(Removable)),
+    ] {
+        let protectors = vec![Protector { kind: method, own: None, slot: Some(0), identity: None }];
+        let bare = Volume::bare("/dev/vda".as_ref(), None, VolumeState::Protected);
+        let found = Volume { kind, protectors, ..bare };
+
+        assert_eq!(BindingBlocker::of(&found, rules, needs_several_factors), expected, "{found:?}");
+    }
 }
 
 #[test]

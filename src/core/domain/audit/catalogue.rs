@@ -161,7 +161,7 @@ details! {
     OtherDevice = "other_device", Name, "other device {}";
     /// The id of a binding for network unlock.
     Binding = "binding", Name, "binding {}";
-    /// The reported status of the binding: `untested`, `not-at-boot` or `ready`.
+    /// The reported status of the binding: `untested`, `tested`, `not-at-boot` or `ready`.
     TestResult = "test_result", Name, ": {}";
     /// The unlock methods that were added to a volume, such as `password` or `tpm-pin`.
     AddedMethods = "added_methods", Name list, "added {}";
