@@ -205,7 +205,11 @@ async fn execute(context: &Context, command: ClusterCommand) -> CommandResult {
             Change::Transfer(Some(node.id(client).await?.get()))
         }
     };
+    let removes_server = matches!(change, Change::Remove(_));
     context.printer.print(&change.apply(context.printer, client).await?)?;
+    if removes_server {
+        crate::warn_of_stranded_machines(context.printer, client).await;
+    }
     Ok(Exit::Ok)
 }
 

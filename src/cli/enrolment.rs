@@ -48,7 +48,7 @@ pub struct CreateArgs {
     /// Maximum number of devices that can enrol with the token
     #[arg(long, value_name = "N")]
     count: u32,
-    /// Lifetime of the token, such as 30m, 24h or 7d (1m to 90d)
+    /// Lifetime of the token, such as 30m, 24h or 7d (1m to 366d)
     #[arg(long, default_value = "24h", value_parser = ttl)]
     ttl: Duration,
     /// Write the set-up file to this new, owner-only file instead of printing it

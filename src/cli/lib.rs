@@ -22,12 +22,14 @@ pub mod pki;
 pub mod recovery;
 mod retention;
 mod secret_file;
+mod stranded;
 pub mod values;
 
 use holdfast_client::console::{CommandResult, Printer};
 
 pub use cluster::named_node::NamedNode;
 pub use connection::ConnectionArgs;
+pub use stranded::warn_of_stranded_machines;
 
 /// A running command.
 ///

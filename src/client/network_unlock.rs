@@ -2,6 +2,7 @@
 
 use holdfast_core::crypto::tang::Point;
 use holdfast_core::domain::{BindingId, BindingStatus, DeviceId, VolumeId};
+use holdfast_core::report::Report;
 use holdfast_proto::{mirror, v1};
 
 use super::error::ClientError;
@@ -38,6 +39,18 @@ impl Client {
             cause: cause.to_owned(),
         };
         Ok(self.call(message).await?.changed)
+    }
+
+    /// Returns the number of devices in the caller's scope that should boot unattended with network
+    /// unlock, and will not.
+    pub async fn count_stranded_machines(&self) -> Result<u64, ClientError> {
+        let message = v1::RunReportRequest {
+            report: Report::KeyHealth.name().to_owned(),
+            stranded_only: true,
+            page_size: 1,
+            ..Default::default()
+        };
+        Ok(self.report(&message).await?.head.total_devices)
     }
 
     /// Permanently revokes one binding of a device, or all of them. Returns false if there was

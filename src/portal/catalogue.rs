@@ -284,7 +284,7 @@ actions! {
         TOKEN "token" IssueToken issue_token,
             "Create set-up file" / "Create and download a set-up file",
             [GROUP, number("count", "Number of devices").hint("1 to 100,000.").initially("100"),
-             number("days", "Days of validity").hint("1 to 90.").initially("7")],
+             number("days", "Days of validity").hint("1 to 366.").initially("7")],
             "The file holds the servers' addresses, their CA and a new enrolment token. Anyone who \
              has it can enrol devices into the group, so keep it secret. It cannot be downloaded \
              again. Its first lines explain how to use it on a device.",

@@ -60,7 +60,8 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
         frame.ago(token.issued_at_ms),
         Cell::code(token.token_id.get(..8).unwrap_or_default()),
     ])
-    .action(revoke.filter(|_| status == TokenStatus::Active))
+    // Revoking a token that has expired or is used up ends its fault.
+    .action(revoke.filter(|_| status != TokenStatus::Revoked))
 }
 
 impl Portal {

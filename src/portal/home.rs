@@ -112,6 +112,12 @@ impl Portal {
                 Tone::Bad,
             ),
             (
+                "Will not boot unattended",
+                v1::RunReportRequest { stranded_only: true, ..of(Report::KeyHealth) },
+                format!("{}?stranded=yes", path(Report::KeyHealth)),
+                Tone::Bad,
+            ),
+            (
                 "Lost or stolen",
                 v1::RunReportRequest { state: v1::DeviceState::Lost.into(), ..of(Report::Devices) },
                 "/devices?status=lost".to_owned(),

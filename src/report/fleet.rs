@@ -17,6 +17,7 @@ use super::kinds::{covers, device_lines, needs_record};
 use super::row::{Entry, Row, attributes_of, text_of};
 use super::rows::Rows;
 use super::selection::{DeviceCursor, Filter, Selected, Selection};
+use holdfast_state::query::{StrandedVolume, UnlockEnvironment};
 use holdfast_state::{Device, DeviceState, KeyRef, Store, StoreError, Table, query};
 
 /// Number of devices per read from the store.
@@ -75,6 +76,7 @@ pub struct Fleet {
     domains: UserDomains,
     evaluated_at: Timestamp,
     keys: KeyHealthInputs,
+    unlock: UnlockEnvironment,
 }
 
 impl Fleet {
@@ -91,6 +93,7 @@ impl Fleet {
             key_owners: KeyOwners::default(),
             evaluated_at: now,
             keys: KeyHealthInputs::default(),
+            unlock: UnlockEnvironment::load(store)?,
         };
         fleet.read_rules(store)?;
         let mut from = Vec::new();
@@ -122,6 +125,7 @@ impl Fleet {
         if new_rules {
             self.read_rules(store)?;
         }
+        self.unlock = UnlockEnvironment::load(store)?;
         let mut dependent = BTreeSet::new();
         for (table, key, value) in changes {
             match (table, value) {
@@ -294,6 +298,29 @@ impl Fleet {
         &self.keys
     }
 
+    /// Returns true if a device has a binding or is in a group with network unlock. No other device
+    /// can be stranded, so its records need not be read.
+    fn uses_network_unlock(&self, row: &Row) -> bool {
+        let set = self.sets.get(row.groups as usize);
+        row.is_bound || set.is_some_and(|set| self.unlock.covers(&set.names))
+    }
+
+    /// Returns the volumes of a device that should unlock at boot with network unlock, and will not.
+    pub(crate) fn stranded_volumes(
+        &self,
+        row: &Row,
+        store: &impl Store,
+        now: Timestamp,
+    ) -> Result<Vec<StrandedVolume>, StoreError> {
+        if !self.uses_network_unlock(row) {
+            return Ok(Vec::new());
+        }
+        match query::device(store, row.id)? {
+            Some(device) => self.unlock.stranded_volumes(store, &device, now),
+            None => Ok(Vec::new()),
+        }
+    }
+
     /// Returns the version of the policy used to evaluate devices, or 0 for the default policy.
     pub const fn policy_version(&self) -> u64 {
         self.version
@@ -443,17 +470,28 @@ impl Fleet {
                 is_in(&within, &row)
                     && lists_state(report, row.state)
                     && covers(report, &row)
+                    && (!filter.stranded_only || self.uses_network_unlock(&row))
                     && replacements.as_ref().is_none_or(|all| all.contains_key(&row.id))
                     && self.matching_row(row, filter, draft.as_deref(), now).is_some()
             })
         });
-        let is_upper_bound = needs_record(report) && found.len() > MAX_EXACT_COUNT_DEVICES;
+
+        // Stranded devices are always counted exactly, because an upper bound would include every
+        // machine that boots correctly.
+        let is_upper_bound =
+            needs_record(report) && !filter.stranded_only && found.len() > MAX_EXACT_COUNT_DEVICES;
         if needs_record(report) && !is_upper_bound {
             for slot in std::mem::take(&mut found) {
                 let Some(entry) = self.rows.entry(slot as usize) else { continue };
-                found.extend(self.has_line(report, (entry.id, scope), store, now)?.then_some(slot));
+                let is_listed = if filter.stranded_only {
+                    !self.stranded_volumes(&entry, store, now)?.is_empty()
+                } else {
+                    self.has_line(report, (entry.id, scope), store, now)?
+                };
+                found.extend(is_listed.then_some(slot));
             }
         }
+
         let total = found.len();
         let devices = at_idle_priority(|| self.rows.sorted(found, selection));
         Ok(Selected { devices, total, is_upper_bound, replacements })

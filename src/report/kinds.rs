@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::fleet::Fleet;
 use super::pool::DeviceAttributes;
 use super::row::{Entry, Row};
-use holdfast_state::query::{self, DeviceEvaluation};
+use holdfast_state::query::{self, DeviceEvaluation, StrandedVolume};
 use holdfast_state::{DayTotal, Device, Store, StoreError, Volume};
 
 /// Maximum number of days in the trend of compliance over time.
@@ -130,9 +130,10 @@ pub fn device_lines(
         }
         Report::KeyHealth => {
             let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+            let stranded = fleet.stranded_volumes(&row, store, now)?;
             // An imported device can have an escrowed key without ever having sent a report.
             for volume in device.volumes.iter().filter(|volume| !volume.gone) {
-                if let Some(cells) = key_health(fleet, volume, store, now)? {
+                if let Some(cells) = key_health(fleet, volume, &stranded, store, now)? {
                     line(row, out, |out| cells.into_iter().for_each(|cell| out.cell(cell)));
                 }
             }
@@ -236,10 +237,11 @@ fn details(verdict: Verdict, report: &VolumeCompliance) -> String {
 }
 
 /// Returns the cells, between the device name and the last contact, that describe the problems with
-/// a volume's newest key. Returns `None` if there are none.
+/// a volume's newest key and with its network unlock. Returns `None` if there are none.
 fn key_health(
     fleet: &Fleet,
     volume: &Volume,
+    stranded: &[StrandedVolume],
     store: &impl Store,
     now: Timestamp,
 ) -> Result<Option<Vec<Cell>>, StoreError> {
@@ -256,6 +258,9 @@ fn key_health(
     let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
     let (epoch, newest) = (key.sealed.epoch, fleet.keys().epoch);
     let mut problems = Vec::new();
+    if let Some(stranded) = stranded.iter().find(|stranded| stranded.volume == volume.id) {
+        problems.push(format!("will not boot unattended: {}", stranded.cause));
+    }
     let status = key.summary.status;
     if status == KeyStatus::NotOnVolume {
         problems.push("no longer on the volume".to_owned());

@@ -37,6 +37,8 @@ pub(crate) struct Row {
     pub(crate) rotation_due: bool,
     /// True if one of the device's volumes is encrypted but has no escrowed key.
     pub(crate) keyless: bool,
+    /// True if one of the device's volumes has a binding for network unlock that is not revoked.
+    pub(crate) is_bound: bool,
     /// True while the device is marked as lost.
     pub(crate) is_lost: bool,
     /// Whether the device is active, retired, unmanaged or merged.
@@ -66,6 +68,7 @@ impl Row {
             rotation_due: false,
             id_conflict: false,
             keyless: false,
+            is_bound: false,
             is_lost: false,
             state: DeviceState::Active,
             main_users: 0,
@@ -93,6 +96,7 @@ impl Row {
                 || device.has_clones()
                 || device.volumes.iter().any(|volume| volume.rotation_due || volume.key_missing),
             keyless,
+            is_bound: device.volumes.iter().any(|volume| volume.is_bound),
             is_lost: device.lost.is_some(),
             state: device.state(),
             main_users: u8::try_from(device.main_users().len()).unwrap_or(u8::MAX),

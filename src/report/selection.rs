@@ -39,6 +39,8 @@ pub struct Filter {
     pub agent_version: String,
     /// Selects only active devices whose verdict a policy draft would change.
     pub affected_only: bool,
+    /// Selects only devices that should boot unattended with network unlock, and will not.
+    pub stranded_only: bool,
 }
 
 holdfast_core::listed_enum! {

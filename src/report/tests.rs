@@ -6,3 +6,4 @@ mod findings;
 mod key_evidence;
 mod key_status;
 mod replaced;
+mod stranded;

@@ -47,3 +47,5 @@ pub(crate) const CONFLICT_ALTERNATIONS: u32 = 2;
 /// Number of a device's revoked bindings that are kept when it obtains a new one. A request for a
 /// kept binding is audited, and any other counts as unknown.
 pub(crate) const MAX_REVOKED_BINDINGS: usize = 8;
+/// Maximum number of servers that a binding is recorded to reach: its own, and a successor of each.
+pub(crate) const MAX_REACHED_SERVERS: usize = 2 * limits::MAX_BINDING_SERVERS;

@@ -119,7 +119,7 @@ pub(super) use enrolment::{
     agent_ca_count, agent_cas_from, enrolment_from, needs_ca_migration_from, token_from,
     tokens_from,
 };
-pub use enrolment::{agent_cas, enrolment, needs_ca_migration, token, tokens};
+pub use enrolment::{agent_cas, all_tokens, enrolment, needs_ca_migration, token, tokens};
 use escrow::foreign_keys::foreign_summaries;
 pub(super) use escrow::foreign_keys::{foreign_copies, owning_key, requested_key};
 pub(super) use escrow::holders::{
@@ -140,6 +140,7 @@ pub(super) use keyring::keyring_from;
 pub use keyring::sealed::{is_needed, sealed_key, sealed_keys};
 pub use keyring::{keyring, seal};
 pub use network_unlock::overview::{ListedBinding, UnlockOverview, unlock_overview};
+pub use network_unlock::stranded::{StrandedVolume, StrandingCause, UnlockEnvironment};
 pub use network_unlock::{
     DeviceUnlock, UnlockDecision, UnlockOrders, bindings, device_unlock, unlock_addresses,
     unlock_decision, unlock_orders,

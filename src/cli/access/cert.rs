@@ -11,7 +11,7 @@ use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::views::{ChangedView, DenialsView};
 use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::crypto::{first_fingerprint, read_pem_chain};
-use holdfast_core::domain::DenialSubject;
+use holdfast_core::domain::{Actor, DenialSubject};
 
 use crate::devices::enrol;
 use crate::devices::named::{self, NamedSubject};
@@ -115,6 +115,12 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
             let what = format!("{subject} is denied");
             let unknown = known::unknown_subject(&client, &subject).await;
             known::print(context, ChangedView { what, changed }, unknown)?;
+            if matches!(
+                subject,
+                DenialSubject::AgentCa(_) | DenialSubject::Identity(Actor::Agent(_))
+            ) {
+                crate::warn_of_stranded_machines(context.printer, &client).await;
+            }
         }
         CertCommand::Allow { subject } => {
             let client = context.connection.client()?;

@@ -47,6 +47,7 @@ pub(super) async fn run(
         }
     }
     print(format!("node {new} has replaced node {old}"), true)?;
+    crate::warn_of_stranded_machines(context.printer, client).await;
     Ok(Exit::Ok)
 }
 

@@ -107,7 +107,12 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
                 replaced_changes: done.replaced_changes,
             })?;
             let mut problems = client.wait_for_settings(done.revision, APPLY_TIMEOUT).await;
-            if changes.iter().any(|(key, _)| key.split('.').next() == Some("backup")) {
+            let changes_section =
+                |section| changes.iter().any(|(key, _)| key.split('.').next() == Some(section));
+            if changes_section("network_unlock") {
+                crate::warn_of_stranded_machines(context.printer, &client).await;
+            }
+            if changes_section("backup") {
                 let faults = client.backup_location_faults().await;
                 problems = problems.and_then(|problems| Ok([problems, faults?].concat()));
             }

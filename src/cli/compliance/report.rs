@@ -39,7 +39,8 @@ pub enum ReportCommand {
     /// List volumes whose newest key needs attention
     ///
     /// A key is listed if it is no longer on its volume, does not open, is encrypted to an old
-    /// epoch, or has not been verified for a long time.
+    /// epoch, or has not been verified for a long time. The report also lists the volumes that
+    /// should unlock at boot with network unlock and will not, with the reason.
     KeyHealth(DeviceArgs),
     /// List devices that several running machines act as, such as the clones of a disk
     IdConflicts(DeviceArgs),

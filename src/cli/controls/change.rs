@@ -33,6 +33,7 @@ pub struct ChangeArgs {
 
 pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
     let client = context.connection.client()?;
+    let is_approval = matches!(command, ChangeCommand::Approve(_));
     let changes = match command {
         ChangeCommand::List => {
             let mut changes = Vec::new();
@@ -48,6 +49,9 @@ pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandRes
         ChangeCommand::Cancel(args) => decide(&client, &args.numbers, false).await?,
     };
     context.printer.print(&ChangesView { changes })?;
+    if is_approval {
+        crate::warn_of_stranded_machines(context.printer, &client).await;
+    }
     Ok(Exit::Ok)
 }
 

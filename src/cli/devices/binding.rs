@@ -55,6 +55,7 @@ pub(super) async fn revoke(context: &Context, args: RevokeArgs) -> CommandResult
         binding_id,
         changed,
     })?;
+    crate::warn_of_stranded_machines(context.printer, &client).await;
     Ok(Exit::Ok)
 }
 

@@ -120,6 +120,10 @@ async fn change(
         done.devices.push(ChangeView { device_id: device.to_string(), changed, pending });
     }
     context.printer.print(&done)?;
+    // Joining a group under dual control ends network unlock too.
+    if done.devices.iter().any(|device| device.changed) {
+        crate::warn_of_stranded_machines(context.printer, client).await;
+    }
     let is_pending = done.devices.iter().any(|device| device.pending.is_some());
     Ok(if is_pending { Exit::Pending } else { Exit::Ok })
 }

@@ -171,8 +171,8 @@ pub const MAX_CREATED_GROUPS: usize = 1000;
 pub const MAX_TOKENS: u64 = 10_000;
 /// Maximum number of devices that may enrol with one token.
 pub const MAX_DEVICES_PER_TOKEN: u32 = 100_000;
-/// Allowed lifetime of an enrolment token, in milliseconds: one minute to 90 days.
-pub const TOKEN_TTL_MS: std::ops::RangeInclusive<u64> = 60_000..=90 * 24 * 3_600_000;
+/// Allowed lifetime of an enrolment token, in milliseconds: one minute to 366 days.
+pub const TOKEN_TTL_MS: std::ops::RangeInclusive<u64> = 60_000..=366 * 24 * 3_600_000;
 /// Maximum number of valid tokens of all service accounts.
 pub const MAX_SERVICE_TOKENS: usize = 100;
 /// Allowed lifetime of a service account's token, in milliseconds: one minute to 366 days.
@@ -294,6 +294,9 @@ pub const MAX_REPLY_DEVICES: usize = 50;
 /// Maximum number of a device's bindings for network unlock that are not revoked. Each volume needs
 /// two while its binding is replaced.
 pub const MAX_DEVICE_BINDINGS: usize = 2 * MAX_DEVICE_VOLUMES;
+/// Maximum number of servers whose addresses a binding contains. A default header has no space to
+/// replace a larger token, and every quorum of up to five servers includes one of any three.
+pub const MAX_BINDING_SERVERS: usize = 3;
 /// Maximum number of days for which a binding works after its volume's recovery key was disclosed.
 pub const DISCLOSED_BINDING_DAYS: u64 = 7;
 /// Time for which the answers for one binding and address share an audit record, in milliseconds.

@@ -132,7 +132,8 @@ reports! {
         KeptUntil, LastContact, DeviceId,
     ];
     /// The report that lists volumes whose newest key is not on the volume, cannot be decrypted, is
-    /// encrypted to an old epoch, or has not been verified for a long time.
+    /// encrypted to an old epoch, or has not been verified for a long time, and those that should
+    /// unlock at boot with network unlock and will not.
     KeyHealth: "key-health" [
         ComputerName, DriveLetter, RecoveryKeyId, Epoch, LastVerified, Problem, KeyStatus,
         LastContact, DeviceId,

@@ -388,6 +388,7 @@ impl Inviter<'_> {
     async fn remove(&self, old: NodeId) -> Result<(), CliError> {
         self.client.remove_node(old).await?;
         self.printer.progress(format!("the old server {old} is removed"));
+        holdfast_cli::warn_of_stranded_machines(self.printer, self.client).await;
         Ok(())
     }
 

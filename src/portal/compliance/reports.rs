@@ -40,7 +40,7 @@ const TITLES: [(Report, &str, &str); 10] = [
     (
         Report::KeyHealth,
         "Key health",
-        "Keys that are no longer on their drives, cannot be decrypted or have not been verified.",
+        "Keys that are no longer on their drives, cannot be decrypted or have not been verified, and machines that should boot unattended and will not.",
     ),
     (
         Report::ReplacedDevices,

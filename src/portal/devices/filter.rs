@@ -10,11 +10,12 @@ use crate::layout::table::PAGE_ROWS;
 use crate::params::Params;
 
 const ANY: &[(&str, &str)] = &[("", "Any")];
-const FILTERS: [Field; 12] = [
+const FILTERS: [Field; 13] = [
     Field::text("search", "Name, user or serial"),
-    // These two are shown only if a link has set them.
+    // These three are shown only if a link has set them.
     Field::new(Control::Fixed, "computer", "Name contains"),
     Field::new(Control::Fixed, "user", "User"),
+    Field::new(Control::Fixed, "stranded", "Will not boot unattended"),
     Field::select("group", "Group", ANY),
     Field::select(
         "status",
@@ -70,6 +71,7 @@ pub(crate) fn request(report: &str, params: &Params) -> Result<v1::RunReportRequ
         agent_version: params.text("agent"),
         affected_only: policy.is_some(),
         policy,
+        stranded_only: params.get("stranded") == "yes",
         silent_days: params.number("silent")?,
         retired_days: (!params.get("retired").is_empty())
             .then(|| params.number("retired"))

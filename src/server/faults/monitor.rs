@@ -39,6 +39,7 @@ pub(crate) fn assess(
     list.add_syncs(context)?;
     list.add_administrators(context)?;
     list.add_orphaned_tokens(context)?;
+    list.add_due_tokens(context)?;
     list.add_certificates(context, trusted, &view.members)?;
     list.restrict_if_isolated();
     Ok(list)

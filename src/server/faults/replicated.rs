@@ -2,12 +2,12 @@
 
 use holdfast_auth::Authorities;
 use holdfast_client::console::time;
-use holdfast_core::domain::DAY_MS;
+use holdfast_core::domain::{DAY_MS, Timestamp};
 use holdfast_core::faults::FaultKind;
 use holdfast_proto::v1::CertificateKind;
 use holdfast_replication::raft::MemberStatus;
 use holdfast_service::{Context, ServiceError};
-use holdfast_state::{SyncOutcome, query};
+use holdfast_state::{SyncOutcome, Token, query};
 
 use super::list::FaultList;
 use crate::backups::{OVERDUE_MS, backup_status};
@@ -19,8 +19,31 @@ const REHEARSAL_INTERVAL_MS: u64 = 100 * DAY_MS;
 const FIRST_REHEARSAL_DELAY_MS: u64 = 7 * DAY_MS;
 /// Remaining lifetime at which a sync service's certificate is due, in milliseconds.
 const SYNC_CERTIFICATE_WINDOW_MS: u64 = 30 * DAY_MS;
-/// Maximum number of orphaned tokens that the details of their fault name.
+/// Maximum number of tokens that the details of a fault name.
 const MAX_NAMED_TOKENS: usize = 20;
+/// Maximum time before and after its expiry in which an enrolment token is due, in milliseconds.
+const MAX_TOKEN_WINDOW_MS: u64 = 30 * DAY_MS;
+
+/// Returns true if a token is in use, and is near or past its expiry or its last enrolment.
+///
+/// Devices with a refused token never appear in any list, so the token stays due for a while after
+/// its expiry, unless it is revoked.
+pub(super) fn is_token_due(token: &Token, now: Timestamp) -> bool {
+    let expiry_ms = token.expires_at.as_millis();
+    let lifetime_ms = expiry_ms.saturating_sub(token.issued_at.as_millis());
+
+    // A token for one device or for one day is meant to end, and is not part of an image.
+    let is_in_use =
+        !token.revoked && token.used > 0 && token.binding.count > 1 && lifetime_ms > DAY_MS;
+
+    let window_ms = (lifetime_ms / 4).min(MAX_TOKEN_WINDOW_MS);
+    let is_expiring = expiry_ms.saturating_sub(now.as_millis()) <= window_ms;
+    let is_long_expired = now.as_millis().saturating_sub(expiry_ms) > window_ms;
+    let remaining = token.binding.count.saturating_sub(token.used);
+    let is_running_out = remaining <= token.binding.count.div_ceil(10);
+
+    is_in_use && (is_expiring || is_running_out) && !is_long_expired
+}
 
 impl FaultList {
     pub(super) fn add_backups(&mut self, context: &Context) -> Result<(), ServiceError> {
@@ -73,15 +96,35 @@ impl FaultList {
         let enrolment = tokens.enrolment.iter().map(|token| {
             format!("enrolment token {} for the group {}", token.id, token.binding.group)
         });
-        for detail in service.chain(enrolment).take(MAX_NAMED_TOKENS) {
-            self.add_for_cluster(FaultKind::OrphanedTokens, &detail);
-        }
-
-        let total = tokens.service.len() + tokens.enrolment.len();
-        if total > MAX_NAMED_TOKENS {
-            self.add_for_cluster(FaultKind::OrphanedTokens, &format!("tokens in total: {total}"));
-        }
+        self.add_tokens(FaultKind::OrphanedTokens, service.chain(enrolment));
         Ok(())
+    }
+
+    pub(super) fn add_due_tokens(&mut self, context: &Context) -> Result<(), ServiceError> {
+        let now = context.cluster_time();
+        let tokens = query::all_tokens(context.consensus().state_store())?;
+        let details = tokens.iter().filter(|token| is_token_due(token, now)).map(|token| {
+            format!(
+                "token {} for the group {} is used {} of {} times, and valid until {}",
+                token.id,
+                token.binding.group,
+                token.used,
+                token.binding.count,
+                time(token.expires_at.as_millis()),
+            )
+        });
+        self.add_tokens(FaultKind::EnrolmentTokenDue, details);
+        Ok(())
+    }
+
+    /// Adds a fault with one detail for each of the first tokens, and the total if there are more.
+    fn add_tokens(&mut self, kind: FaultKind, mut details: impl Iterator<Item = String>) {
+        for detail in details.by_ref().take(MAX_NAMED_TOKENS) {
+            self.add_for_cluster(kind, &detail);
+        }
+        if let unnamed @ 1.. = details.count() {
+            self.add_for_cluster(kind, &format!("tokens in total: {}", MAX_NAMED_TOKENS + unnamed));
+        }
     }
 
     pub(super) fn add_syncs(&mut self, context: &Context) -> Result<(), ServiceError> {

@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use holdfast_auth::Operation;
-use holdfast_core::domain::Role;
+use holdfast_core::domain::{DAY_MS, Role};
 use holdfast_core::faults::FaultKind::{self, *};
 use holdfast_core::faults::{Announcements, FaultKey, Severity, StopEffect};
 use holdfast_core::testing::reference::assert_current;
 use holdfast_proto::v1::{self, MemberStatus};
 use holdfast_service::testing::{Bench, alice, caller, request};
-use holdfast_state::{CommandBody, testing as commands};
+use holdfast_state::{CommandBody, Token, testing as commands};
 
 use super::history::FaultHistory;
 use super::list::FaultList;
 use super::local::RecentEvents;
+use super::replicated::is_token_due;
 
 fn dead(node_id: u64) -> MemberStatus {
     let node = Some(v1::NodeSpec { node_id, ..Default::default() });
@@ -259,6 +260,41 @@ async fn orphaned_tokens_are_a_fault_that_names_20_until_all_are_revoked() {
         send(&administrator, Operation::RevokeToken, number + 30, revoke).await;
     }
     assert_eq!(details(), None);
+}
+
+#[test]
+fn token_is_due_only_if_it_is_in_use_and_near_its_end() {
+    for (lifetime_days, count, used, day, is_due) in [
+        (366, 500, 1, 335, false),
+        (366, 500, 1, 336, true),
+        (366, 500, 1, 396, true),
+        (366, 500, 1, 397, false),
+        (8, 500, 1, 5, false),
+        (8, 500, 1, 6, true),
+        (366, 500, 449, 1, false),
+        (366, 500, 450, 1, true),
+        (366, 500, 500, 1, true),
+        (366, 500, 500, 397, false),
+        (366, 5, 4, 1, true),
+        (366, 500, 0, 365, false),
+        (366, 1, 1, 365, false),
+        (1, 500, 500, 1, false),
+    ] {
+        let token = Token {
+            id: commands::token_id(1),
+            digest: [1; 32],
+            binding: commands::group("lab", count),
+            used,
+            issued_by: commands::operator("ruth"),
+            certificate: None,
+            issued_at: commands::at(0),
+            expires_at: commands::at(lifetime_days * DAY_MS),
+            revoked: false,
+        };
+        let now = commands::at(day * DAY_MS);
+        assert_eq!(is_token_due(&token, now), is_due, "{token:?} on day {day}");
+        assert!(!is_token_due(&Token { revoked: true, ..token }, now));
+    }
 }
 
 #[test]

@@ -183,7 +183,7 @@ parser!(v1::IssueTokenRequest, (RequestId, IssueToken), |request| {
     let digest = <[u8; 32]>::try_from(request.digest.as_ref())
         .map_err(|_| FieldError::new("digest", "must have 32 bytes"))?;
     if !limits::TOKEN_TTL_MS.contains(&request.ttl_ms) {
-        return Err(FieldError::new("ttl_ms", "must be from a minute to 90 days").into());
+        return Err(FieldError::new("ttl_ms", "must be from a minute to 366 days").into());
     }
     let group = decode::required("group", request.group)?;
     let name = decode::id("group.name", &group.name)?;

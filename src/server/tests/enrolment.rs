@@ -1,7 +1,7 @@
 //! Tests of enrolment, and of enrolled devices on the client port.
 
 use holdfast_core::crypto::{DeviceKey, EnrolmentToken, system_rng};
-use holdfast_core::domain::{DeviceId, Fingerprint};
+use holdfast_core::domain::{DAY_MS, DeviceId, Fingerprint};
 use holdfast_proto::v1::certificate_service_client::CertificateServiceClient;
 use holdfast_proto::v1::enrolment_service_client::EnrolmentServiceClient;
 
@@ -33,14 +33,18 @@ impl TestServer {
     }
 
     async fn token(&self) -> EnrolmentToken {
+        self.token_for(1, 3_600_000).await
+    }
+
+    async fn token_for(&self, count: u32, ttl_ms: u64) -> EnrolmentToken {
         let token = EnrolmentToken::generate(&mut system_rng());
         self.bench.create_groups(["berlin"]).await;
         let request = v1::IssueTokenRequest {
             request_id: new_id(),
             token_id: token.id().to_string(),
             digest: token.digest().to_vec().into(),
-            ttl_ms: 3_600_000,
-            group: Some(v1::TokenGroup { name: "berlin".into(), count: 1 }),
+            ttl_ms,
+            group: Some(v1::TokenGroup { name: "berlin".into(), count }),
         };
         self.certificates().await.issue_token(request).await.unwrap();
         token
@@ -109,6 +113,30 @@ async fn a_device_that_enrolled_is_served_at_the_client_port_until_it_is_denied(
     let (_, metrics) = running.get("/metrics").await;
     assert!(metrics.contains("holdfast_enrolments_total 1\n"), "{metrics}");
     assert!(metrics.contains("holdfast_enrolled_devices 1"), "{metrics}");
+}
+
+#[tokio::test]
+async fn token_for_a_year_is_a_fault_from_its_last_tenth_until_it_is_revoked() {
+    let running = TestServer::start(100).await;
+    running.create_ca().await;
+    let token = running.token_for(2, 366 * DAY_MS).await;
+    let details = async || {
+        let mut cluster =
+            v1::cluster_service_client::ClusterServiceClient::new(running.alice().await);
+        let status = cluster.get_status(v1::GetStatusRequest { all_members: true }).await.unwrap();
+        let mut faults = status.into_inner().faults.into_iter();
+        faults.find(|fault| fault.kind == "enrolment_token_due").map(|fault| fault.details.concat())
+    };
+    assert_eq!(details().await, None);
+
+    let key = DeviceKey::generate().unwrap();
+    running.enrol(&token, key.csr(None).unwrap()).await.unwrap();
+    let expected = format!("token {} for the group berlin is used 1 of 2 times", token.id());
+    assert!(details().await.unwrap().starts_with(&expected));
+
+    let revoke = v1::RevokeTokenRequest { request_id: new_id(), token_id: token.id().to_string() };
+    running.certificates().await.revoke_token(revoke).await.unwrap();
+    assert_eq!(details().await, None);
 }
 
 #[tokio::test]

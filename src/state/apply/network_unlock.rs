@@ -114,6 +114,9 @@ impl Batch<'_> {
             .bindings
             .extract_if(.., |one| one.revoked_at.is_some() && answer(one) != Some(last));
         oldest.take(revoked.saturating_sub(MAX_REVOKED_BINDINGS)).for_each(drop);
+
+        let mut servers = unlock_addresses_from(&self.txn, &self.meta)?;
+        servers.truncate(limits::MAX_BINDING_SERVERS);
         all.bindings.push(NetworkBinding {
             key,
             created_at: self.meta.time,
@@ -123,6 +126,7 @@ impl Batch<'_> {
             expires_at: None,
             revoked_at: None,
             requests: Vec::new(),
+            servers,
         });
         self.put_bindings(id, &all)?;
         self.finish_change(context, true)
@@ -194,7 +198,7 @@ impl Batch<'_> {
         device: DeviceId,
         id: BindingId,
     ) -> RuleResult<Accepted> {
-        require_node(context)?;
+        let node = require_node(context)?;
         let (mut all, address) = (bindings_from(&self.txn, device)?, context.command.address);
         let Some(binding) = all.get(id) else { return Ok(Accepted::Nothing) };
         let decision = decide_unlock(&self.txn, &self.meta, device, &all, binding, address)?;
@@ -214,6 +218,13 @@ impl Batch<'_> {
         });
         let last = binding.last_answer().map(|answer| answer.audit_sequence);
         binding.requests.retain(|it| it.is_recent(&self.meta) || Some(it.audit_sequence) == last);
+
+        let servers = unlock_addresses_from(&self.txn, &self.meta)?;
+        if decision.result.is_ok()
+            && let Some(server) = servers.into_iter().find(|server| server.node == node)
+        {
+            binding.record_reached_server(server);
+        }
         self.put_bindings(device, &all)?;
         Ok(Accepted::Recorded)
     }

@@ -25,7 +25,7 @@ keyless! {
 message! {
     BindingKey = BindingKey { id, epoch, nonce; volume: volume_id };
     NetworkBinding = NetworkBinding {
-        key, status, cause, requests;
+        key, status, cause, requests, servers;
         created_at: created_at_ms, expires_at: expires_at_ms, revoked_at: revoked_at_ms,
         certificate: (certificate, agent_ca),
     };

@@ -61,6 +61,18 @@ pub fn tokens(
     tokens_from(store, after_token, limit)
 }
 
+/// Returns all enrolment tokens in id order. There are at most `limits::MAX_TOKENS`.
+pub fn all_tokens(store: &impl Store) -> Result<Vec<Token>, StoreError> {
+    let mut all: Vec<Token> = Vec::new();
+    loop {
+        let page = tokens(store, all.last().map(|token| token.id), SCAN_RECORDS)?;
+        if page.is_empty() {
+            return Ok(all);
+        }
+        all.extend(page);
+    }
+}
+
 pub(crate) fn tokens_from(
     source: &impl Source,
     after_token: Option<TokenId>,

@@ -2,12 +2,13 @@
 //! decision, the servers answer by it, and the device's page shows it.
 
 pub(super) mod overview;
+pub(super) mod stranded;
 
 use std::net::IpAddr;
 
 use holdfast_core::domain::{
     Actor, AuditOutcome, BindingId, DeviceId, Fingerprint, GroupName, NetworkUnlockScope,
-    PresentedCertificate, SettingGroup, Settings, limits,
+    PresentedCertificate, SettingGroup, Settings, Timestamp, limits,
 };
 
 use super::{
@@ -53,7 +54,7 @@ pub(crate) fn decide_unlock(
     let is_inside = address.is_some_and(|address| scope.admits(address));
     // The seal comes last, because the servers hold a request that only the seal prevents. A
     // restore seals the cluster until it is confirmed.
-    let refusal = binding_refusal(source, meta, &scope, device, binding)?
+    let refusal = binding_refusal(source, meta.time, &scope, device, binding)?
         .or((!is_inside).then_some(Rejection::OutsideNetworks))
         .or(meta.sealed.then_some(Rejection::Sealed));
     let mut decision =
@@ -112,7 +113,7 @@ pub(crate) fn device_unlock_refusal(
 /// Returns why a binding gets no answer from any address, even while the cluster is unsealed.
 fn binding_refusal(
     source: &impl Source,
-    meta: &StateMeta,
+    now: Timestamp,
     scope: &NetworkUnlockScope,
     device: DeviceId,
     binding: &NetworkBinding,
@@ -120,7 +121,7 @@ fn binding_refusal(
     if binding.revoked_at.is_some() {
         return Ok(Some(Rejection::BindingRevoked));
     }
-    if binding.expires_at.is_some_and(|end| end <= meta.time) {
+    if binding.expires_at.is_some_and(|end| end <= now) {
         return Ok(Some(Rejection::BindingExpired));
     }
     // The newest certificate counts, so that withdrawing a replaced CA stops no boot.
@@ -160,7 +161,7 @@ pub fn device_unlock(
 ) -> Result<Option<DeviceUnlock>, StoreError> {
     let (scope, mut bindings) = (unlock_scope_from(store)?, Vec::new());
     for binding in bindings_from(store, device)?.bindings {
-        let refusal = binding_refusal(store, meta, &scope, device, &binding)?;
+        let refusal = binding_refusal(store, meta.time, &scope, device, &binding)?;
         bindings.push((binding, refusal));
     }
     let refusal = device_unlock_refusal(store, &scope, device)?;

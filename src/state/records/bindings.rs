@@ -8,6 +8,7 @@ use holdfast_core::domain::{
     UnlockMethod, limits,
 };
 
+use crate::bounds::MAX_REACHED_SERVERS;
 use crate::{BindingKey, StateMeta, Volume};
 
 /// A binding of one volume of one device. It contains no secret.
@@ -27,6 +28,9 @@ pub struct NetworkBinding {
     /// The audited requests with which later ones may be coalesced, and the last answered one,
     /// oldest first.
     pub(crate) requests: Vec<AuditedRequest>,
+    /// The servers that the binding is known to reach, oldest first: those whose addresses the agent
+    /// was given for it, and those that have answered it since.
+    pub(crate) servers: Vec<UnlockAddress>,
 }
 
 /// A request for the exchange that has an audit record.
@@ -64,6 +68,16 @@ impl NetworkBinding {
     /// record, or that of another binding: see [`limits::MAX_UNLOCK_RECORDS`].
     pub fn last_answer(&self) -> Option<&AuditedRequest> {
         self.requests.iter().rfind(|request| request.outcome == AuditOutcome::Ok)
+    }
+
+    /// Records that a request has reached `server`. The header does not change when a server is
+    /// replaced at the same IP address, so only a request shows that the binding still works.
+    pub(crate) fn record_reached_server(&mut self, server: UnlockAddress) {
+        self.servers.retain(|known| known.node != server.node);
+        self.servers.push(server);
+        if self.servers.len() > MAX_REACHED_SERVERS {
+            self.servers.remove(0);
+        }
     }
 }
 

@@ -224,3 +224,29 @@ async fn several_factors_and_the_policy_prevent_a_binding_but_remove_none() {
     assert_eq!(machine.disk().await["opened_by"], serde_json::json!(["passphrase"]));
     assert_eq!(fault(&machine).await, "");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_that_strands_a_machine_says_so_and_the_report_has_the_reason() {
+    const WARNING: &str = "1 machine will not boot unattended";
+
+    let machine = protected_machine().await;
+    permit(&machine, LOOPBACK).await;
+    bound(&machine, "").await;
+    let device = machine.device().to_string();
+    machine.fleet.admin(&["device", "group", "create", "racks"]).await.assert_code(0);
+
+    for (command, reason) in [
+        (["settings", "set", "network_unlock.groups", "racks"].as_slice(), Some("is off")),
+        (&["settings", "set", "network_unlock.groups", "pilot"], None),
+        (&["device", "group", "remove", "pilot", &device], Some("is off")),
+        (&["device", "group", "add", "pilot", &device], None),
+        (&["cert", "deny", &format!("agent/{device}"), "--reason", "test"], Some("deny-list")),
+    ] {
+        let warnings = machine.fleet.admin(command).await.assert_code(0).stderr();
+        assert_eq!(warnings.contains(WARNING), reason.is_some(), "{command:?}: {warnings}");
+
+        let report = machine.fleet.admin(&["report", "key-health"]).await.assert_code(0).stdout();
+        assert_eq!(report.contains("will not boot"), reason.is_some(), "{command:?}: {report}");
+        assert!(report.contains(reason.unwrap_or_default()), "{command:?}: {report}");
+    }
+}

@@ -64,6 +64,7 @@ pub(super) async fn run(context: &Context, command: AgentCaCommand) -> CommandRe
             let changed = client.deny(&DenialSubject::AgentCa(number), &reason).await?;
             let what = format!("agent CA {number} is withdrawn");
             context.printer.print(&ChangedView { what, changed })?;
+            crate::warn_of_stranded_machines(context.printer, &client).await;
         }
         AgentCaCommand::Restore { number } => {
             let changed = client.allow(&DenialSubject::AgentCa(number)).await?;

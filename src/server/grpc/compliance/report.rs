@@ -353,7 +353,11 @@ impl ApiRequest for v1::RunReportRequest {
             agent_version: decode::name("agent_version", self.agent_version)?.to_string(),
 
             affected_only: self.affected_only,
+            stranded_only: self.stranded_only,
         };
+        if filter.stranded_only && report != Report::KeyHealth {
+            return Err(FieldError::new("stranded_only", "is only for key-health").into());
+        }
         let draft = draft(self.policy, report, order, &filter)?;
         let after = page.after.map(|(_, mark)| mark);
         let (descending, skip) = (self.descending, self.skip as usize);

@@ -410,7 +410,7 @@ fn enrolment_token_requires_a_group_and_valid_limits() {
     assert_eq!(with(|issue| issue.token_id.clear()), "token_id");
     assert_eq!(with(|issue| issue.digest.clear()), "digest");
     assert_eq!(with(|issue| issue.ttl_ms = 59_999), "ttl_ms");
-    assert_eq!(with(|issue| issue.ttl_ms = 90 * 86_400_000 + 1), "ttl_ms");
+    assert_eq!(with(|issue| issue.ttl_ms = 366 * 86_400_000 + 1), "ttl_ms");
     assert_eq!(with(|issue| issue.group = None), "group");
     let bad = [(group("two words", 1), "group.name"), (group("berlin", 0), "group.count")];
     for (group, expected) in bad {

@@ -370,6 +370,7 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
             MAX_SKIPPED_KEY_VERSIONS.to_string(),
         ),
         ("Bindings of a device that are not revoked", MAX_DEVICE_BINDINGS.to_string()),
+        ("Servers in a binding", MAX_BINDING_SERVERS.to_string()),
         ("Validity of a binding after a disclosure", format!("{DISCLOSED_BINDING_DAYS} days")),
         (
             "Time in which answers for a binding share an audit record",

@@ -180,7 +180,7 @@ async fn setup_file_is_a_download_whose_token_can_be_revoked() {
         v1::certificate_service_client::CertificateServiceClient::new(portal.running.alice().await);
     certificates.create_agent_ca(request).await.unwrap();
     root.act("group-create", &[("group", "lab")]).await;
-    let too_long = root.act("token", &[("group", "lab"), ("count", "5"), ("days", "91")]).await;
+    let too_long = root.act("token", &[("group", "lab"), ("count", "5"), ("days", "367")]).await;
     assert_eq!(too_long.shows("Days of validity: ").field("count"), "5");
     let file = root.act("token", &[("group", "lab"), ("count", "5"), ("days", "1")]).await;
     assert!(file.headers["content-disposition"].to_str().unwrap().contains(SetupFile::FILE_NAME));

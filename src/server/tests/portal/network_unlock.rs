@@ -103,3 +103,23 @@ async fn lost_machine_is_said_to_have_stopped_only_without_another_unattended_me
         assert!(!hugo.get(&path).await.shows(text).body.contains(ADDRESS));
     }
 }
+
+#[tokio::test]
+async fn home_counts_a_stranded_machine_and_links_to_the_reason() {
+    const TILE: &str = "Will not boot unattended";
+    const LIST: &str = "/reports/key-health?stranded=yes";
+
+    let portal = start(UnlockMethod::Password).await;
+    let mut root = portal.logged_in("root", &["administrator"]).await;
+    enable(&mut root).await;
+    bind(&portal).await;
+    assert!(!root.get("/home").await.shows("Compliance").body.contains(TILE));
+
+    let values =
+        [("network_unlock.groups", "board"), ("network_unlock.networks", "198.51.100.0/24")];
+    assert_eq!(root.save("network-unlock", &values).await.status, 303);
+    root.get("/home").await.shows(TILE).shows(LIST);
+
+    let list = root.get(LIST).await;
+    assert!(!list.shows("outside network_unlock.networks").body.contains(ADDRESS));
+}

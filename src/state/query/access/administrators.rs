@@ -8,7 +8,7 @@ use super::denials::denied_by;
 use super::grants::{grants_from, is_still_administrator};
 use super::people::{can_authenticate, credentials_from, has_two_people};
 use super::service_tokens::service_tokens;
-use crate::query::{SCAN_RECORDS, Source, settings_from, tokens};
+use crate::query::{Source, all_tokens, settings_from};
 use crate::records::{ServiceToken, Token};
 use crate::{Store, StoreError};
 
@@ -67,17 +67,12 @@ pub fn orphaned_tokens(store: &impl Store, now: Timestamp) -> Result<OrphanedTok
         }
     }
 
-    let mut after = None;
-    loop {
-        let page = tokens(store, after, SCAN_RECORDS)?;
-        let Some(last) = page.last() else { return Ok(found) };
-        after = Some(last.id);
-        for token in page {
-            if token.admits(now).is_ok() && is_orphaned(&token.issued_by, token.certificate)? {
-                found.enrolment.push(token);
-            }
+    for token in all_tokens(store)? {
+        if token.admits(now).is_ok() && is_orphaned(&token.issued_by, token.certificate)? {
+            found.enrolment.push(token);
         }
     }
+    Ok(found)
 }
 
 /// Returns whether the certificate that created a token is denied, or whether its creator can no

@@ -75,7 +75,7 @@ impl ListedBinding {
 
 /// The rejection's own message is meant for the caller of an RPC, and names commands.
 #[expect(clippy::wildcard_enum_match_arm, reason = "few rejections concern a binding")]
-fn refusal_phrase(refusal: &Rejection) -> &'static str {
+pub(super) fn refusal_phrase(refusal: &Rejection) -> &'static str {
     match refusal {
         Rejection::BindingRevoked => "the binding is revoked",
         Rejection::BindingExpired => "the binding has expired after a disclosure",
@@ -324,6 +324,7 @@ mod tests {
             expires_at: None,
             revoked_at: revoked_ms.map(at),
             requests: answer.map(request).into_iter().collect(),
+            servers: Vec::new(),
         }
     }
 
