@@ -19,6 +19,7 @@ mod bitlocker_images;
 mod boot_order;
 #[cfg(feature = "server")]
 mod commands;
+mod disk_images;
 mod encryption;
 #[cfg(feature = "server")]
 mod end_to_end;
