@@ -285,8 +285,8 @@ kinds! {
         "Ask the user to renew the certificate, or remove the roles of a user who has left.";
     EnrolmentTokenDue = "enrolment_token_due", Info, Cluster, Allows,
         "An enrolment token that is in use expires or runs out soon, or already has.",
-        "Put a new set-up file into your images and installers, and revoke the token; see \"Replace \
-         a token in time\" in the manual.";
+        "Put a new set-up file into your images and installers, and revoke the token; see \
+         \"Replace a token in time\" in the manual.";
     InvalidKeys = "invalid_keys", Info, Cluster, Allows,
         "Devices have escrowed keys that cannot be decrypted.",
         "Follow \"Stored keys cannot be decrypted\" in the manual.";
