@@ -41,6 +41,7 @@ use super::{
     Accepted, AgentCa, AuditPosition, EpochRecord, Held, KeySummary, Position, ReceiptBody, Signer,
     StoredFile,
 };
+use crate::bounds::MAX_FORMER_VOLUMES;
 pub use backups::{BackupFailure, BackupRecord};
 pub use bindings::{AuditedRequest, NetworkBinding, UnlockAddress};
 pub(super) use bindings::{DeviceBindings, UnlockAddresses};
@@ -471,7 +472,8 @@ pub(super) struct KeyRecord {
     pub(super) former_devices: BTreeSet<DeviceId>,
     /// The host names that an imported key had before corrections.
     pub(super) former_host_names: Vec<Text>,
-    /// The volumes that an imported key had before a correction.
+    /// The volumes that an imported key had before a correction, or before a report of its id on
+    /// another volume.
     pub(super) former_volumes: BTreeSet<VolumeId>,
     /// The other id of a password that was imported both without and with its own id.
     pub(super) other_id: Option<ProtectorId>,
@@ -505,6 +507,17 @@ impl KeyRecord {
     /// Returns the volume of an imported key while no agent has reported the key.
     pub(super) fn unreported_volume(&self) -> VolumeId {
         self.source_volume.map_or(VolumeId::new(self.at.protector.uuid()), |volume| volume.id)
+    }
+
+    /// Assigns an imported key to the volume on which its device reports it. The devices with an
+    /// earlier volume remain holders, because that report may be false.
+    pub(super) fn move_to_volume(&mut self, volume: VolumeId) {
+        let was_reported = self.volume != self.unreported_volume();
+        let has_room = self.former_volumes.len() < MAX_FORMER_VOLUMES;
+        if was_reported && has_room && self.volume != volume {
+            self.former_volumes.insert(self.volume);
+        }
+        self.volume = volume;
     }
 
     /// Returns the fields of the key's receipt, which never change.

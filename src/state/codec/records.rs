@@ -162,7 +162,7 @@ message! {
         ensure(fit, "groups", "are more than a device may be in")
     };
     DeviceClaims = DeviceClaims {
-        host_name, users, last_unlock_change;
+        host_name, users, last_unlock_change, reported_claim_count;
         kept_claims: former_claims,
         recovery_keys: recovery_key_ids,
     };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::domain::limits::MAX_KEPT_CLAIMS;
 use holdfast_core::domain::{DeviceId, ProtectorId, RequestId, Text, User, VolumeId, lower_case};
 use sha2::{Digest as _, Sha256};
 
@@ -21,6 +22,9 @@ pub(crate) struct DeviceClaims {
     /// The index entries that no report removes: the host names and key ids of earlier reports, the
     /// claims that an administrator has ended, and the origins of the record's imported keys.
     pub(crate) kept_claims: BTreeSet<Claim>,
+    /// How many of the kept claims come from reports. Only these count towards the limit, so that
+    /// nobody else can stop a device's claims from being kept.
+    pub(crate) reported_claim_count: u32,
     /// The last change of unlock methods that the device reported.
     pub(crate) last_unlock_change: Option<LastUnlockChange>,
 }
@@ -46,6 +50,18 @@ impl DeviceClaims {
         let keys = self.recovery_keys.iter().copied().map(Claim::key);
         let kept = self.kept_claims.iter().copied();
         users.chain(keys).chain(Claim::host_name(&self.host_name)).chain(kept).collect()
+    }
+
+    /// Returns true until reports have added [`MAX_KEPT_CLAIMS`] claims to the kept ones.
+    pub(crate) fn can_keep_reported(&self) -> bool {
+        (self.reported_claim_count as usize) < MAX_KEPT_CLAIMS
+    }
+
+    /// Keeps a claim of an earlier report, unless the limit is reached.
+    pub(crate) fn keep_reported(&mut self, claim: Claim) {
+        if self.can_keep_reported() && self.kept_claims.insert(claim) {
+            self.reported_claim_count += 1;
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{AuditCode, DeviceId, KeyVersion, Right, limits};
+use holdfast_core::domain::{AuditCode, DeviceId, KeyVersion, Right};
 
 use crate::apply::{Batch, Context, RuleResult};
 use crate::query::{claimed_keys, claims_from, key_record, users_and_removals};
@@ -31,9 +31,10 @@ impl Batch<'_> {
             recovery_keys: recovery_keys.copied().collect(),
             last_unlock_change: old.last_unlock_change,
             kept_claims: old.kept_claims.clone(),
+            reported_claim_count: old.reported_claim_count,
         };
         if new.host_name != old.host_name || new.recovery_keys != old.recovery_keys {
-            self.keep_reported_claims(device.id, &old, &mut new.kept_claims)?;
+            self.keep_reported_claims(device.id, &old, &mut new)?;
         }
 
         if new != old {
@@ -48,26 +49,26 @@ impl Batch<'_> {
         Ok(new.users.announced().is_some())
     }
 
-    /// Adds the host name and the key ids of a device's previous report to `kept`, so that neither a
-    /// disconnected drive nor a flood of later claims ends the restrictions of a key.
+    /// Adds the host name and the key ids of a device's previous report to its kept claims, so that
+    /// neither a disconnected drive nor a flood of later claims ends the restrictions of a key.
     fn keep_reported_claims(
         &self,
         device: DeviceId,
         previous: &DeviceClaims,
-        kept: &mut BTreeSet<Claim>,
+        claims: &mut DeviceClaims,
     ) -> Result<(), StoreError> {
-        if kept.len() < limits::MAX_KEPT_CLAIMS {
-            kept.extend(Claim::host_name(&previous.host_name));
+        if let Some(name) = Claim::host_name(&previous.host_name) {
+            claims.keep_reported(name);
         }
 
         for id in &previous.recovery_keys {
-            if kept.len() >= limits::MAX_KEPT_CLAIMS {
+            if !claims.can_keep_reported() {
                 break;
             }
             // A key that the device has escrowed stays on its record, and needs no claim.
             let stored = key_record(&self.txn, *id, KeyVersion::NONE)?;
             if stored.is_none_or(|key| key.device != device || key.is_imported()) {
-                kept.insert(Claim::key(*id));
+                claims.keep_reported(Claim::key(*id));
             }
         }
         Ok(())

@@ -120,7 +120,7 @@ impl Batch<'_> {
         let id = key.imported_as().unwrap_or(key.device);
         let mut origins: BTreeSet<_> = key.host_names().filter_map(Claim::import_of_name).collect();
         origins.extend(key.former_devices.iter().copied().map(Claim::import_of_device));
-        if key.source_volume.is_some() && !key.is_reportable() {
+        if key.source_volume.is_some() {
             origins.extend(key.volumes().into_iter().map(Claim::import_of_volume));
         }
 
@@ -210,7 +210,7 @@ impl Batch<'_> {
             device = self.note_disclosed_import(device);
         }
         if let Some(volume) = device.volume_with(key.at.protector) {
-            key.volume = volume;
+            key.move_to_volume(volume);
             if key.disclosed_at.is_some() {
                 let mut changed = self.take_device(device);
                 rotate_disclosed_key(&mut changed, volume, key);
@@ -231,7 +231,7 @@ impl Batch<'_> {
                 let Some(volume) = device.volume_with(*protector) else { continue };
                 let is_import = key.at.version == KeyVersion::IMPORTED;
                 let disclosed_at = if is_import && key.device == device.id {
-                    key.volume = volume;
+                    key.move_to_volume(volume);
                     self.txn.put(Table::Keys, &keys::key(key.at), codec::encode(&key))?;
                     key.disclosed_at
                 } else {

@@ -136,7 +136,7 @@ impl Batch<'_> {
         if let Some(volume) = volume {
             // Any other key is encrypted for the volume that its record names.
             if key.sealed_for.is_some() {
-                key.volume = volume;
+                key.move_to_volume(volume);
             }
             let mut changed = self.take_device(device);
             rotate_disclosed_key(&mut changed, volume, key);

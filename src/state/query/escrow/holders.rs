@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use holdfast_core::domain::limits::{MAX_HELD_KEYS, MAX_RELATED_DEVICES};
-use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text};
+use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Text, VolumeId};
 
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
     DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from,
-    is_cloned, key_record, merge_family, volume_holders,
+    is_cloned, key_record, merge_family, volume_holders, volumes_of_device,
 };
 use crate::records::{Claim, Device, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
@@ -109,18 +109,22 @@ fn add_volume_holders(
         let candidates = volume_holders(source, volume.as_bytes(), limit)?;
         is_incomplete |= candidates.len() == limit;
         for (_, id) in candidates {
-            // The claims lack a disconnected drive if a preview wrote them, or if they are full.
             if !holders.contains(&id)
                 && let Some(device) = source.device(id)?
-                && (!key.is_reportable()
-                    || device.may_have_unlisted_keys(volume)
-                    || device.volume_with(key.at.protector).is_some())
+                && may_have_key(&device, volume, key)
             {
                 holders.insert(id);
             }
         }
     }
     Ok(is_incomplete)
+}
+
+/// Returns true if the reports of a device that has `volume` cannot rule out that the key is there.
+fn may_have_key(device: &Device, volume: VolumeId, key: &KeyRecord) -> bool {
+    // The claims lack a disconnected drive if a preview wrote them, or if they are full.
+    let is_listed = device.volume_with(key.at.protector).is_some();
+    is_listed || !key.is_reportable() || device.may_have_unlisted_keys(volume)
 }
 
 /// Returns [`keys_with_id`], together with those of the password's other id if it has one.
@@ -334,10 +338,13 @@ impl<S: Source> Candidates<'_, S> {
             owners.extend(devices_with_name(self.source, name, self.limit)?);
             origins.extend(Claim::import_of_name(name));
         }
-        for volume in &record.volumes {
-            let holders = volume_holders(self.source, volume.id.as_bytes(), MAX_RELATED_DEVICES)?;
+
+        let volumes = volumes_of_device(self.source, record, None, self.limit)?;
+        let volumes: BTreeSet<_> = volumes.iter().map(|volume| volume.id).collect();
+        for volume in &volumes {
+            let holders = volume_holders(self.source, volume.as_bytes(), MAX_RELATED_DEVICES)?;
             owners.extend(holders.into_iter().map(|(_, holder)| holder));
-            origins.push(Claim::import_of_volume(volume.id));
+            origins.push(Claim::import_of_volume(*volume));
         }
         for origin in origins {
             owners.extend(claimants(self.source, origin, self.limit)?);
@@ -346,21 +353,32 @@ impl<S: Source> Candidates<'_, S> {
         for owner in BTreeSet::from_iter(owners) {
             // A merge moves imported keys to another record.
             for merged in merge_family(self.source, owner)? {
-                self.add_keys_of(merged, record)?;
+                self.add_keys_of(merged, record, &volumes)?;
             }
         }
         Ok(())
     }
 
-    /// Adds the keys of `owner` that `holder` may have without reporting their ids.
-    fn add_keys_of(&mut self, mut owner: Device, holder: &Device) -> Result<(), StoreError> {
+    /// Adds the keys of `owner` that `holder`, which has `volumes`, may have without reporting their
+    /// ids.
+    fn add_keys_of(
+        &mut self,
+        mut owner: Device,
+        holder: &Device,
+        volumes: &BTreeSet<VolumeId>,
+    ) -> Result<(), StoreError> {
         let has_lost_reports = has_lost_all_reports(self.source, holder.id)?;
-        let may_have = |volume| has_lost_reports || holder.may_have_unlisted_keys(volume);
 
-        // A whole fleet may have had one name, so the histories that agents have continued are skipped.
-        owner.volumes.retain(|volume| volume.key_imported || may_have(volume.id));
+        // A whole fleet may have had one name, so the histories that agents have continued on other
+        // volumes are skipped.
+        if !has_lost_reports {
+            owner.volumes.retain(|volume| volume.key_imported || volumes.contains(&volume.id));
+        }
+
         for key in all_keys_of(self.source, &owner, self.limit)? {
-            if key.is_imported() || may_have(key.volume) {
+            let is_on_volume =
+                volumes.contains(&key.volume) && may_have_key(holder, key.volume, &key);
+            if key.is_imported() || has_lost_reports || is_on_volume {
                 self.add(key.at.protector)?;
             }
         }

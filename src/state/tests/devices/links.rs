@@ -6,6 +6,7 @@ use crate::testing::*;
 use crate::*;
 
 mod disks;
+mod held_keys;
 mod holders;
 mod inheritance;
 mod merge;

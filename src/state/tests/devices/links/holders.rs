@@ -144,6 +144,21 @@ fn first_1024_claims_of_a_device_are_kept() {
 }
 
 #[test]
+fn registered_claims_do_not_count_towards_the_limit() {
+    let mut rig = with_vip();
+    rig.escrow(escrow_of(2, 2, 2, 0, 2));
+    let ids: Vec<_> = (1..=1100).map(uuid::Uuid::from_u128).map(ProtectorId::new).collect();
+    for chunk in ids.chunks(limits::MAX_REGISTERED_KEY_IDS) {
+        let claims = Registration { key_ids: chunk.iter().copied().collect(), ..registration(1) };
+        rig.accept(operator(ROOT), CommandBody::RegisterDevice(claims));
+    }
+
+    report(&mut rig, 1, vec![data_disk(9, &[2])]);
+    report(&mut rig, 1, vec![data_disk(9, &[])]);
+    assert!(needs_approval(&mut rig, 2));
+}
+
+#[test]
 fn search_for_held_keys_reports_that_it_has_reached_its_limit() {
     let rig = reinstalled();
     let search = |limit| query::held_keys(rig.store(), &[record(&rig, 2)], limit).unwrap();
@@ -504,5 +519,59 @@ fn false_copy_of_a_foreign_key_does_not_reveal_the_requester() {
         let notified = query::users_to_notify(rig.store(), protector(9), version).unwrap();
         assert_eq!(notified.own, []);
         assert_eq!(notified.others.len(), 2);
+    }
+}
+
+/// Asserts that the evidence of device 2 and the record of its mark name key 9, as its restrictions do.
+fn assert_lost_device_holds_key_9(rig: &mut Rig) {
+    assert_eq!(rig.last_audit().details.all(Detail::KeyIds), [protector(9).to_string()]);
+    assert_eq!(evidence(rig, device(2)).disclosures.len(), 1);
+    assert!(needs_approval(rig, 9));
+}
+
+#[test]
+fn mark_and_evidence_include_an_import_that_has_only_its_volume_in_common() {
+    let mut rig = Rig::ready();
+    import(&mut rig, ImportedKey { source_volume: Some(volume(5)), ..key_named("old", 9) });
+    rig.disclose(9, 0);
+
+    lose_with_locked_disk(&mut rig, 5);
+    assert_lost_device_holds_key_9(&mut rig);
+}
+
+#[test]
+fn mark_and_evidence_include_an_unreportable_key_that_an_agent_has_superseded() {
+    let kinds = [
+        (agent(1), ProtectorKind::SnapdRecoveryKey),
+        (operator(MIA), ProtectorKind::Luks2RecoveryKey),
+    ];
+    for (author, protector_kind) in kinds {
+        let mut rig = Rig::ready();
+        let escrow = Escrow { protector_kind, ..escrow_of(1, 5, 9, 0, 9) };
+        rig.accept(author, CommandBody::Escrow(escrow));
+        rig.disclose(9, 0);
+        rig.escrow(escrow_of(1, 5, 1, 1, 1));
+
+        report(&mut rig, 2, vec![data_disk(5, &[])]);
+        rig.enact(lose(device(2)));
+        assert_lost_device_holds_key_9(&mut rig);
+    }
+}
+
+#[test]
+fn import_stays_with_the_first_8_volumes_on_which_it_was_reported() {
+    for (lost_volume, is_kept) in [(8, true), (9, false)] {
+        let mut rig = Rig::ready();
+        let key = key_named("old", 99);
+        import(&mut rig, key.clone());
+        report(&mut rig, 1, Vec::new());
+        rig.enact(CommandBody::MergeDevice { old: key.device, new: device(1), automatic: false });
+
+        for v in 1..=10 {
+            report(&mut rig, 1, vec![data_disk(v, &[99])]);
+            report(&mut rig, 1, vec![data_disk(v, &[])]);
+        }
+        lose_with_locked_disk(&mut rig, lost_volume);
+        assert_eq!(needs_approval(&mut rig, 99), is_kept);
     }
 }
