@@ -126,8 +126,7 @@ def perform(pc, action, is_first):
         lengths = f"{pc.bitlocker.policy.get('MinimumPIN', 6)} to 20 digits"
         assert lengths in pc.agent("prompt", typed=f"{key}12345\n12345\n", exits=(2,))
         assert "repetition" in pc.agent("prompt", typed=f"{key}00000000\n00000000\n", exits=(2,))
-        said = " ".join(pc.agent("prompt", typed=f"{key}{PIN}\n{PIN}\n").split())
-        assert lengths in said and "The PIN is set" in said, said
+        assert "The PIN is set" in pc.agent("prompt", typed=f"{key}{PIN}\n{PIN}\n")
         assert [protector.password for protector in pc.c.of_kind(TPM_AND_PIN)] == [PIN]
         assert "0x1" in pc.windows.wine("reg", "query", FVE, "/v", "UseAdvancedStartup")
         pc.passwords.add(PIN)

@@ -120,6 +120,8 @@ fn can_wipe_passwords(volume: &Volume) -> bool {
         && !has(ExternalKey)
         && volume.protectors.iter().any(is_recovery_key)
         && (has(Tpm) || has(Network))
+        // Beside a binding, an unattended boot does not show that the other method works.
+        && volume.protectors.iter().all(|one| one.binding().is_none())
 }
 
 /// Adds the remedy that needs no secret to the findings of the installer's passphrase, if it is safe
@@ -281,7 +283,8 @@ mod tests {
 
         for (methods, expected) in [
             (vec![Passphrase, RecoveryKey, Tpm], true),
-            (vec![Passphrase, RecoveryKey, Network, bound.clone()], true),
+            (vec![Passphrase, RecoveryKey, Network], true),
+            (vec![Passphrase, RecoveryKey, Tpm, bound.clone()], false),
             (vec![Passphrase, RecoveryKey, bound], false),
             (vec![Passphrase, RecoveryKey], false),
             (vec![Passphrase, Tpm], false),
