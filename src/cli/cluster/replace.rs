@@ -22,6 +22,9 @@ pub(super) async fn run(
     if new == old {
         return Err(CliError::usage("the new server needs an id that was never used"));
     }
+    // The old server may be the last one at the caller's addresses.
+    let new_server = context.connection.client_of(&node.client_address)?;
+
     // Validate first: a mistyped id must not leave the cluster with an extra member.
     let status = client.status_with_leader(true).await?;
     let print = |what: String, changed: bool| context.printer.print(&ChangedView { what, changed });
@@ -47,7 +50,7 @@ pub(super) async fn run(
         }
     }
     print(format!("node {new} has replaced node {old}"), true)?;
-    crate::warn_of_stranded_machines(context.printer, client).await;
+    crate::warn_of_stranded_machines(context.printer, &new_server).await;
     Ok(Exit::Ok)
 }
 
