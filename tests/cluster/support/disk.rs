@@ -108,6 +108,14 @@ impl Mount {
     /// Remounts the file system as after a power failure. No process may be using it.
     pub(crate) fn power_on(&self) {
         run("umount", &[&self.point]);
+
+        // A mount namespace that another test has created meanwhile keeps the failed file system
+        // alive, and mounting the same file would return that one.
+        let image = self.image.as_ref().unwrap();
+        let copy = image.with_extension("copy");
+        std::fs::copy(image, &copy).unwrap();
+        std::fs::rename(&copy, image).unwrap();
+
         self.mount_image();
     }
 }
