@@ -61,7 +61,7 @@ where
             is_current: rules.is_some() && !is_reporting,
             rules: rules.unwrap_or_default(),
             grace_ends: self.grace_ends(),
-            // An agent that encrypts by itself manages an unencrypted volume only on request.
+            // A provider that enforces no policy manages an unencrypted volume only on request.
             is_requested: !P::ENFORCES_POLICY
                 || !self.enforcement.unrequested.contains(&volume.path),
             other_owner: self.other_owner(volume),
