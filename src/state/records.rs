@@ -309,6 +309,12 @@ impl Device {
         reports.flat_map(|(report, _)| &report.recovery_keys).copied()
     }
 
+    /// Returns the key ids in the last report of one volume.
+    pub(super) fn listed_key_ids_of(&self, id: VolumeId) -> impl Iterator<Item = ProtectorId> {
+        let last = self.volume(id).and_then(|volume| volume.compliance.as_ref());
+        last.into_iter().flat_map(|(report, _)| &report.recovery_keys).copied()
+    }
+
     /// Returns true if the device has reported a volume, but could not list all its keys.
     pub(super) fn may_have_unlisted_keys(&self, id: VolumeId) -> bool {
         let last = self.volume(id).and_then(|volume| volume.compliance.as_ref());

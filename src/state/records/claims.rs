@@ -100,6 +100,12 @@ impl Claim {
         Self::new(b"end ", &keys::key(at))
     }
 
+    /// Returns the index hash of the imported records of which an administrator has declared that
+    /// they do not describe the disks of `device`.
+    pub(crate) fn unrelated_to(device: DeviceId) -> Self {
+        Self::new(b"not ", device.as_bytes())
+    }
+
     /// Returns the index hash of the records that have an imported key which was moved from `device`.
     pub(crate) fn import_of_device(device: DeviceId) -> Self {
         Self::new(b"from", device.as_bytes())
@@ -114,6 +120,12 @@ impl Claim {
     /// Returns the index hash of the records that have an imported key of this volume.
     pub(crate) fn import_of_volume(volume: VolumeId) -> Self {
         Self::new(b"disk", volume.as_bytes())
+    }
+
+    /// Returns the index hash of the records that have an imported key of this host name whose source
+    /// named no volume; `None` for an empty name.
+    pub(crate) fn import_without_volume(name: &Text) -> Option<Self> {
+        Self::host_name(name).map(|claim| Self::new(b"any ", &claim.0))
     }
 
     /// Returns the index hash under which a search finds the devices that have this host name or

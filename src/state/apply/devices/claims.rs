@@ -109,8 +109,11 @@ impl Batch<'_> {
         }
 
         let claimed = claimed_keys(&self.txn, claimant, device)?;
-        let ended = claimed.iter().map(|key| Claim::ended(key.at));
-        self.keep_claims(claimant, ended.collect())?;
+        let mut ended: BTreeSet<_> = claimed.iter().map(|key| Claim::ended(key.at)).collect();
+        let escrowed = claimed.iter().filter(|key| !key.is_imported());
+        ended.extend(escrowed.map(|key| Claim::unrelated_to(key.device)));
+
+        self.keep_claims(claimant, ended)?;
         self.finish_change(context, !claimed.is_empty())
     }
 

@@ -15,8 +15,8 @@ use holdfast_core::domain::{
 
 use crate::apply::audit::fields::{AuditFields, cause};
 use crate::apply::{Batch, Context, RuleResult};
-use crate::query::{Source as _, is_cloned, key_record, volume_holders};
-use crate::records::{Device, Extent, Inheritance, MarkKind, Volume, keys};
+use crate::query::{Source as _, claimants, is_cloned, key_record, volume_holders};
+use crate::records::{Claim, Device, Extent, Inheritance, MarkKind, Volume, keys};
 use crate::{Accepted, Rejection, ReportCompliance, StoreError, Table, codec};
 
 impl Batch<'_> {
@@ -255,7 +255,9 @@ impl Batch<'_> {
         } else if self.authorize(context, Right::ManageDevices)?.scope.is_limited() {
             return Err(Rejection::OutsideGroups.into());
         } else {
-            inherits = volume_holders(&self.txn, volume.as_bytes(), 2)?.len() > 1;
+            let devices = volume_holders(&self.txn, volume.as_bytes(), 2)?;
+            let imported = claimants(&self.txn, Claim::import_of_volume(volume), 2)?;
+            inherits = devices.len() + imported.len() > 1;
         }
         // After a restore, the decision is repeated before the device reports the volume again.
         let is_expected = self.meta.unconfirmed_restore().is_some();

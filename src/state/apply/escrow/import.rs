@@ -114,15 +114,19 @@ impl Batch<'_> {
         self.show_imported_users(&key)
     }
 
-    /// Indexes the former records, the names and the volume of an imported key, so that the
-    /// evidence of its holders finds it.
+    /// Indexes the former records, the names and the volume of an imported key, so that its
+    /// record and the other records of its machine find each other's keys.
     pub(super) fn index_origins(&mut self, key: &KeyRecord) -> Result<(), StoreError> {
         let id = key.imported_as().unwrap_or(key.device);
         let mut origins: BTreeSet<_> = key.host_names().filter_map(Claim::import_of_name).collect();
         origins.extend(key.former_devices.iter().copied().map(Claim::import_of_device));
-        if key.source_volume.is_some() {
-            origins.extend(key.volumes().into_iter().map(Claim::import_of_volume));
+
+        let mut volumes = key.volumes();
+        if key.source_volume.is_none() {
+            volumes.remove(&key.unreported_volume());
+            origins.extend(key.host_names().filter_map(Claim::import_without_volume));
         }
+        origins.extend(volumes.into_iter().map(Claim::import_of_volume));
 
         // The record's own name is in the search index.
         let own_name = self.device(id)?.and_then(|record| Claim::import_of_name(&record.host_name));

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use holdfast_core::domain::limits::{MAX_MERGED_DEVICES, MAX_RELATED_DEVICES};
 use holdfast_core::domain::{DeviceId, FieldError, ProtectorId, VolumeId};
 
-use crate::query::{Source, codec, corruption_error, device_from, key_holders, read_record};
+use crate::query::{
+    Source, codec, corruption_error, device_from, key_holders, keys_with_id, read_record,
+};
 use crate::records::{Device, Extent, Inheritance, KeyRecord, keys};
 use crate::{CodecError, Store, StoreError, Table};
 
@@ -155,19 +157,32 @@ impl Related {
         self.queue.push_back((id, link));
     }
 
-    /// Also visits the devices that had the removable volume of a key before its device had it.
+    /// Also visits the devices that had the removable volume of a key before the device of any of its
+    /// copies had it.
     pub(in crate::query) fn with_removable(
         mut self,
         source: &impl Source,
         key: &KeyRecord,
     ) -> Result<Self, StoreError> {
-        let entry = keys::inheritance(key.device, Extent::Volume, key.volume);
-        if let Some(inheritance) = read_record(source, Table::Inheritances, &entry)?
-            && !is_cloned(source, key.volume)?
-        {
-            self.add_holders(inheritance, Link::RemovableDrive(key.volume));
-            self.search(source)?;
+        // The search has not seen the device of a copy whose claim was ended.
+        let mut copies = keys_with_id(source, key.at.protector, MAX_RELATED_DEVICES)?;
+        copies.retain(|copy| copy.at != key.at && self.seen.contains(&copy.device));
+
+        for copy in std::iter::once(key).chain(&copies) {
+            let entry = keys::inheritance(copy.device, Extent::Volume, copy.volume);
+            if let Some(inheritance) = read_record(source, Table::Inheritances, &entry)?
+                && !is_cloned(source, copy.volume)?
+            {
+                // The link names the holder, so that an administrator can end its claim.
+                let link = match copy.device == key.device {
+                    true => Link::RemovableDrive(copy.volume),
+                    false => Link::Key { id: key.at.protector, holder: copy.device },
+                };
+                self.add_holders(inheritance, link);
+            }
         }
+
+        self.search(source)?;
         Ok(self)
     }
 

@@ -168,16 +168,18 @@ pub fn users_to_notify(
     let is_contested = !key.is_imported()
         && copies.iter().any(|copy| copy.device != key.device && holders.contains(&copy.device));
 
+    let own =
+        if is_contested { Vec::new() } else { [all_users(store, owner)?, key.users].concat() };
+
     let mut others = Vec::new();
     for id in holders {
         if let Some(holder) = device_from(store, id)?.filter(|_| id != owner || is_contested) {
-            let users = [all_users(store, id)?, holder.users].concat();
+            let mut users = [all_users(store, id)?, holder.users].concat();
+            users.retain(|user| own.iter().all(|notified| !notified.is_same(user)));
             others.push(OtherHolder { host_name: holder.host_name, users });
         }
     }
 
-    let own =
-        if is_contested { Vec::new() } else { [all_users(store, owner)?, key.users].concat() };
     Ok(UsersToNotify { own, others })
 }
 

@@ -11,7 +11,7 @@ use holdfast_core::domain::{DeviceId, FirmwareUuid, KeyVersion, ProtectorId, Tex
 use crate::query::escrow::ownership::{claimants, claims_from};
 use crate::query::{
     DeviceCache, Source, adopted_certificate_from, all_keys_of, decode_records, device_from,
-    is_cloned, key_record, merge_family, volume_holders, volumes_of_device,
+    is_cloned, key_record, merge_family, referenced_key, volume_holders, volumes_of_device,
 };
 use crate::records::{Claim, Device, KeyRecord, KeyRef, keys};
 use crate::{StoreError, Table};
@@ -37,7 +37,8 @@ impl KeyHolders {
 /// reported it. If the key was imported, they include the records from which it was moved, and those
 /// with the name or firmware UUID of any of its computers. A device that has the volume of any
 /// copy is also a holder if its report cannot show whether the key is there, and so is another
-/// installation on the machine of a copy whose reports a restore has lost.
+/// installation on the machine of a copy whose reports a restore has lost. The records that were
+/// imported for the key's disk are holders too.
 ///
 /// The result is complete if at most `limit` other devices hold the key or have its volume.
 pub(crate) fn key_holders(
@@ -46,7 +47,7 @@ pub(crate) fn key_holders(
     limit: usize,
 ) -> Result<KeyHolders, StoreError> {
     let ended = claimants(source, Claim::ended(key.at), usize::MAX)?;
-    let ended = BTreeSet::from_iter(ended);
+    let mut ended = BTreeSet::from_iter(ended);
     // Without the ended claims and the key's own record, a full page still exceeds the limit.
     let page_size = limit.saturating_add(ended.len() + 2);
 
@@ -78,10 +79,83 @@ pub(crate) fn key_holders(
         }
     }
 
+    // An imported record cannot make new claims, so the end of its claim also covers the keys that
+    // the agent escrows later.
+    let mut unrelated = BTreeSet::new();
+    if !key.is_imported() {
+        unrelated.extend(claimants(source, Claim::unrelated_to(key.device), usize::MAX)?);
+    }
+    let page_size = page_size.saturating_add(unrelated.len());
+    for record in records_imported_for_disk(source, key, page_size)? {
+        if !unrelated.contains(&record) {
+            devices.insert(record);
+        } else if !devices.contains(&record) {
+            ended.insert(record);
+        }
+    }
+
     devices.retain(|device| !ended.contains(device));
     devices.insert(key.device);
     is_incomplete |= devices.len() - 1 > limit;
     Ok(KeyHolders { devices, ended, is_incomplete })
+}
+
+/// Returns the records under which other keys of the disk of `key` were imported. Such a record
+/// never reports, so nothing rules out that its machine has `key` too. There may be more if the
+/// result has at least `limit` entries.
+fn records_imported_for_disk(
+    source: &impl Source,
+    key: &KeyRecord,
+    limit: usize,
+) -> Result<BTreeSet<DeviceId>, StoreError> {
+    let mut records = BTreeSet::new();
+    for volume in key.volumes() {
+        if !is_cloned(source, volume)? {
+            records.extend(claimants(source, Claim::import_of_volume(volume), limit)?);
+        }
+    }
+
+    if key.at.version == KeyVersion::IMPORTED {
+        return Ok(records);
+    }
+    let Some(owner) = source.device(key.device)? else { return Ok(records) };
+
+    // A source may have no volume ids, or other ones than the agent.
+    if !is_cloned(source, key.volume)? {
+        for id in key_ids_on_volume(source, &owner, key.volume)? {
+            if let Some(imported) = key_record(source, id, KeyVersion::IMPORTED)? {
+                records.extend(imported.records());
+            }
+        }
+    }
+    for claim in owner.host_names().filter_map(Claim::import_without_volume) {
+        records.extend(claimants(source, claim, limit)?);
+    }
+
+    // A merged record is the same machine, whose users would otherwise get every mail twice.
+    records.retain(|record| !owner.merged_from.contains(record));
+    Ok(records)
+}
+
+/// Returns the key ids that a device reports on a volume, and those of the passwords of other tools
+/// that it has escrowed for that volume and may have removed since.
+fn key_ids_on_volume(
+    source: &impl Source,
+    device: &Device,
+    volume: VolumeId,
+) -> Result<BTreeSet<ProtectorId>, StoreError> {
+    let mut ids: BTreeSet<_> = device.listed_key_ids_of(volume).collect();
+
+    let mut next = device.foreign_key;
+    for _ in 0..MAX_RELATED_DEVICES {
+        let Some(at) = next else { break };
+        let foreign = referenced_key(source, at)?;
+        if foreign.volume == volume {
+            ids.insert(at.protector);
+        }
+        next = foreign.previous;
+    }
+    Ok(ids)
 }
 
 /// Returns true if a device was registered again after a restore, and has not reported since.
@@ -225,6 +299,7 @@ pub(crate) fn held_keys(
     for record in records {
         candidates.add_claimed_by(record)?;
         candidates.add_unreported_by(record)?;
+        candidates.add_on_imported_disks(record)?;
     }
 
     let mut held = HeldKeys { is_incomplete: candidates.is_full(), ..HeldKeys::default() };
@@ -353,7 +428,54 @@ impl<S: Source> Candidates<'_, S> {
         for owner in BTreeSet::from_iter(owners) {
             // A merge moves imported keys to another record.
             for merged in merge_family(self.source, owner)? {
-                self.add_keys_of(merged, record, &volumes)?;
+                self.add_keys_of(&merged, record, &volumes)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the other keys of the disks for which keys were imported under a record. The keys that
+    /// have been moved away from the record must already be candidates.
+    fn add_on_imported_disks(&mut self, record: &Device) -> Result<(), StoreError> {
+        let mut imports = all_keys_of(self.source, record, self.limit)?;
+        imports.extend(self.keys.values().cloned());
+        imports.retain(|key| {
+            key.at.version == KeyVersion::IMPORTED && key.records().contains(&record.id)
+        });
+
+        let mut owners = BTreeSet::new();
+        for key in &imports {
+            let copies = keys_with_id(self.source, key.at.protector, self.limit)?;
+            owners.extend(copies.iter().map(|copy| copy.device));
+            owners.extend(claimants(self.source, Claim::key(key.at.protector), self.limit)?);
+
+            for volume in key.volumes() {
+                if is_cloned(self.source, volume)? {
+                    continue;
+                }
+                let holders = volume_holders(self.source, volume.as_bytes(), self.limit)?;
+                owners.extend(holders.into_iter().map(|(_, holder)| holder));
+                owners.extend(claimants(self.source, Claim::import_of_volume(volume), self.limit)?);
+            }
+        }
+
+        let kept_claims = claims_from(self.source, record.id)?.kept_claims;
+        for name in imports.iter().flat_map(KeyRecord::host_names) {
+            if Claim::import_without_volume(name).is_some_and(|claim| kept_claims.contains(&claim))
+            {
+                owners.extend(devices_with_name(self.source, name, self.limit)?);
+            }
+        }
+
+        for owner in owners.difference(self.records) {
+            if self.is_full() {
+                break;
+            }
+            // A merge moves imported keys to another record.
+            for merged in merge_family(self.source, *owner)? {
+                for key in all_keys_of(self.source, &merged, self.limit)? {
+                    self.add(key.at.protector)?;
+                }
             }
         }
         Ok(())
@@ -363,19 +485,13 @@ impl<S: Source> Candidates<'_, S> {
     /// ids.
     fn add_keys_of(
         &mut self,
-        mut owner: Device,
+        owner: &Device,
         holder: &Device,
         volumes: &BTreeSet<VolumeId>,
     ) -> Result<(), StoreError> {
         let has_lost_reports = has_lost_all_reports(self.source, holder.id)?;
 
-        // A whole fleet may have had one name, so the histories that agents have continued on other
-        // volumes are skipped.
-        if !has_lost_reports {
-            owner.volumes.retain(|volume| volume.key_imported || volumes.contains(&volume.id));
-        }
-
-        for key in all_keys_of(self.source, &owner, self.limit)? {
+        for key in all_keys_of(self.source, owner, self.limit)? {
             let is_on_volume =
                 volumes.contains(&key.volume) && may_have_key(holder, key.volume, &key);
             if key.is_imported() || has_lost_reports || is_on_volume {

@@ -8,6 +8,7 @@ use crate::*;
 mod disks;
 mod held_keys;
 mod holders;
+mod imported_records;
 mod inheritance;
 mod merge;
 mod model;

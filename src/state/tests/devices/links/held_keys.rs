@@ -12,11 +12,13 @@ use super::*;
 const DEVICES: std::ops::Range<u8> = 1..4;
 /// These differ from the devices' numbers, because the id of a device is also its firmware UUID.
 const VOLUMES: std::ops::Range<u8> = 21..24;
+/// The second name is also that of device 1.
+const IMPORTED_NAMES: [&str; 2] = ["old", "pc-1"];
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
     Escrow { by_operator: bool },
-    Import { has_volume: bool },
+    Import { has_volume: bool, name: &'static str },
     Report { is_complete: bool, listed_key: Option<u8> },
 }
 
@@ -31,7 +33,8 @@ struct Event {
 fn event() -> impl Strategy<Value = Event> {
     let step = prop_oneof![
         any::<bool>().prop_map(|by_operator| Step::Escrow { by_operator }),
-        any::<bool>().prop_map(|has_volume| Step::Import { has_volume }),
+        (any::<bool>(), prop::sample::select(IMPORTED_NAMES.to_vec()))
+            .prop_map(|(has_volume, name)| Step::Import { has_volume, name }),
         (any::<bool>(), prop::option::of(1_u8..12))
             .prop_map(|(is_complete, listed_key)| Step::Report { is_complete, listed_key }),
     ];
@@ -62,9 +65,9 @@ fn apply(rig: &mut Rig, event: Event, key_id: u8) {
             // A refused escrow stores nothing, which the property covers too.
             rig.run(author, CommandBody::Escrow(Escrow { protector_kind, ..escrow }));
         }
-        Step::Import { has_volume } => {
+        Step::Import { has_volume, name } => {
             let source_volume = has_volume.then(|| volume(event.volume));
-            import(rig, ImportedKey { protector_kind, source_volume, ..key_named("old", key_id) });
+            import(rig, ImportedKey { protector_kind, source_volume, ..key_named(name, key_id) });
         }
         Step::Report { is_complete, listed_key } => {
             let disk = data_disk(event.volume, listed_key.as_slice());
@@ -74,6 +77,53 @@ fn apply(rig: &mut Rig, event: Event, key_id: u8) {
     }
 }
 
+/// Applies the events, and compares each device's held keys with each key's holders.
+fn assert_searches_agree(events: Vec<Event>) {
+    let mut rig = Rig::ready();
+    for number in DEVICES {
+        report(&mut rig, number, Vec::new());
+    }
+
+    let mut stored = Vec::new();
+    for (key_id, event) in (1..).zip(events) {
+        apply(&mut rig, event, key_id);
+        stored.push(protector(key_id));
+    }
+
+    let store = rig.store();
+    let read = |id| query::key_record(store, id, KeyVersion::NONE).unwrap();
+    let stored: Vec<_> = stored.into_iter().filter_map(read).collect();
+
+    let imported = IMPORTED_NAMES.map(DeviceId::of_name);
+    for id in DEVICES.map(device).chain(imported) {
+        let Some(record) = query::device(store, id).unwrap() else { continue };
+
+        let mut expected = BTreeSet::new();
+        for key in stored.iter().filter(|key| key.device != id) {
+            let holders = query::key_holders(store, key, limits::MAX_RELATED_DEVICES).unwrap();
+            if holders.devices.contains(&id) {
+                expected.insert(key.at);
+            }
+        }
+
+        let held = query::held_keys(store, &[record], limits::MAX_HELD_KEYS);
+        let held: BTreeSet<_> = held.unwrap().keys.iter().map(|key| key.at).collect();
+        assert_eq!(held, expected, "device {id}");
+    }
+}
+
+#[test]
+fn key_that_an_operator_escrowed_is_still_found_by_name_after_a_rotation() {
+    let kind = ProtectorKind::BitLockerRecoveryPassword;
+    let event = |step, volume| Event { step, device: 1, volume, kind };
+
+    assert_searches_agree(vec![
+        event(Step::Import { has_volume: true, name: "pc-1" }, 22),
+        event(Step::Escrow { by_operator: true }, 21),
+        event(Step::Escrow { by_operator: false }, 21),
+    ]);
+}
+
 proptest! {
     #![proptest_config(property_config(64))]
 
@@ -81,33 +131,6 @@ proptest! {
     fn device_holds_exactly_the_keys_among_whose_holders_it_is(
         events in prop::collection::vec(event(), 1..12),
     ) {
-        let mut rig = Rig::ready();
-        for number in DEVICES {
-            report(&mut rig, number, Vec::new());
-        }
-
-        let mut stored = Vec::new();
-        for (key_id, event) in (1..).zip(events) {
-            apply(&mut rig, event, key_id);
-            stored.push(protector(key_id));
-        }
-
-        let store = rig.store();
-        let read = |id| query::key_record(store, id, KeyVersion::NONE).unwrap();
-        let stored: Vec<_> = stored.into_iter().filter_map(read).collect();
-
-        for number in DEVICES {
-            let mut expected = BTreeSet::new();
-            for key in stored.iter().filter(|key| key.device != device(number)) {
-                let holders = query::key_holders(store, key, limits::MAX_RELATED_DEVICES).unwrap();
-                if holders.devices.contains(&device(number)) {
-                    expected.insert(key.at);
-                }
-            }
-
-            let held = query::held_keys(store, &[record(&rig, number)], limits::MAX_HELD_KEYS);
-            let held: BTreeSet<_> = held.unwrap().keys.iter().map(|key| key.at).collect();
-            prop_assert_eq!(held, expected, "device {}", number);
-        }
+        assert_searches_agree(events);
     }
 }

@@ -1,0 +1,133 @@
+//! Tests that an imported record restricts the keys that are stored for its disk under other records.
+
+use super::holders::{correct, data_disk, evidence, foreign_copy, import, key_named, lose};
+use super::*;
+
+/// Returns key 9 of the computer `host`, imported with volume `v` if there is one.
+fn key_9(host: &str, v: Option<u8>) -> ImportedKey {
+    ImportedKey { source_volume: v.map(volume), ..key_named(host, 9) }
+}
+
+/// Lets device 1, which is named pc-1, escrow key 1 for volume 1 and report `listed` on that volume.
+fn enrol(rig: &mut Rig, listed: &[u8]) {
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    report(rig, 1, vec![data_disk(1, listed)]);
+}
+
+#[test]
+fn imported_record_restricts_the_agents_key_without_a_merge() {
+    struct Case {
+        host: &'static str,
+        source_volume: Option<u8>,
+        listed: &'static [u8],
+        is_restricted: bool,
+    }
+    let cases = [
+        Case { host: "old", source_volume: Some(1), listed: &[1], is_restricted: true },
+        Case { host: "old", source_volume: Some(7), listed: &[1, 9], is_restricted: true },
+        Case { host: "old", source_volume: None, listed: &[1, 9], is_restricted: true },
+        Case { host: "PC-1.corp.example", source_volume: None, listed: &[1], is_restricted: true },
+        // A new machine has got the name of a stolen one.
+        Case { host: "pc-1", source_volume: Some(7), listed: &[1], is_restricted: false },
+        Case { host: "old", source_volume: None, listed: &[1], is_restricted: false },
+    ];
+
+    for (row, case) in cases.iter().enumerate() {
+        for is_imported_first in [true, false] {
+            let mut rig = Rig::ready();
+            let key = key_9(case.host, case.source_volume);
+            if is_imported_first {
+                import(&mut rig, key.clone());
+            }
+            enrol(&mut rig, case.listed);
+            import(&mut rig, key.clone());
+            rig.disclose(1, 0);
+
+            rig.enact(lose(key.device));
+            let disclosures = evidence(&rig, key.device).disclosures.len();
+            assert_eq!(disclosures == 1, case.is_restricted, "row {row}");
+            assert_eq!(needs_approval(&mut rig, 1), case.is_restricted, "row {row}");
+        }
+    }
+}
+
+#[test]
+fn agents_key_stays_restricted_after_the_agent_has_removed_the_imported_password() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    enrol(&mut rig, &[1, 9]);
+    rig.escrow(foreign_copy(1, 1, 9));
+    report(&mut rig, 1, vec![data_disk(1, &[1])]);
+
+    rig.enact(lose(key.device));
+    assert!(needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn imported_usb_drive_does_not_restrict_the_computer_that_it_is_attached_to() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", Some(7));
+    import(&mut rig, key.clone());
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    report(&mut rig, 1, vec![data_disk(1, &[1]), data_disk(7, &[9])]);
+
+    rig.enact(lose(key.device));
+    assert!(!needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn correction_leaves_the_agents_key_restricted() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", Some(1));
+    import(&mut rig, key.clone());
+    enrol(&mut rig, &[1]);
+    rig.disclose(1, 0);
+    correct(&mut rig, &key_9("other", Some(7)));
+
+    rig.enact(lose(key.device));
+    assert_eq!(evidence(&rig, key.device).disclosures.len(), 1);
+    assert!(needs_approval(&mut rig, 1));
+}
+
+#[test]
+fn ended_claim_of_an_imported_record_stays_ended_after_a_rotation() {
+    let mut rig = Rig::ready();
+    let key = key_9("pc-1", None);
+    import(&mut rig, key.clone());
+    enrol(&mut rig, &[1]);
+    rig.enact(lose(key.device));
+    assert!(needs_approval(&mut rig, 1));
+
+    rig.enact(CommandBody::EndClaim { claimant: key.device, device: Some(device(1)) });
+    rig.escrow(escrow_of(1, 1, 2, 1, 2));
+    assert!(!needs_approval(&mut rig, 2));
+    assert_eq!(evidence(&rig, key.device).ended_claims.len(), 2);
+}
+
+#[test]
+fn imports_of_one_volume_restrict_each_other_until_the_image_is_declared() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", Some(7));
+    import(&mut rig, key.clone());
+    import(&mut rig, ImportedKey { source_volume: Some(volume(7)), ..key_named("renamed", 8) });
+    rig.enact(lose(key.device));
+    assert!(needs_approval(&mut rig, 8));
+
+    rig.enact(CommandBody::EndInheritance { volume: volume(7), device: None });
+    assert!(!needs_approval(&mut rig, 8));
+}
+
+#[test]
+fn imported_copy_has_the_restrictions_that_a_foreign_copy_inherits_through_a_usb_drive() {
+    let mut rig = Rig::ready();
+    let drive = |keys| VolumeCompliance { kind: VolumeKind::RemovableData, ..data_disk(7, keys) };
+    report(&mut rig, 1, vec![drive(&[])]);
+    report(&mut rig, 2, vec![drive(&[9])]);
+    rig.escrow(Escrow { volume_kind: VolumeKind::RemovableData, ..foreign_copy(2, 7, 9) });
+    import(&mut rig, key_9("old", None));
+
+    rig.enact(lose(device(1)));
+    let request = disclose_of(9, KeyVersion::IMPORTED.get(), None);
+    assert_eq!(rig.refuse(operator(ADA), request), Rejection::ApprovalRequired);
+}
