@@ -112,7 +112,7 @@ impl Claim {
     }
 
     /// Returns the index hash of the records that have an imported key which has or had this host
-    /// name, although the record has another; `None` for an empty name.
+    /// name; `None` for an empty name.
     pub(crate) fn import_of_name(name: &Text) -> Option<Self> {
         Self::host_name(name).map(|claim| Self::new(b"name", &claim.0))
     }
@@ -120,12 +120,6 @@ impl Claim {
     /// Returns the index hash of the records that have an imported key of this volume.
     pub(crate) fn import_of_volume(volume: VolumeId) -> Self {
         Self::new(b"disk", volume.as_bytes())
-    }
-
-    /// Returns the index hash of the records that have an imported key of this host name whose source
-    /// named no volume; `None` for an empty name.
-    pub(crate) fn import_without_volume(name: &Text) -> Option<Self> {
-        Self::host_name(name).map(|claim| Self::new(b"any ", &claim.0))
     }
 
     /// Returns the index hash under which a search finds the devices that have this host name or

@@ -124,13 +124,9 @@ impl Batch<'_> {
         let mut volumes = key.volumes();
         if key.source_volume.is_none() {
             volumes.remove(&key.unreported_volume());
-            origins.extend(key.host_names().filter_map(Claim::import_without_volume));
         }
         origins.extend(volumes.into_iter().map(Claim::import_of_volume));
 
-        // The record's own name is in the search index.
-        let own_name = self.device(id)?.and_then(|record| Claim::import_of_name(&record.host_name));
-        origins.retain(|origin| Some(*origin) != own_name);
         self.keep_claims(id, origins)
     }
 

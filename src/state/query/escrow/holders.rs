@@ -86,7 +86,7 @@ pub(crate) fn key_holders(
         unrelated.extend(claimants(source, Claim::unrelated_to(key.device), usize::MAX)?);
     }
     let page_size = page_size.saturating_add(unrelated.len());
-    for record in records_imported_for_disk(source, key, page_size)? {
+    for record in records_imported_for_disk(source, key, &ended, page_size)? {
         if !unrelated.contains(&record) {
             devices.insert(record);
         } else if !devices.contains(&record) {
@@ -106,34 +106,49 @@ pub(crate) fn key_holders(
 fn records_imported_for_disk(
     source: &impl Source,
     key: &KeyRecord,
+    ended: &BTreeSet<DeviceId>,
     limit: usize,
 ) -> Result<BTreeSet<DeviceId>, StoreError> {
-    let mut records = BTreeSet::new();
-    for volume in key.volumes() {
-        if !is_cloned(source, volume)? {
-            records.extend(claimants(source, Claim::import_of_volume(volume), limit)?);
+    let mut volumes = key.volumes();
+    for id in claimants(source, Claim::key(key.at.protector), limit)? {
+        if !ended.contains(&id) {
+            let claimant = source.device(id)?;
+            volumes.extend(claimant.and_then(|device| device.volume_with(key.at.protector)));
         }
     }
 
-    if key.at.version == KeyVersion::IMPORTED {
-        return Ok(records);
-    }
-    let Some(owner) = source.device(key.device)? else { return Ok(records) };
+    let mut records = BTreeSet::new();
+    let mut machines = BTreeSet::from([key.device]);
+    for volume in volumes {
+        if is_cloned(source, volume)? {
+            continue;
+        }
+        records.extend(claimants(source, Claim::import_of_volume(volume), limit)?);
 
-    // A source may have no volume ids, or other ones than the agent.
-    if !is_cloned(source, key.volume)? {
-        for id in key_ids_on_volume(source, &owner, key.volume)? {
-            if let Some(imported) = key_record(source, id, KeyVersion::IMPORTED)? {
-                records.extend(imported.records());
+        let holders = volume_holders(source, volume.as_bytes(), limit)?;
+        let holders = holders.into_iter().map(|(_, id)| id).filter(|id| !ended.contains(id));
+        for id in BTreeSet::from_iter(holders.chain([key.device])) {
+            machines.insert(id);
+            for protector in key_ids_on_volume(source, id, volume)? {
+                let imported = key_record(source, protector, KeyVersion::IMPORTED)?;
+                records.extend(imported.iter().flat_map(KeyRecord::records));
             }
         }
     }
-    for claim in owner.host_names().filter_map(Claim::import_without_volume) {
-        records.extend(claimants(source, claim, limit)?);
+
+    // A source may have drive letters, row numbers or other volume ids than the agent, so a
+    // different volume id does not rule out that a name is that of the same machine.
+    for id in machines {
+        let Some(machine) = source.device(id)? else { continue };
+        for claim in machine.host_names().filter_map(Claim::import_of_name) {
+            records.extend(claimants(source, claim, limit)?);
+        }
     }
 
     // A merged record is the same machine, whose users would otherwise get every mail twice.
-    records.retain(|record| !owner.merged_from.contains(record));
+    if let Some(owner) = source.device(key.device)? {
+        records.retain(|record| !owner.merged_from.contains(record));
+    }
     Ok(records)
 }
 
@@ -141,9 +156,10 @@ fn records_imported_for_disk(
 /// that it has escrowed for that volume and may have removed since.
 fn key_ids_on_volume(
     source: &impl Source,
-    device: &Device,
+    device: DeviceId,
     volume: VolumeId,
 ) -> Result<BTreeSet<ProtectorId>, StoreError> {
+    let Some(device) = source.device(device)? else { return Ok(BTreeSet::new()) };
     let mut ids: BTreeSet<_> = device.listed_key_ids_of(volume).collect();
 
     let mut next = device.foreign_key;
@@ -443,39 +459,57 @@ impl<S: Source> Candidates<'_, S> {
             key.at.version == KeyVersion::IMPORTED && key.records().contains(&record.id)
         });
 
-        let mut owners = BTreeSet::new();
+        let mut machines = BTreeSet::new();
+        let mut volumes = BTreeSet::new();
         for key in &imports {
             let copies = keys_with_id(self.source, key.at.protector, self.limit)?;
-            owners.extend(copies.iter().map(|copy| copy.device));
-            owners.extend(claimants(self.source, Claim::key(key.at.protector), self.limit)?);
-
-            for volume in key.volumes() {
-                if is_cloned(self.source, volume)? {
-                    continue;
-                }
-                let holders = volume_holders(self.source, volume.as_bytes(), self.limit)?;
-                owners.extend(holders.into_iter().map(|(_, holder)| holder));
-                owners.extend(claimants(self.source, Claim::import_of_volume(volume), self.limit)?);
+            machines.extend(copies.iter().map(|copy| copy.device));
+            machines.extend(claimants(self.source, Claim::key(key.at.protector), self.limit)?);
+            for name in key.host_names() {
+                machines.extend(devices_with_name(self.source, name, self.limit)?);
             }
+            volumes.extend(key.volumes());
         }
 
-        let kept_claims = claims_from(self.source, record.id)?.kept_claims;
-        for name in imports.iter().flat_map(KeyRecord::host_names) {
-            if Claim::import_without_volume(name).is_some_and(|claim| kept_claims.contains(&claim))
-            {
-                owners.extend(devices_with_name(self.source, name, self.limit)?);
-            }
-        }
-
-        for owner in owners.difference(self.records) {
+        for id in machines {
             if self.is_full() {
-                break;
+                return Ok(());
             }
-            // A merge moves imported keys to another record.
-            for merged in merge_family(self.source, *owner)? {
-                for key in all_keys_of(self.source, &merged, self.limit)? {
-                    self.add(key.at.protector)?;
-                }
+            self.add_stored_by(id)?;
+            if let Some(machine) = self.source.device(id)? {
+                let reported = volumes_of_device(self.source, &machine, None, self.limit)?;
+                volumes.extend(reported.iter().map(|volume| volume.id));
+            }
+        }
+        volumes.into_iter().try_for_each(|volume| self.add_on_volume(volume))
+    }
+
+    /// Adds the keys of the records that have a volume, and the keys that they report on it.
+    fn add_on_volume(&mut self, volume: VolumeId) -> Result<(), StoreError> {
+        if self.is_full() || is_cloned(self.source, volume)? {
+            return Ok(());
+        }
+
+        for (_, holder) in volume_holders(self.source, volume.as_bytes(), self.limit)? {
+            self.add_stored_by(holder)?;
+            for id in key_ids_on_volume(self.source, holder, volume)? {
+                self.add(id)?;
+            }
+        }
+
+        let imported = claimants(self.source, Claim::import_of_volume(volume), self.limit)?;
+        imported.into_iter().try_for_each(|record| self.add_stored_by(record))
+    }
+
+    /// Adds all keys of a record, including those that a merge has moved to another record.
+    fn add_stored_by(&mut self, record: DeviceId) -> Result<(), StoreError> {
+        if self.is_full() {
+            return Ok(());
+        }
+
+        for merged in merge_family(self.source, record)? {
+            for key in all_keys_of(self.source, &merged, self.limit)? {
+                self.add(key.at.protector)?;
             }
         }
         Ok(())

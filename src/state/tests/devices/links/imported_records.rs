@@ -27,8 +27,8 @@ fn imported_record_restricts_the_agents_key_without_a_merge() {
         Case { host: "old", source_volume: Some(7), listed: &[1, 9], is_restricted: true },
         Case { host: "old", source_volume: None, listed: &[1, 9], is_restricted: true },
         Case { host: "PC-1.corp.example", source_volume: None, listed: &[1], is_restricted: true },
-        // A new machine has got the name of a stolen one.
-        Case { host: "pc-1", source_volume: Some(7), listed: &[1], is_restricted: false },
+        // The source has a drive letter, from which the import derives a volume id.
+        Case { host: "pc-1", source_volume: Some(7), listed: &[1], is_restricted: true },
         Case { host: "old", source_volume: None, listed: &[1], is_restricted: false },
     ];
 
@@ -130,4 +130,33 @@ fn imported_copy_has_the_restrictions_that_a_foreign_copy_inherits_through_a_usb
     rig.enact(lose(device(1)));
     let request = disclose_of(9, KeyVersion::IMPORTED.get(), None);
     assert_eq!(rig.refuse(operator(ADA), request), Rejection::ApprovalRequired);
+}
+
+#[test]
+fn imported_record_restricts_the_key_of_its_disk_after_a_mainboard_change() {
+    for (host, listed) in [("old", [1, 9]), ("pc-1", [1, 8])] {
+        let mut rig = Rig::ready();
+        let key = key_9(host, Some(7));
+        import(&mut rig, key.clone());
+        enrol(&mut rig, &listed);
+        rig.escrow(escrow_of(2, 1, 2, 0, 2));
+        report(&mut rig, 2, vec![data_disk(1, &[2])]);
+        rig.disclose(2, 0);
+
+        rig.enact(lose(key.device));
+        assert_eq!(evidence(&rig, key.device).disclosures.len(), 1, "{host}");
+        assert!(needs_approval(&mut rig, 2), "{host}");
+    }
+}
+
+#[test]
+fn imported_keys_that_an_agent_reports_on_one_volume_restrict_each_other() {
+    let mut rig = Rig::ready();
+    let key = key_9("old", None);
+    import(&mut rig, key.clone());
+    import(&mut rig, key_named("renamed", 8));
+    enrol(&mut rig, &[1, 8, 9]);
+
+    rig.enact(lose(key.device));
+    assert!(needs_approval(&mut rig, 8));
 }
