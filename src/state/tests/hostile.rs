@@ -154,7 +154,6 @@ fn arbitrary_response_bytes_are_decoded_or_rejected() {
 
 /// Returns an actor that may send the command, so that the responses include accepted as well as
 /// rejected ones.
-#[expect(clippy::too_many_lines, reason = "an exhaustive match with one line for each command")]
 fn permitted_actor(body: &CommandBody) -> Actor {
     match body {
         CommandBody::Escrow(_) | CommandBody::ReportCompliance(_) => agent(1),

@@ -327,7 +327,6 @@ pub(super) fn permitted_actor(body: &BodyChoice) -> Actor {
     }
 }
 
-#[expect(clippy::too_many_lines, reason = "an exhaustive match with one arm for each command")]
 pub(super) fn body_of(body_choice: &BodyChoice, model: &Model) -> CommandBody {
     match body_choice {
         BodyChoice::Bootstrap => bootstrap(),
