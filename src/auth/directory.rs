@@ -6,11 +6,13 @@
 
 mod account;
 mod connection;
+mod lookup;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use holdfast_core::crypto::CertificateError;
 use holdfast_core::domain::Timestamp;
 use holdfast_core::faults::FaultReporter;
@@ -24,11 +26,20 @@ use zeroize::Zeroizing;
 pub use account::{Account, AccountQuery, Lockout};
 pub use connection::PasswordCheck;
 use connection::{Connection, host_and_port};
+pub use lookup::{Principal, PrincipalKind, PrincipalName};
 
 /// Timeout for looking up an account at one domain controller, and for checking a password.
 const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the directory counts as unavailable after all domain controllers have failed.
 const OUTAGE_BACKOFF: Duration = Duration::from_secs(30);
+
+/// Timeout of a lookup at all controllers together. It ends within one attempt of a client's call.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a lookup waits for one controller before it asks the next one too.
+const LOOKUP_STAGGER_DELAY: Duration = Duration::from_millis(500);
+/// How long a failed lookup is repeated as the result of further ones. Retries with an outdated
+/// password would otherwise lock the service account within seconds.
+const LOOKUP_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Interval between checks of the domain controllers while all of them work.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -52,7 +63,7 @@ pub struct DirectoryRules {
 
 /// The error for a request that no domain controller has answered. It lists each controller with
 /// its fault.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct DirectoryError(String);
 
@@ -66,6 +77,13 @@ pub struct Directory {
     failed_at: Mutex<Option<Instant>>,
     /// Why the last bind as the service account was refused; `None` if it was accepted.
     refusal: Mutex<Option<String>>,
+    /// The last lookup that no controller has answered.
+    failed_lookup: Mutex<Option<FailedLookup>>,
+}
+
+struct FailedLookup {
+    at: Instant,
+    error: DirectoryError,
 }
 
 /// An account, and the connection to the domain controller that has described it.
@@ -84,8 +102,8 @@ impl Directory {
     }
 
     fn with_tls(rules: DirectoryRules, tls: Arc<ClientConfig>) -> Self {
-        let (failed_at, refusal) = Default::default();
-        Self { rules, tls, preferred: AtomicUsize::new(0), failed_at, refusal }
+        let (failed_at, refusal, failed_lookup) = Default::default();
+        Self { rules, tls, preferred: AtomicUsize::new(0), failed_at, refusal, failed_lookup }
     }
 
     /// Checks periodically that every controller answers, and records the result in `fault`. Never
@@ -174,6 +192,60 @@ impl Directory {
             *self.failed_at.lock() = Some(Instant::now());
         }
         Err(DirectoryError(faults.join("; ")))
+    }
+
+    /// Returns the person or the group that has each name, or `None` unless exactly one has it.
+    ///
+    /// # Errors
+    /// Fails if no controller answers within 3 seconds, and then at once for another 10 seconds.
+    pub async fn look_up(
+        &self,
+        kind: PrincipalKind,
+        names: &[PrincipalName<'_>],
+    ) -> Result<Vec<Option<Principal>>, DirectoryError> {
+        if let Some(failed) = &*self.failed_lookup.lock()
+            && failed.at.elapsed() < LOOKUP_BACKOFF
+        {
+            return Err(failed.error.clone());
+        }
+
+        let mut controllers = Vec::from_iter(&self.rules.controllers);
+        controllers.rotate_left(self.preferred.load(Ordering::Relaxed));
+        let mut attempts = FuturesUnordered::new();
+        for (turn, controller) in (0..).zip(controllers) {
+            attempts.push(self.look_up_at(controller, LOOKUP_STAGGER_DELAY * turn, kind, names));
+        }
+
+        let mut faults = Vec::new();
+        while let Some(answer) = attempts.next().await {
+            match answer {
+                Ok(principals) => return Ok(principals),
+                Err(fault) => faults.push(fault),
+            }
+        }
+
+        let error = DirectoryError(faults.join("; "));
+        *self.failed_lookup.lock() =
+            Some(FailedLookup { at: Instant::now(), error: error.clone() });
+        Err(error)
+    }
+
+    async fn look_up_at(
+        &self,
+        controller: &str,
+        delay: Duration,
+        kind: PrincipalKind,
+        names: &[PrincipalName<'_>],
+    ) -> Result<Vec<Option<Principal>>, String> {
+        let attempt = async {
+            tokio::time::sleep(delay).await;
+            let mut connection = self.connect(controller).await?;
+            lookup::read(&mut connection, &self.rules, kind, names).await
+        };
+
+        let timed_out = |_| Err(format!("no answer within {LOOKUP_TIMEOUT:?}"));
+        let answer = tokio::time::timeout(LOOKUP_TIMEOUT, attempt).await.unwrap_or_else(timed_out);
+        answer.map_err(|error| format!("{controller}: {error}"))
     }
 
     /// Connects to every controller as the service account, and returns the fault of each.

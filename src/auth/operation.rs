@@ -130,6 +130,7 @@ operations! {
     AcceptClock: Has(ChangeCluster);
     ListGrants: Has(ReadGrants);
     ListCredentials: Has(ReadGrants);
+    ListNames: Has(ReadStatus);
     GetSetupProgress: Has(ReadGrants);
     LinkCredentials: Has(ChangeGrants);
     GrantRole: Has(ChangeGrants);
@@ -154,6 +155,8 @@ operations! {
     LiftHold: Has(ManageDevices);
     ListDeviceUsers: Has(ReadDevices);
     AssignUser: Has(ManageDevices);
+    PlanKeyAssignments: Has(ManageDevices);
+    AssignKeys: Has(ManageDevices);
     RemoveUser: Has(ManageDevices);
     GetDeviceEvidence: Has(ReadEvidence);
     DeleteDevice: Has(ManageDevices);

@@ -16,10 +16,11 @@ pub(crate) use self::times::TimeArgs;
 use holdfast_client::console::CommandResult;
 use holdfast_client::console::{CliError, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::{archived_notice, user_text};
-use holdfast_client::{AuditFilter, ChainVerifier, Client, parse_details};
+use holdfast_client::{AuditFilter, ChainVerifier, Client, parse_record};
 use holdfast_core::domain::{
-    AuditAction, AuditDetails, AuditPosition, ProtectorId, host_name_matches,
+    AuditAction, AuditDetails, AuditPosition, AuditRecord, ProtectorId, host_name_matches,
 };
+use holdfast_core::wording::{self, Wording};
 
 use crate::Context;
 use crate::devices::named::{self, NamedDevice};
@@ -106,7 +107,7 @@ async fn execute(context: &Context, command: AuditCommand) -> CommandResult {
     let client = context.connection.client()?;
     match command {
         AuditCommand::List(args) => {
-            context.printer.print(&list(&client, args).await?)?;
+            context.printer.print(&list(context, &client, args).await?)?;
         }
         AuditCommand::Head { stale } => {
             let answer = client.audit_head(stale).await?;
@@ -128,7 +129,7 @@ async fn execute(context: &Context, command: AuditCommand) -> CommandResult {
     Ok(Exit::Ok)
 }
 
-async fn list(client: &Client, args: ListArgs) -> Result<RecordsView, CliError> {
+async fn list(context: &Context, client: &Client, args: ListArgs) -> Result<RecordsView, CliError> {
     let [since_ms, until_ms] = args.times.millis();
     // An auditor may lack permission to list devices, so a host name is matched against the host
     // names in the records.
@@ -164,7 +165,10 @@ async fn list(client: &Client, args: ListArgs) -> Result<RecordsView, CliError> 
             is_named(record) || record.host_name.is_empty() && devices.contains(&record.device_id)
         });
     }
+
+    let identities = records.iter().flat_map(|record| wording::identities(&record.parsed));
     Ok(RecordsView {
+        wording: context.wording(client, identities.collect()).await,
         records,
         archived_sequence: listing.archived().map_or(0, |last| last.sequence),
     })
@@ -337,13 +341,15 @@ pub struct RecordView {
     index: u64,
     previous_hash: String,
     hash: String,
+    #[serde(skip)]
+    parsed: AuditRecord,
 }
 
 impl TryFrom<v1::AuditRecord> for RecordView {
     type Error = CliError;
 
     fn try_from(record: v1::AuditRecord) -> Result<Self, CliError> {
-        let details = parse_details(&record.details).map_err(|error| {
+        let parsed = parse_record(&record).map_err(|error| {
             CliError::failed(format!("audit record {}: {error}", record.sequence))
         })?;
         let reason = record.reason.unwrap_or_default();
@@ -373,57 +379,23 @@ impl TryFrom<v1::AuditRecord> for RecordView {
             protector_id: record.protector_id,
             version: record.version,
             ticket: record.ticket,
-            description: details.to_string(),
-            details,
+            description: parsed.details.to_string(),
+            details: parsed.details.clone(),
+            parsed,
             count: record.count,
         })
     }
 }
 
-impl RecordView {
-    /// Returns a one-line summary of the audit record's subject and details, for the listing.
-    fn summary(&self) -> String {
-        let mut parts = Vec::new();
-        if !self.protector_id.is_empty() {
-            parts.push(format!("key {}", self.protector_id.get(..8).unwrap_or_default()));
-        }
-        if !self.host_name.is_empty() {
-            parts.push(format!("device {}", self.host_name));
-        } else if self.protector_id.is_empty() && !self.device_id.is_empty() {
-            parts.push(format!("device {}", self.device_id));
-        }
-        if self.protector_id.is_empty() && !self.volume_id.is_empty() {
-            parts.push(format!("volume {}", self.volume_id));
-        }
-        if !self.user.is_empty() {
-            parts.push(format!("for {}", self.user));
-        }
-        if !self.reason_code.is_empty() {
-            parts.push(self.reason_code.clone());
-        }
-        if !self.reason_text.is_empty() {
-            parts.push(format!("{:?}", self.reason_text));
-        }
-        if !self.ticket.is_empty() {
-            parts.push(format!("ticket {}", self.ticket));
-        }
-        if !self.description.is_empty() {
-            parts.push(self.description.clone());
-        }
-        if self.subject_erased {
-            parts.push("(erased)".to_owned());
-        }
-        for (part, list) in [("caller", &self.erased_callers), ("subject", &self.erased_subjects)] {
-            if !list.is_empty() {
-                let numbers: Vec<_> = list.iter().map(u64::to_string).collect();
-                parts.push(format!("{part} of {}", numbers.join(" ")));
-            }
-        }
-        if self.count > 1 {
-            parts.push(format!("{} times", self.count));
-        }
-        parts.join(", ")
-    }
+/// Returns the last text column of the listing: the device, and the description of the record.
+fn about(wording: &Wording, record: &AuditRecord) -> String {
+    let device = match record.device {
+        _ if !record.host_name.is_empty() => format!("device {}", record.host_name),
+        Some(id) if record.protector.is_none() => format!("device {id}"),
+        _ => String::new(),
+    };
+    let times = if record.count > 1 { format!("{} times", record.count) } else { String::new() };
+    wording.joined([device, wording.description(record), times])
 }
 
 /// Output of `holdfast audit list`.
@@ -432,6 +404,8 @@ pub struct RecordsView {
     pub records: Vec<RecordView>,
     /// The records up to this sequence number are archived, and not listed; 0 if none is.
     pub archived_sequence: u64,
+    #[serde(skip)]
+    pub wording: Wording,
 }
 
 impl Show for RecordsView {
@@ -440,14 +414,10 @@ impl Show for RecordsView {
             [
                 record.sequence.to_string(),
                 time(record.time_ms),
-                match record.caller_erased {
-                    true => format!("{} (erased)", record.caller_kind),
-                    false if record.actor_name.is_empty() => record.actor.clone(),
-                    false => format!("{}, {}", record.actor_name, record.actor),
-                },
+                self.wording.caller(&record.parsed),
                 record.action.clone(),
                 record.outcome.clone(),
-                dash(&record.summary()),
+                dash(&about(&self.wording, &record.parsed)),
                 record.hash.get(..12).unwrap_or_default().to_owned(),
             ]
         });

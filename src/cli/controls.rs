@@ -107,7 +107,10 @@ async fn run_key(context: &Context, command: KeyApprovalCommand) -> CommandResul
             let now = SystemClock.now().as_millis();
             let found = client.approvals().await?.into_iter();
             let found = found.map(|approval| ApprovalView::new(approval, now));
-            let approvals = found.filter(|approval| all || approval.open()).collect();
+            let mut approvals: Vec<_> = found.filter(|approval| all || approval.open()).collect();
+            context
+                .add_names(&client, approvals.iter_mut().map(|approval| &mut approval.decided_by))
+                .await;
             context.printer.print(&ApprovalsView { approvals })?;
         }
     }

@@ -162,9 +162,11 @@ async fn execute(context: &Context, command: DeviceCommand) -> CommandResult {
         DeviceCommand::Show { device, stale } => {
             let client = context.connection.client()?;
             let answer = read_device(context, &client, &device, stale).await?;
-            let device = answer
+            let mut device = answer
                 .device
                 .ok_or_else(|| CliError::failed("the server's answer holds no device"))?;
+            let marks = [&mut device.retired, &mut device.lost, &mut device.hold].into_iter();
+            context.add_names(&client, marks.flatten().map(|mark| &mut mark.by)).await;
             context.printer.print(&DeviceAnswerView {
                 deletion: answer.deletion.map(Into::into),
                 primary_user_change: answer.primary_user_change.map(Into::into),

@@ -106,7 +106,8 @@ async fn execute(context: &Context, command: TokenCommand) -> CommandResult {
         TokenCommand::List => {
             let now = SystemClock.now().as_millis();
             let tokens = client.tokens().await?.into_iter();
-            let tokens = tokens.map(|token| TokenView::new(token, now)).collect();
+            let mut tokens: Vec<_> = tokens.map(|token| TokenView::new(token, now)).collect();
+            context.add_names(&client, tokens.iter_mut().map(|token| &mut token.issued_by)).await;
             context.printer.print(&TokensView { tokens })?;
         }
         TokenCommand::Revoke { token } => {

@@ -17,6 +17,7 @@ pub mod enrolment;
 pub mod escrow;
 pub mod keyring;
 mod known;
+mod names;
 pub mod out_file;
 pub mod pki;
 pub mod recovery;

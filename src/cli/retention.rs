@@ -60,6 +60,8 @@ pub(crate) async fn run(context: &Context, command: DeletionCommand) -> CommandR
             let mut deletions: Vec<DeletionView> =
                 client.deletions().await?.into_iter().map(Into::into).collect();
             deletions.sort_by_key(|deletion| deletion.due_at_ms);
+            let authors = deletions.iter_mut().flat_map(|deletion| &mut deletion.administrators);
+            context.add_names(&client, authors).await;
             context.printer.print(&DeletionsView { deletions })?;
         }
         DeletionCommand::CancelDeletion { device } => {

@@ -47,7 +47,7 @@ use uuid::Uuid;
 
 pub use access::login::LoginLink;
 pub use address::Address;
-pub use audit::chain::{ChainVerifier, encode_record, parse_details};
+pub use audit::chain::{ChainVerifier, encode_record, parse_record};
 pub use audit::{AuditFilter, AuditListing};
 pub use cluster::backup::IncomingBackup;
 pub use cluster::survey::StatusSurvey;

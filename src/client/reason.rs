@@ -17,6 +17,7 @@ holdfast_core::named_enum! {
         ClusterSealed = "CLUSTER_SEALED",
         DeletionScheduled = "DELETION_SCHEDULED",
         DeviceIdShared = "DEVICE_ID_SHARED",
+        DirectoryUnavailable = "DIRECTORY_UNAVAILABLE",
         ExemptionDecided = "EXEMPTION_DECIDED",
         ForeignVolume = "FOREIGN_VOLUME",
         IntegrityCheckFailed = "INTEGRITY_CHECK_FAILED",

@@ -22,10 +22,10 @@ mod users;
 use std::collections::BTreeMap;
 
 use holdfast_core::domain::{KeyVersion, Role};
+use holdfast_core::wording::{Form, named};
 use holdfast_proto::{mirror, v1};
 use serde::Serialize;
 
-use crate::access::people::named_identity;
 use crate::console::{Show, TextOutput, dash, time};
 pub use approval::{ApprovalView, ApprovalsView};
 pub use backup::BackupView;
@@ -46,7 +46,7 @@ pub use states::{
     ApprovalState, Compliance, DeviceState, Encryption, KeyStatus, ProtectorKind, SyncOutcome,
     VolumeKind,
 };
-pub use status::{FaultView, StatusView};
+pub use status::{FaultView, StatusView, server_addresses};
 pub use users::PrimaryUserChangeView;
 
 /// Converts a kebab-case name to words for display.
@@ -136,6 +136,9 @@ pub struct KeyView {
     /// Whether the key is imported and no agent has reported its volume.
     #[serde(skip)]
     pub volume_unreported: bool,
+    /// Whether the key is imported, was disclosed, and is not known to be gone from its volume.
+    #[serde(skip)]
+    pub replacement_due: bool,
     pub escrowed_at_ms: u64,
     pub disclosed_at_ms: u64,
     pub has_key_package: bool,
@@ -184,6 +187,7 @@ impl From<v1::KeySummary> for KeyView {
             volume_gone: key.volume_gone,
             volume_moved: key.volume_moved,
             volume_unreported: key.volume_unreported,
+            replacement_due: key.replacement_due,
             escrowed_at_ms: key.escrowed_at_ms,
             disclosed_at_ms: key.disclosed_at_ms,
             has_key_package: key.has_key_package,
@@ -322,7 +326,7 @@ impl Show for DenialsView {
     fn text_output(&self) -> TextOutput {
         let rows = self.denials.iter().map(|denial| {
             [
-                named_identity(&denial.name, &denial.subject),
+                named(&denial.name, &denial.subject, Form::Exact),
                 dash(&denial.denied_by),
                 time(denial.denied_at_ms),
                 denial.reason.clone(),

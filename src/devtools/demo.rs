@@ -337,7 +337,11 @@ async fn audit(story: &mut Narrator, stage: &DemoState, written: u64) -> Result<
         }
     }
     let end = chain.finish(&listing.head().cloned().unwrap_or_default())?;
-    story.show(&RecordsView { archived_sequence: 0, records: told })?;
+    story.show(&RecordsView {
+        archived_sequence: 0,
+        records: told,
+        wording: Default::default(),
+    })?;
     story.note(format!("(and {background} escrows of the background writers)"))?;
     if background < written {
         return Err(CliError::failed(format!(

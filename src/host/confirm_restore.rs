@@ -13,6 +13,7 @@ use holdfast_client::views::ChangedView;
 use holdfast_client::{Client, with_causes};
 use holdfast_core::crypto::{RootKey, RootKeyId};
 use holdfast_core::domain::{AuditDetails, AuditRecord, Grantee};
+use holdfast_core::wording::{Form, named};
 use holdfast_proto::v1;
 use holdfast_server::config::ConfigSources;
 use serde::Serialize;
@@ -203,7 +204,7 @@ impl Show for Review {
             [
                 change.sequence.to_string(),
                 time(change.time_ms),
-                dash(format!("{} {}", change.actor, change.actor_name).trim()),
+                dash(&named(&change.actor_name, &change.actor, Form::Exact)),
                 change.action.to_owned(),
                 dash(format!("{} {}", change.device_id, change.user).trim()),
                 change.details.to_string(),

@@ -60,6 +60,32 @@ pub(super) fn read(
     Ok(())
 }
 
+/// A record of a delimited table that holds no keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CsvRecord {
+    /// The row number that a spreadsheet shows, if the file has no empty lines.
+    pub row: usize,
+    /// The cells, without surrounding spaces.
+    pub cells: Vec<String>,
+}
+
+/// Splits a delimited table that holds no keys into its records, including the header. Skips empty
+/// records and the `#TYPE` line of PowerShell.
+pub fn csv_records(text: &str) -> std::io::Result<Vec<CsvRecord>> {
+    let header = text.lines().find(|line| !is_blank_or_comment(line)).unwrap_or_default();
+    let mut reader = parser(delimiter(header)).from_reader(text.as_bytes());
+
+    let mut records = Vec::new();
+    for (index, record) in reader.records().enumerate() {
+        let cells: Vec<_> = record?.iter().map(|cell| cell.trim().to_owned()).collect();
+        let is_comment = matches!(cells.as_slice(), [cell] if is_blank_or_comment(cell));
+        if !is_comment && cells.iter().any(|cell| !cell.is_empty()) {
+            records.push(CsvRecord { row: index + 1, cells });
+        }
+    }
+    Ok(records)
+}
+
 /// Returns true if a line without a key or an id is a message, such as `(3 rows affected)`, and not
 /// the row of a computer.
 fn is_message(cells: &[&str], has_other_width: bool) -> bool {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
-use holdfast_core::domain::{DeviceId, ProtectorId, RecoveryKey, Timestamp, VolumeId, VolumeKind};
+use holdfast_core::domain::{ProtectorId, RecoveryKey, Timestamp, VolumeId, VolumeKind};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -173,8 +173,8 @@ pub struct SharedKey {
     pub other: Computer,
 }
 
-/// A computer as identified by an import source: its domain and host name, and its serial number,
-/// the source's id for it and its firmware UUID if the source has them.
+/// A computer as identified by an import source: its domain and host name, and its serial number
+/// and the source's ids for it if the source has them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Computer {
     /// The computer's domain as the import source writes it (`corp.example` or `CORP`); empty if
@@ -190,8 +190,6 @@ pub struct Computer {
     /// The source's id for the computer if that is no GUID, such as Fleet's host number, in lower
     /// case; empty if unknown. It comes from another system than a GUID, so the two never conflict.
     pub source_id: String,
-    /// The computer's firmware UUID, used as its device id; `None` if the import source lacks it.
-    pub device: Option<DeviceId>,
     /// True if the computer was deleted in the source.
     pub deleted: bool,
 }
@@ -204,9 +202,9 @@ impl Computer {
 
     /// Adds all fields to a sort key, which then agrees with the computer's [`Ord`].
     pub(super) fn order(&self, key: &mut SortKey<'_>) {
-        let Self { domain, name, serial_number, source_guid, source_id, device, deleted } = self;
+        let Self { domain, name, serial_number, source_guid, source_id, deleted } = self;
         key.text(domain).text(name).text(serial_number).text(source_guid).text(source_id);
-        key.uuid(device.as_ref().map(DeviceId::as_bytes)).flag(*deleted);
+        key.flag(*deleted);
     }
 
     /// Returns the values that distinguish machines with one name: the serial number and the

@@ -38,6 +38,7 @@ mod text;
 mod unread;
 mod wrapped;
 
+pub use self::csv::{CsvRecord, csv_records};
 pub use directory::{ATTRIBUTES, DirectoryImporter};
 pub use fields::ColumnOverrides;
 pub use found::{

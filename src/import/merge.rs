@@ -332,13 +332,12 @@ impl MergedImport {
         let Some(computer) = keys.peek()?.map(|found| found.computer.clone()) else {
             return Ok(());
         };
-        let has_name = !computer.name.is_empty();
         // Keys without a computer may come from different computers, so none replaces another.
-        let has_computer = has_name || computer.device.is_some();
+        let has_name = !computer.name.is_empty();
         let (mut newest, mut system_volume, mut has_several) = (None, None, false);
         while let Some(mut found) = keys.next_if(|found| found.computer == computer)? {
             let is_system = found.volume_kind == VolumeKind::OperatingSystem;
-            if has_computer && (found.volume.is_some() || is_system) {
+            if has_name && (found.volume.is_some() || is_system) {
                 newest.take_if(|(volume, _)| *volume != found.volume);
                 let (_, time) = newest.get_or_insert_with(|| (found.volume.clone(), found.created));
                 found.disclosed &= found.created >= *time || found.created.is_none();

@@ -3,7 +3,6 @@
 pub(super) mod export;
 mod rows;
 pub(super) mod verification;
-mod wording;
 
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use axum::response::IntoResponse as _;
 use futures::TryStreamExt as _;
 use holdfast_client::views::archived_notice;
 use holdfast_core::domain::{AuditAction, FieldError};
+use holdfast_core::wording;
 use holdfast_proto::v1;
 use http::StatusCode;
 
@@ -216,7 +216,7 @@ pub(super) async fn requests(
         let parts =
             run(v1::RunRecoveryAuditRequest { records: true, ..recovery_request(&params)? })
                 .await?;
-        return Ok(export::csv("key-requests", parts.map_ok(|part| part.records)));
+        return Ok(export::csv(portal.clone(), "key-requests", parts.map_ok(|part| part.records)));
     }
     let intro =
         "MBAM's Recovery Audit: searches for keys and disclosures, including refused attempts.";
@@ -242,8 +242,9 @@ pub(super) async fn requests(
         Ok::<_, Failure>((window, records))
     };
     let found = found.await;
-    let table = found.map(|(window, records)| {
-        let rows = records.iter().map(|record| (record.sequence, rows::request(record)));
+    let table = found.and_then(|(window, records)| {
+        let rows = records.iter().map(|record| Ok((record.sequence, rows::request(record)?)));
+        let rows = rows.collect::<Result<_, Failure>>()?;
         let columns = [
             "Time",
             "Requested by",
@@ -254,7 +255,7 @@ pub(super) async fn requests(
             "Reason",
             "Ticket",
         ];
-        window.table(&columns, rows.collect(), ("/audit", &params))
+        Ok(window.table(&columns, rows, ("/audit", &params)))
     });
     finish(page, Form::filter("/audit", &REQUEST_FILTERS, &params), table)
 }
@@ -283,7 +284,7 @@ pub(super) async fn log(
     }
     if params.get("format") == "csv" {
         let parts = portal.open_stream(&person, log_request(&params)?).await?;
-        return Ok(export::csv("audit-log", parts.map_ok(|part| part.records)));
+        return Ok(export::csv(portal.clone(), "audit-log", parts.map_ok(|part| part.records)));
     }
     let table = async {
         let window = Window::new(&params, &LOG_FILTERS, &head)?;

@@ -10,9 +10,10 @@ use holdfast_auth::oidc::TokenRejection;
 use holdfast_auth::{Caller, Decidable, LoggedIn, Operation, SessionKey};
 use holdfast_client::rpc::OutgoingMessage;
 use holdfast_core::domain::{
-    Actor, ApprovalId, ClusterId, DeviceScope, Expiry, Role, Timestamp, UserDomains,
+    Actor, ApprovalId, AuditRecord, ClusterId, DeviceScope, Expiry, Role, Timestamp, UserDomains,
 };
 use holdfast_core::tls::PeerCertificates;
+use holdfast_core::wording::Wording;
 use http::HeaderMap;
 use tonic::{Result, Status, Streaming};
 
@@ -131,6 +132,8 @@ pub trait Backend: Send + Sync {
     fn observe_certificate(&self, caller: &Caller) -> Option<Expiry>;
     /// Returns the display name with which a person acted at a time.
     fn display_name(&self, actor: &Actor, at: Timestamp) -> Result<String>;
+    /// Returns the renderer of an audit record, with the names of the identities in the record.
+    fn wording(&self, record: &AuditRecord) -> Result<Wording>;
     /// Returns the display name with which a login was last used.
     fn login_name(&self, actor: &Actor) -> Result<String>;
     /// Returns the rule that compares the domains of users.
@@ -141,6 +144,6 @@ pub trait Backend: Send + Sync {
     async fn deciders(&self) -> Result<Vec<Actor>>;
     /// Returns whether mail is set up.
     fn sends_mail(&self) -> Result<bool>;
-    /// Returns the address to which a person's mail is sent.
-    fn mail_address(&self, actor: &Actor) -> Result<Option<String>>;
+    /// Returns the addresses to which each person's mail is sent.
+    async fn mail_addresses(&self, people: &[Actor]) -> Result<Vec<Vec<String>>>;
 }

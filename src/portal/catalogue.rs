@@ -111,7 +111,7 @@ const ROLES: &[(&str, &str)] = &[
     ("data-migration", "Data migration: imports keys"),
 ];
 const GRANTEE_KINDS: &[(&str, &str)] = &[
-    ("person", "A person who has logged in or has a role"),
+    ("person", "A person"),
     ("group", "A group of the login provider"),
     ("certificate", "The holder of a new certificate"),
 ];
@@ -259,9 +259,16 @@ actions! {
             "The key is recorded as replaced.";
         USER_ADD "user-add" AssignUser assign_user,
             "Assign user" / "Assign a user", [USER],
-            "An assigned user can get the device's keys through self-service. In two-person mode, \
-             a second administrator has to approve.",
+            "An assigned user can get the keys that the device's agent escrows through \
+             self-service, but no imported key. In two-person mode, a second administrator has to \
+             approve.",
             "The user is assigned.";
+        KEY_ASSIGN "key-assign" AssignUser assign_user,
+            "Assign to a user" / "Assign the key to a user", [fixed("key_id", "Key ID"), USER],
+            "The user can get this imported key, and no other, through self-service. Check that it \
+             is the key of the user's own computer: an earlier computer may have had the same \
+             name. In two-person mode, a second administrator has to approve.",
+            "The key is assigned.";
         USER_REMOVE "user-remove" RemoveUser remove_user dangerous,
             "Remove" / "Remove the user", [USER],
             "The user loses self-service at once on this device and on its later \

@@ -13,6 +13,7 @@ use holdfast_core::clock::{Clock as _, SystemClock};
 use holdfast_core::domain::Timestamp;
 use holdfast_core::slots::origin;
 use holdfast_core::tls::PeerCertificates;
+use http::header::HOST;
 use http::{HeaderMap, StatusCode};
 use parking_lot::Mutex;
 
@@ -92,6 +93,13 @@ pub(super) async fn rate_limit(
     let message = "Too many requests from your address. Wait a minute.";
     let failure = Failure::new(StatusCode::TOO_MANY_REQUESTS, "OVERLOADED", message);
     Err(Failure { retry_after_s: Some(60), ..failure })
+}
+
+/// Returns true if a portal with the address `url` refuses a request with these headers. An empty
+/// `url` allows any host name.
+pub(super) fn is_other_host(url: &str, headers: &HeaderMap) -> bool {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    url.strip_prefix("https://").is_some_and(|own| !host.eq_ignore_ascii_case(own))
 }
 
 #[cfg(test)]

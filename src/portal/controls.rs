@@ -10,8 +10,9 @@ use axum::extract::State;
 use axum::response::IntoResponse as _;
 use holdfast_auth::Operation;
 use holdfast_client::console::Exit;
-use holdfast_client::views::StatusView;
+use holdfast_client::views::{StatusView, server_addresses};
 use holdfast_core::faults::FaultKind;
+use holdfast_core::wording;
 use holdfast_proto::v1;
 
 use super::Portal;
@@ -58,7 +59,7 @@ pub(super) fn limit_facts(
         ("Groups under dual control", Cell::text(groups.unwrap_or_else(|| "None".to_owned()))),
     ];
     if !status.set_by.is_empty() {
-        facts.push(("Set by", Cell::text(frame.name(&status.set_by))));
+        facts.push(("Set by", frame.person(&status.set_by)));
         facts.push(("Set", frame.ago(status.set_at_ms)));
     }
     facts
@@ -69,14 +70,13 @@ pub(super) fn mass_recovery_facts(
     recovery: &v1::MassRecovery,
     frame: &Frame,
 ) -> Vec<(&'static str, Cell)> {
-    let person = |identity: &str| Cell::person(&frame.name(identity), identity);
     let mut facts = vec![
         ("Reason", Cell::text(&recovery.reason)),
         ("Ends", frame.ago(recovery.until_ms)),
-        ("Started by", person(&recovery.started_by)),
+        ("Started by", frame.person(&recovery.started_by)),
     ];
     if !recovery.approved_by.is_empty() {
-        facts.push(("Approved by", person(&recovery.approved_by)));
+        facts.push(("Approved by", frame.person(&recovery.approved_by)));
     }
     facts
 }
@@ -134,7 +134,7 @@ fn show_custody(page: &mut Page, status: &StatusView) {
         page.notice(Tone::Warning, format!("Notice: {}.", notice.summary));
     }
     let rows = status.members.iter().map(|member| {
-        let server = Cell::text(format!("Server {}", member.node_id));
+        let server = Cell::text(format!("Server {}", member.label()));
         Row::new([server, Cell::text(sentence(member.root_key_source))])
     });
     page.table(Table::new("Sources of the root key", ["Server", "Source of the root key"], rows));
@@ -161,7 +161,7 @@ pub(super) async fn cluster(
             Some(_) if !member.reachable => Cell::badge("Unreachable", Tone::Bad),
             Some(worst) => Cell::badge("Needs attention", tone(worst.severity)),
         };
-        let server = Cell::text(format!("Server {}", member.node_id));
+        let server = Cell::text(format!("Server {}", member.label()));
         Row::new([server, health, Cell::text(sentence(member.role)), Cell::text(&member.version)])
     });
     page.table(Table::new("Members", ["Server", "Health", "Role", "Version"], rows));
@@ -175,7 +175,9 @@ pub(super) async fn cluster(
 }
 
 fn show_certificates(page: &mut Page, raw: &v1::GetStatusResponse) {
-    page.heading(&format!("Certificates, as server {} has them", raw.node_id), None);
+    let address = server_addresses(&raw.members).remove(&raw.node_id).unwrap_or_default();
+    let server = wording::server(raw.node_id, &address);
+    page.heading(&format!("Certificates, as server {server} has them"), None);
     let in_browser = |one: &v1::CertificateExpiry| one.kind() == v1::CertificateKind::UserInBrowser;
     if raw.certificates.iter().any(in_browser) {
         let remedy = "A certificate in a browser cannot be renewed there. On the machine with the CAs, create a new certificate with the same name, and give the user the new .p12 file and its password. Their roles stay the same.";

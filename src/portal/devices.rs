@@ -14,6 +14,7 @@ use holdfast_client::views::{
     DeletionView, DeviceState, DeviceView, KeyView, LinksView, NetworkUnlockView,
     PrimaryUserChangeView, user_text,
 };
+use holdfast_core::domain::KeyVersion;
 use holdfast_proto::v1;
 
 use super::Portal;
@@ -136,15 +137,32 @@ impl DevicePage {
         keys
     }
 
+    /// Returns the link to assign a key to a user, if the key was imported.
+    fn key_assignment(&self, key_id: &str, version: u32) -> Option<Link> {
+        let link = self.action(Action::KEY_ASSIGN, "key_id", key_id);
+        link.filter(|_| KeyVersion::new(version) == KeyVersion::IMPORTED)
+    }
+
+    /// Returns the link to assign a user to the device, unless it has only imported keys, which
+    /// that user would not get.
+    fn user_assignment(&self) -> Option<Link> {
+        let has_only_imports = self.device.last_contact_ms == 0 && !self.keys.is_empty();
+        self.action(Action::USER_ADD, "", "").filter(|_| !has_only_imports)
+    }
+
+    /// Names a key by the first eight digits of its ID.
+    fn key_label(&self, key_id: &str) -> String {
+        self.frame.fill("key {}", key_id.get(..8).unwrap_or_default().to_uppercase())
+    }
+
     /// Returns a user's name, and how the user came to be linked to the device.
     fn describe(&self, user: &v1::DeviceUser) -> (String, String) {
         let frame = &self.frame;
-        let kinds = [
-            user.primary.then(|| frame.t("primary user")),
-            user.assigned.then(|| frame.t("assigned")),
-            user.self_service.then(|| frame.t("self-service")),
-        ];
-        let kinds: Vec<_> = kinds.into_iter().flatten().collect();
+        let mut kinds = Vec::new();
+        kinds.extend(user.primary.then(|| frame.t("primary user")));
+        kinds.extend(user.assigned.then(|| frame.t("assigned")));
+        kinds.extend(user.assigned_key_ids.iter().map(|id| self.key_label(id)));
+        kinds.extend(user.self_service.then(|| frame.t("self-service")));
         (user.user.as_ref().map(user_text).unwrap_or_default(), kinds.join(", "))
     }
 

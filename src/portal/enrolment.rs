@@ -56,7 +56,7 @@ fn token_row(token: &v1::EnrolmentToken, frame: &Frame) -> Row {
         Cell::status(status),
         used,
         frame.ago(token.expires_at_ms),
-        Cell::text(frame.name(&token.issued_by)),
+        frame.person(&token.issued_by),
         frame.ago(token.issued_at_ms),
         Cell::code(token.token_id.get(..8).unwrap_or_default()),
     ])

@@ -9,7 +9,7 @@ use holdfast_auth::Operation;
 use holdfast_client::console::Exit;
 use holdfast_client::views::{Compliance, DeviceState, StatusView};
 use holdfast_core::domain::{ComplianceStatus, MAX_SILENT_DAYS, ReasonCodes};
-use holdfast_core::report::Report;
+use holdfast_core::report::{Counts, Report};
 use holdfast_proto::v1;
 
 use super::Portal;
@@ -53,9 +53,46 @@ impl Count {
     }
 }
 
+/// The computers whose keys are stored. A decrypted computer still has a key, so these numbers are
+/// no measure of compliance.
+struct KeysCard {
+    /// The number of devices in use, with or without the agent, of which a key is stored.
+    with_key: u64,
+    sources: Vec<SourceComputers>,
+}
+
+/// The active Windows computers of one source of `holdfast key sync`.
+struct SourceComputers {
+    name: String,
+    /// The numbers; `None` if they are unknown.
+    counts: Option<v1::ComputerCounts>,
+}
+
+impl SourceComputers {
+    /// Returns the numbers of each source, from the service that has counted most recently. If the
+    /// names of the sources are hidden from the user, each status is listed under its service.
+    fn list(syncs: &[v1::SyncStatus], sees_names: bool) -> Vec<Self> {
+        let source = |sync: &v1::SyncStatus| Some(sync.report.as_ref()?.source.clone());
+        let counts = |sync: &v1::SyncStatus| sync.report.as_ref()?.computers;
+
+        let by_source = syncs.chunk_by(|left, right| sees_names && source(left) == source(right));
+        let newest = by_source.filter_map(|statuses| {
+            statuses.iter().max_by_key(|sync| (counts(sync).is_some(), sync.succeeded_at_ms))
+        });
+        let line = |sync: &v1::SyncStatus| {
+            let name = source(sync).filter(|_| sees_names);
+            let name = name.unwrap_or_else(|| format!("A source of {}", sync.service));
+            Self { name, counts: counts(sync) }
+        };
+        newest.map(line).collect()
+    }
+}
+
 /// The compliance of the devices that the user may see.
 struct ComplianceCard {
     managed: u64,
+    /// Whether there are devices without the agent, which the percentage leaves out.
+    has_unmanaged: bool,
     /// The percentage of compliant devices, formatted.
     percent: String,
     statuses: Vec<Count>,
@@ -73,6 +110,7 @@ struct HomePage {
     checklist: Option<Checklist>,
     /// The deletions, erasures and shorter retention that wait.
     destruction: Option<Table>,
+    keys: Option<KeysCard>,
     /// The devices that need attention.
     attention: Vec<Count>,
     compliance: Option<ComplianceCard>,
@@ -159,9 +197,9 @@ impl Portal {
     async fn compliance(
         &self,
         person: &PortalUser,
+        all: Counts,
         now_ms: u64,
     ) -> Result<ComplianceCard, Failure> {
-        let all = self.counts(person, v1::RunReportRequest::default()).await?;
         let of =
             |label, status: Compliance, counted| Count::of_status(label, status, all.of(counted));
         let mut statuses = vec![
@@ -195,7 +233,7 @@ impl Portal {
             chart = Some(Chart::new(points, (now_ms, percent)));
         }
         let (managed, percent) = (all.managed(), format!("{percent:.1}"));
-        Ok(ComplianceCard { managed, percent, statuses, chart })
+        Ok(ComplianceCard { managed, has_unmanaged: all.unmanaged > 0, percent, statuses, chart })
     }
 }
 
@@ -238,14 +276,23 @@ pub(super) async fn show(
 ) -> HandlerResult {
     let (raw, status) = portal.cluster_status(&person).await?;
     let frame = portal.frame(&person)?;
+    let sees_servers = frame.may(Operation::ListSettings);
     let (mut attention, mut compliance) = (Vec::new(), None);
+    let mut keys = None;
     let (mut checklist, mut destruction) = (None, None);
     // Without a majority, the state of the servers is all that can be shown.
     let is_unavailable = status.exit() == Exit::Unavailable;
     if !is_unavailable {
         if frame.reads_devices {
             attention = portal.attention(&person).await?;
-            compliance = Some(portal.compliance(&person, frame.now_ms).await?);
+            let counts = portal.counts(&person, v1::RunReportRequest::default()).await?;
+            compliance = Some(portal.compliance(&person, counts, frame.now_ms).await?);
+
+            // A directory's computers are in no device group.
+            let syncs = if portal.reads_all_devices(&person)? { raw.syncs.as_slice() } else { &[] };
+            let sources = SourceComputers::list(syncs, sees_servers);
+            keys = (counts.with_key > 0 || !sources.is_empty())
+                .then_some(KeysCard { with_key: counts.with_key, sources });
         }
         if frame.may(Operation::ListDeletions) {
             destruction = portal.destruction_summary(&person, &frame).await?;
@@ -253,7 +300,6 @@ pub(super) async fn show(
         let has_device = compliance.as_ref().is_some_and(|card| card.managed > 0);
         checklist = portal.checklist(&person, &frame, &raw, via_proxy, has_device).await?;
     }
-    let sees_servers = frame.may(Operation::ListSettings);
     let health = if sees_servers { health(&raw, &status, frame.now_ms) } else { Vec::new() };
     let faults = sees_servers.then_some(FaultCard { faults: status.faults, shows_details: false });
     Ok(page(&HomePage {
@@ -262,6 +308,7 @@ pub(super) async fn show(
         is_unavailable,
         checklist,
         destruction,
+        keys,
         attention,
         compliance,
         health,

@@ -211,12 +211,12 @@ fn common() -> Router<Arc<Portal>> {
         .route("/me/keys/{id}", post(own::disclose))
         .route("/login", get(login::begin))
         .route(login::CALLBACK_PATH, get(login::finish).layer(map_response(login::unfinished::end)))
-        .route("/login/password", post(login::password::submit))
+        .route(login::PASSWORD_PATH, post(login::password::submit))
         .route("/login/done", get(login::done))
         .route("/logout", post(login::logout))
-        .route("/portal.css", get(response::style))
-        .route("/portal.js", get(response::script))
-        .route("/logo", get(response::logo))
+        .route(response::STYLE_PATH, get(response::style))
+        .route(response::SCRIPT_PATH, get(response::script))
+        .route(response::LOGO_PATH, get(response::logo))
 }
 
 /// Adds the middleware that applies to all pages.

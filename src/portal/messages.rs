@@ -139,6 +139,7 @@ const MESSAGES: &[(&str, &str)] = &[
         "UNKNOWN_CHANGE",
         "This change is no longer pending. It has taken effect or expired, or was discarded.",
     ),
+    ("UNKNOWN_IMPORTED_KEY", "The device has no imported key with this ID."),
     ("UNKNOWN_DEVICE_USER", "The device has no such user. Its page lists the users."),
     ("UNKNOWN_LOGIN", "No audit record names the login that was to be erased."),
     ("UNKNOWN_USER", "None of your devices has reported this user."),

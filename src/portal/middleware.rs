@@ -8,17 +8,17 @@ use axum::response::Response;
 use holdfast_core::domain::limits;
 use holdfast_core::tls::PeerCertificates;
 use http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, REFERRER_POLICY, SET_COOKIE,
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, SET_COOKIE,
     STRICT_TRANSPORT_SECURITY, X_CONTENT_TYPE_OPTIONS,
 };
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
 use super::Portal;
 use super::access::person::{AuthenticatedUserSlot, Cookie, CsrfToken, cookie};
-use super::client_address::{ViaProxy, client_address};
+use super::client_address::{ViaProxy, client_address, is_other_host};
 use super::cluster::failover::HEALTH_PATH;
 use super::layout::frame::Frame;
-use super::response::Failure;
+use super::response::{Failure, LOGO_PATH, NextAction, SCRIPT_PATH, STYLE_PATH};
 
 /// The Content Security Policy: no external resources, no inline scripts or styles, and no framing.
 const CSP: HeaderValue = HeaderValue::from_static(
@@ -26,6 +26,9 @@ const CSP: HeaderValue = HeaderValue::from_static(
 );
 /// Content type of the errors that axum's extractors produce.
 const ROUTER_ERROR_TYPE: &str = "text/plain; charset=utf-8";
+/// The paths that are served under any host name. Load balancers send their health checks to an
+/// address, and the page that names the portal's address needs the assets.
+const PATHS_OF_ANY_HOST: [&str; 4] = [HEALTH_PATH, STYLE_PATH, SCRIPT_PATH, LOGO_PATH];
 const SECURITY_HEADERS: [(HeaderName, HeaderValue); 5] = [
     // One year. Without `includeSubDomains`, because other services may use names below this one.
     (STRICT_TRANSPORT_SECURITY, HeaderValue::from_static("max-age=31536000")),
@@ -56,9 +59,8 @@ pub(super) async fn wrap_request(
         request.extensions_mut().insert(ViaProxy(via_proxy));
         request.extensions_mut().insert(peer);
     }
-    // Load balancers send their health checks to an address, not to the portal's name.
-    let is_health_check = request.uri().path() == HEALTH_PATH;
-    let answered = match reject_request(&portal, request.headers()).filter(|_| !is_health_check) {
+    let is_exempt = PATHS_OF_ANY_HOST.contains(&request.uri().path());
+    let answered = match reject_request(&portal, request.headers()).filter(|_| !is_exempt) {
         Some(failure) => Err(failure),
         None => tokio::time::timeout(limits::REQUEST_BODY_TIMEOUT, next.run(request))
             .await
@@ -138,10 +140,9 @@ fn reject_request(portal: &Portal, headers: &HeaderMap) -> Option<Failure> {
         let message = "prefetching is not supported";
         return Some(Failure::new(StatusCode::SERVICE_UNAVAILABLE, "PREFETCH", message));
     }
-    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let own = portal.url.strip_prefix("https://").unwrap_or_default();
-    (!own.is_empty() && !host.eq_ignore_ascii_case(own)).then(|| {
+    is_other_host(&portal.url, headers).then(|| {
         let message = format!("this portal has one address: {}", portal.url);
-        Failure::new(StatusCode::MISDIRECTED_REQUEST, "OTHER_HOST", message)
+        let failure = Failure::new(StatusCode::MISDIRECTED_REQUEST, "OTHER_HOST", message);
+        Failure { next: NextAction::Relocate(portal.url.clone()), ..failure }
     })
 }

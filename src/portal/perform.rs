@@ -144,7 +144,8 @@ impl Call<'_> {
 
     pub(super) async fn assign_user(&self) -> Result<bool, Failure> {
         let (device_id, user) = (self.device_id(), self.user()?);
-        Ok(send!(self, AssignUserRequest { device_id, user }).changed)
+        let key_id = self.form.text("key_id");
+        Ok(send!(self, AssignUserRequest { device_id, user, key_id }).changed)
     }
 
     pub(super) async fn remove_user(&self) -> Result<bool, Failure> {

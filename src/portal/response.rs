@@ -21,6 +21,13 @@ use super::words::Translation;
 /// script that a newer server may have changed.
 const ASSET_CACHE_CONTROL: HeaderValue = HeaderValue::from_static("public, max-age=600");
 
+/// Path of the stylesheet.
+pub(super) const STYLE_PATH: &str = "/portal.css";
+/// Path of the script.
+pub(super) const SCRIPT_PATH: &str = "/portal.js";
+/// Path of the logo.
+pub(super) const LOGO_PATH: &str = "/logo";
+
 /// The reason code of a request without a valid login.
 pub(super) const NOT_LOGGED_IN: &str = "NOT_LOGGED_IN";
 /// The reason code of a form that was not sent from one of the portal's pages.
@@ -33,6 +40,11 @@ pub(super) enum NextAction {
     Home,
     /// The error page links to the login, which returns to this path afterwards.
     LogIn(String),
+    /// The page offers a new login in place of an abandoned one, and does not look like an error.
+    /// The login returns to the path `to`, and `advice` is for people whose logins keep failing.
+    OfferLogin { to: Box<str>, advice: Box<str> },
+    /// The page links to the portal's own address, which is this URL.
+    Relocate(String),
     /// The browser is redirected to the login immediately, and returns to this path afterwards.
     RedirectToLogin(String),
     /// The error page loads the login through a `Refresh` header, and returns to this path
@@ -182,19 +194,33 @@ impl Failure {
         Self { next, ..Self::new(StatusCode::UNAUTHORIZED, NOT_LOGGED_IN, message) }
     }
 
+    /// Creates the 401 response for a login that was begun and cannot be completed.
+    pub(super) fn abandoned_login(to: &str, advice: impl Into<Box<str>>) -> Self {
+        let next = NextAction::OfferLogin { to: to.into(), advice: advice.into() };
+        Self::log_in(next, "Your last login was not completed.")
+    }
+
+    /// Returns the advice that the page shows folded; empty if there is none.
+    fn advice(&self) -> &str {
+        if let NextAction::OfferLogin { advice, .. } = &self.next { advice } else { "" }
+    }
+
     /// Returns the fields of a rejected form that the page shows for copying.
     fn entered(&self) -> &[(String, String)] {
         if let NextAction::Reenter(fields) = &self.next { fields } else { &[] }
     }
 
-    /// Returns false for a page that only confirms, or that forwards to the login.
+    /// Returns false for a page that only confirms, or that leads to the login.
     fn is_error(&self) -> bool {
-        !self.status.is_success() && !matches!(self.next, NextAction::RefreshLogin(_))
+        !self.status.is_success()
+            && !matches!(self.next, NextAction::RefreshLogin(_) | NextAction::OfferLogin { .. })
     }
 
     fn title(&self) -> &'static str {
         match self.next {
             NextAction::RefreshLogin(_) => "One moment",
+            NextAction::OfferLogin { .. } => "Log in again",
+            NextAction::Relocate(_) => "The portal has another address",
             _ if self.status.is_success() => "Done",
             _ if self.has_reason(ErrorReason::RoleMissing) => "Your roles don't include this",
             _ => "That didn't work",
@@ -237,6 +263,8 @@ impl Failure {
                 ("Search for a key", "/".to_owned())
             }
             NextAction::Home | NextAction::Reenter(_) => ("Start page", frame.home().to_owned()),
+            NextAction::OfferLogin { to, .. } => ("Log in", login_url(to)),
+            NextAction::Relocate(url) => ("Open the portal", url.clone()),
             NextAction::LogIn(path)
             | NextAction::RedirectToLogin(path)
             | NextAction::RefreshLogin(path) => ("Log in", login_url(path)),

@@ -12,7 +12,7 @@ use super::api::LISTING_PAGE_SIZE;
 use super::catalogue::Action;
 use super::controls::changes;
 use super::layout::Page;
-use super::layout::cell::{Cell, Link, person_name, sentence};
+use super::layout::cell::{Cell, Link, sentence};
 use super::layout::frame::Frame;
 use super::layout::table::{Row, Table};
 use super::params::Params;
@@ -39,7 +39,7 @@ fn table(
         .action(cancel.map(|link| Link::new("Cancel", link.href)))
     };
     let deletion = |one: &v1::ScheduledDeletion| {
-        let by: Vec<_> = one.administrators.iter().map(|one| person_name(one)).collect();
+        let by: Vec<_> = one.administrators.iter().map(|admin| frame.name(admin)).collect();
         let cancel = frame.action(Action::DELETION_CANCEL, [("device", &one.device_id)]);
         let what = format!("Delete the device {} and its keys", one.host_name);
         Row::new([
@@ -56,6 +56,13 @@ fn table(
         .or_else("No deletion, erasure or shorter retention is waiting.")
 }
 
+/// Returns the administrators who ordered the deletions, each with the time of the order.
+fn authors(deletions: &[v1::ScheduledDeletion]) -> impl Iterator<Item = (&String, u64)> {
+    deletions.iter().flat_map(|deletion| {
+        deletion.administrators.iter().map(|admin| (admin, deletion.scheduled_at_ms))
+    })
+}
+
 impl Portal {
     /// Returns the beginning of the list for Home, or `None` if nothing waits.
     pub(super) async fn destruction_summary(
@@ -66,7 +73,9 @@ impl Portal {
         let request =
             v1::ListDeletionsRequest { page_size: LISTING_PAGE_SIZE, ..Default::default() };
         let found = self.call(person, request).await?;
-        let mut table = table(&self.pending_changes(person).await?, found.deletions, frame);
+        let mut frame = frame.clone();
+        self.add_names(&mut frame, authors(&found.deletions))?;
+        let mut table = table(&self.pending_changes(person).await?, found.deletions, &frame);
         let count = table.rows.len();
         if count > MAX_HOME_ROWS {
             let more = if found.next_page_token.is_empty() { "" } else { " and more" };
@@ -83,8 +92,12 @@ pub(super) async fn show(
     person: PortalUser,
     Query(params): Query<Params>,
 ) -> HandlerResult {
-    let (changes, frame) = (portal.pending_changes(&person).await?, portal.frame(&person)?);
-    let table = table(&changes, portal.deletions(&person).await?, &frame);
+    let changes = portal.pending_changes(&person).await?;
+    let deletions = portal.deletions(&person).await?;
+    let mut frame = portal.frame(&person)?;
+    portal.add_names(&mut frame, authors(&deletions))?;
+
+    let table = table(&changes, deletions, &frame);
     let intro =
         "Any administrator can cancel these until they are due. Then they cannot be undone.";
     Page::new(frame, "Waiting destruction", intro).list(table, &params)

@@ -51,6 +51,10 @@ fn adjust_count(counts: &mut Counts, row: &Row, by: i64) {
     if let Some(count) = count {
         *count = count.saturating_add_signed(by);
     }
+
+    if row.has_key && matches!(row.state, DeviceState::Active | DeviceState::Unmanaged) {
+        counts.with_key = counts.with_key.saturating_add_signed(by);
+    }
 }
 
 /// The inputs of the key health report that are not in any device's record: the newest epoch, and
@@ -352,6 +356,7 @@ impl Fleet {
             counts.retired += set.counts.retired;
             counts.unmanaged += set.counts.unmanaged;
             counts.merged += set.counts.merged;
+            counts.with_key += set.counts.with_key;
         }
         counts
     }

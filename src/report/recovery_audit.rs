@@ -9,6 +9,7 @@ use holdfast_core::domain::{
     host_name_matches,
 };
 use holdfast_core::report::Cell;
+use holdfast_core::wording;
 
 /// The columns of the Recovery Audit report.
 pub const AUDIT_COLUMNS: [&str; 12] = [
@@ -59,6 +60,8 @@ pub struct RecoveryAuditFilter {
     /// Selects successful (`true`) or failed (`false`) key requests; `None` matches both.
     pub successful: Option<bool>,
     pub key_type: Option<KeyType>,
+    /// Whether lines have the words for reasons and refusals, and not the codes that programs read.
+    pub in_words: bool,
 }
 
 impl KeyType {
@@ -89,6 +92,7 @@ impl RecoveryAuditFilter {
         let shown_helper = match &record.actor {
             Some(Actor::Oidc(person)) if !record.actor_name.is_empty() => {
                 match record.actor_name.as_str() {
+                    name if self.in_words => wording::named(name, &actor, wording::Form::Short),
                     name if name == person.subject() => name.to_owned(),
                     name => format!("{name} [{}]", person.subject()),
                 }
@@ -118,14 +122,19 @@ impl RecoveryAuditFilter {
         }
         let status = match successful {
             true => "Successful".to_owned(),
+            false if self.in_words => {
+                format!("Failed ({})", wording::refusal(record.outcome.as_str()))
+            }
             false => format!("Failed ({})", record.outcome.as_str()),
         };
         let key_type = match key_type {
             KeyType::Password => "Recovery Key Password",
             KeyType::Id => "Recovery Key ID",
         };
-        let reason =
-            record.reason.as_ref().map(|reason| format!("{} {}", reason.code(), reason.text()));
+        let reason = record.reason.as_ref().map(|reason| match self.in_words {
+            true => wording::reason(reason.code(), reason.text()),
+            false => format!("{} {}", reason.code(), reason.text()),
+        });
         // The report has MBAM's columns, so the mark shares the one with free text.
         let reason = match record.details.has(Detail::ClockInDoubt) {
             true => Some(format!("(clock in doubt) {}", reason.unwrap_or_default())),
@@ -221,6 +230,11 @@ mod tests {
         assert_eq!(line(&all, &denied), cells("Failed (ROLE_MISSING)", "Recovery Key Password"));
         assert_eq!(line(&all, &found), cells("Successful", "Recovery Key ID"));
         assert_eq!(line(&all, &other), None);
+        let in_words = RecoveryAuditFilter { in_words: true, ..all.clone() };
+        let failed = cells("Failed (No role permits this)", "Recovery Key Password");
+        assert_eq!(line(&in_words, &denied), failed);
+        assert_eq!(all.line(&denied).unwrap()[7], Cell::from("OTHER moved house"));
+        assert_eq!(in_words.line(&denied).unwrap()[7], Cell::from("Other: moved house"));
         let mut erased = disclosed.clone();
         erased.erase(PersonalPart::Subject, 8);
         let shown = ["Successful", "alice", ERASED, "Recovery Key Password"].map(Cell::from);

@@ -37,6 +37,8 @@ pub(crate) struct Row {
     pub(crate) rotation_due: bool,
     /// True if one of the device's volumes is encrypted but has no escrowed key.
     pub(crate) keyless: bool,
+    /// True if a key of the device is stored, whether or not it still unlocks a volume.
+    pub(crate) has_key: bool,
     /// True if one of the device's volumes has a binding for network unlock that is not revoked.
     pub(crate) is_bound: bool,
     /// True while the device is marked as lost.
@@ -68,6 +70,7 @@ impl Row {
             rotation_due: false,
             id_conflict: false,
             keyless: false,
+            has_key: false,
             is_bound: false,
             is_lost: false,
             state: DeviceState::Active,
@@ -96,6 +99,10 @@ impl Row {
                 || device.has_clones()
                 || device.volumes.iter().any(|volume| volume.rotation_due || volume.key_missing),
             keyless,
+            // An import creates a device's record together with its first key.
+            has_key: device.state() == DeviceState::Unmanaged
+                || device.merged_from.iter().any(|record| record.is_name_derived())
+                || device.volumes.iter().any(|volume| volume.key.is_some()),
             is_bound: device.volumes.iter().any(|volume| volume.is_bound),
             is_lost: device.lost.is_some(),
             state: device.state(),

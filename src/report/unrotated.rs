@@ -26,7 +26,7 @@ pub(crate) fn lines(
         keys.extend(query::imported_keys(store, device)?);
     }
     let is_exposed = |key: &KeySummary| key.rotation_due || key.disclosed_at.is_some();
-    keys.retain(|key| is_exposed(key) && key.status.is_current());
+    keys.retain(|key| key.replacement_due || (is_exposed(key) && key.status.is_current()));
     let may_wait = device.volumes.iter().any(|volume| volume.rotation_deferrable);
     let rules = if may_wait { query::device_rules(store, device.id)? } else { Rules::default() };
 
@@ -36,8 +36,9 @@ pub(crate) fn lines(
             .filter(|_| !key.device_denied)
             .filter(|volume| key.rotation_due || volume.exposed.contains(&key.protector));
         let replacement = match pending {
-            _ if key.device_denied => "blocked-while-denied",
+            _ if key.device_denied && !key.volume_unreported => "blocked-while-denied",
             Some(volume) => replacement_of(volume, &rules),
+            None if key.replacement_due => "manual",
             None => "immediate",
         };
         let until = pending.and_then(|volume| volume.rotation_deferred_until(&rules));

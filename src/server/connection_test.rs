@@ -16,10 +16,11 @@ use holdfast_core::domain::{
 };
 use holdfast_proto::v1;
 use holdfast_service::{Context, ServiceError};
-use lettre::Address;
+use lettre::message::Mailbox;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::config::{ReservedPaths, SettingsReader, field_error};
+use crate::mailer::AddressBook;
 use crate::tls_reload::TlsReloader;
 pub(crate) use login::LoginInput;
 use probe::Probe;
@@ -54,30 +55,31 @@ pub(crate) struct TestRequest {
     destination: &'static str,
     /// The other settings that define the connection.
     others: &'static [&'static str],
-    mail_recipient: Option<Address>,
+    /// Whether a test of mail only logs in at the mail server.
+    is_silent: bool,
+    mail_recipients: Vec<Mailbox>,
     pub(crate) login: LoginInput,
 }
 
 impl TestRequest {
-    /// Parses the name of a group, and the recipient of a test mail, which may be empty.
-    pub(crate) fn new(group: &str, mail_recipient: &str) -> Result<Self, FieldError> {
+    /// Parses the name of a group.
+    pub(crate) fn new(group: &str) -> Result<Self, FieldError> {
         let found = CONNECTIONS.into_iter().find(|(own, ..)| own.as_str() == group);
         let unknown = FieldError::new("group", "must be backup, mail, login, syslog or webhook");
         let (group, destination, others) = found.ok_or(unknown)?;
-        let invalid = |_| FieldError::new("mail_recipient", "must be one mail address");
-        let recipient = (!mail_recipient.is_empty()).then(|| mail_recipient.parse());
         Ok(Self {
             group,
             destination,
             others,
-            mail_recipient: recipient.transpose().map_err(invalid)?,
+            is_silent: false,
+            mail_recipients: Vec::new(),
             login: LoginInput::default(),
         })
     }
 
     /// Returns the test of a group without a test mail; `None` if the group has no connection.
     pub(crate) fn of(group: SettingGroup) -> Option<Self> {
-        Self::new(group.as_str(), "").ok()
+        Some(Self { is_silent: true, ..Self::new(group.as_str()).ok()? })
     }
 
     pub(crate) const fn group(&self) -> SettingGroup {
@@ -86,7 +88,30 @@ impl TestRequest {
 
     /// Returns whether a success means that a mail server has accepted a mail.
     pub(crate) fn sends_mail(&self) -> bool {
-        self.group == SettingGroup::Mail && self.mail_recipient.is_some()
+        self.group == SettingGroup::Mail && !self.is_silent
+    }
+
+    /// Addresses a test mail as the administrators' mail is addressed under the settings `new`.
+    ///
+    /// # Errors
+    /// Fails if that mail would go to nobody.
+    pub(crate) async fn address_mail(
+        &mut self,
+        context: &Context,
+        new: &Settings,
+    ) -> Result<(), ServiceError> {
+        // Without a mail server, the test reports that it is missing.
+        if !self.sends_mail() || new.get(self.destination).is_none() {
+            return Ok(());
+        }
+
+        let addresses = AddressBook::read(new, None).map_err(field_error)?;
+        self.mail_recipients = addresses.of_administrators(context).await?;
+        if self.mail_recipients.is_empty() {
+            let what = "must be entered, because no administrator has a known address";
+            return Err(FieldError::new("mail.administrators", what).into());
+        }
+        Ok(())
     }
 
     fn keys(&self) -> impl Iterator<Item = &'static str> {
@@ -123,7 +148,7 @@ impl TestRequest {
         AuditDetails::of(Detail::Event, AuditCode::ConnectionTest)
             .with(Detail::Node, node)
             .with_all(Detail::Tested, values)
-            .with_all(Detail::Tested, &self.mail_recipient)
+            .with_all(Detail::Tested, &self.mail_recipients)
     }
 }
 
@@ -154,7 +179,7 @@ impl ConnectionTester {
         reader: SettingsReader<'_>,
         reserved: &ReservedPaths,
     ) -> Result<PreparedTest<'_>, ServiceError> {
-        let probe = Probe::read(request.group, reader, reserved, request.mail_recipient);
+        let probe = Probe::read(request.group, reader, reserved, request.mail_recipients);
         let missing = FieldError::new(request.destination, "is missing");
         let probe = probe.map_err(field_error)?.ok_or(missing)?;
         let slot = self.slots.try_acquire().map_err(|_| ServiceError::TooManyTests)?;
@@ -209,7 +234,7 @@ mod tests {
         ];
         let sent = SETTINGS.iter().filter(|one| one.group != SettingGroup::Portal);
         for secret in sent.filter(|one| one.kind == SettingKind::Secret) {
-            let test = TestRequest::new(secret.group.as_str(), "").unwrap();
+            let test = TestRequest::new(secret.group.as_str()).unwrap();
             let base = with(&Settings::default(), secret.name, "sealed");
             assert_eq!(test.stored_secrets(&base, &base).unwrap().len(), 1);
             let own = SETTINGS.iter().filter(|one| one.group == secret.group).map(|one| one.name);

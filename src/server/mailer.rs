@@ -23,13 +23,14 @@ use holdfast_core::domain::{
     Actor, AuditAction, AuditOutcome, AuditRecord, Text, User, UserDomains,
 };
 use holdfast_core::settings::{ConfigError, invalid_setting};
+use holdfast_core::wording::{Form, Wording, reason_title, time};
 use holdfast_service::{Context, ServiceError};
 use lettre::Message;
 use lettre::message::{Mailbox, SinglePart};
 
 use super::config::mail::MailConfig;
 
-pub(super) use addresses::AddressBook;
+pub(super) use addresses::{AddressBook, CurrentDirectory};
 pub(super) use delivery::Delivery;
 pub(super) use faults::{FaultMail, FaultOutbox};
 use transport::{Transport, TransportError};
@@ -104,13 +105,23 @@ impl Mailer {
         let from = from.map_err(|error| {
             invalid_setting("mail.from", format!("is not a valid address: {error}"))
         })?;
-        let addresses = AddressBook::new(&config.addresses);
+        let addresses = AddressBook::new(&config.addresses, &config.administrators);
         Ok(Self { transport: Transport::new(config)?, from, addresses })
+    }
+
+    /// Lets the mailer read people's addresses from Active Directory.
+    pub(super) fn with_directory(mut self, directory: CurrentDirectory) -> Self {
+        self.addresses.directory = Some(directory);
+        self
     }
 
     /// Returns the mail about the disclosure whose first audit record is `record`, one for each
     /// distinct address of the users of its keys. The records of its other keys have no mail.
-    fn compose(&self, context: &Context, record: &AuditRecord) -> Result<Vec<Mail>, ServiceError> {
+    async fn compose(
+        &self,
+        context: &Context,
+        record: &AuditRecord,
+    ) -> Result<Vec<Mail>, ServiceError> {
         let records = context.records_of_disclosure(record)?;
         let domains = context.mail_domains()?;
 
@@ -127,7 +138,8 @@ impl Mailer {
                     computer(&holder.host_name)
                 );
                 let body = holder_body(&subject, disclosure);
-                notices.extend(self.address_to_each(&subject, &body, &holder.users, &domains));
+                notices
+                    .extend(self.address_to_each(&subject, &body, &holder.users, &domains).await);
             }
         }
 
@@ -137,7 +149,7 @@ impl Mailer {
             count => format!("{count} recovery keys of {computer} were shown"),
         };
         let body = body(&subject, record, &records);
-        let mut mails = self.address_to_each(&subject, &body, &users, &domains);
+        let mut mails = self.address_to_each(&subject, &body, &users, &domains).await;
 
         let mut recipients: BTreeSet<_> = mails.iter().map(|mail| mail.to.to_string()).collect();
         mails.extend(notices.into_iter().filter(|mail| recipients.insert(mail.to.to_string())));
@@ -145,38 +157,43 @@ impl Mailer {
     }
 
     /// Returns a mail with this text for each distinct address of `users`.
-    fn address_to_each(
+    async fn address_to_each(
         &self,
         subject: &str,
         body: &str,
         users: &[User],
         domains: &UserDomains,
     ) -> Vec<Mail> {
-        Mail::for_each(
-            subject,
-            body,
-            users.iter().filter_map(|user| self.addresses.address(user, domains)),
-        )
+        Mail::for_each(subject, body, self.addresses.of_users(users, domains).await.into_iter())
     }
 
-    /// Returns a mail with this text for each distinct address of the holders of these credentials.
-    fn address_to_people(
+    /// Returns a mail with this text for each distinct address of the people who must act on it.
+    async fn address_to_staff(
         &self,
         context: &Context,
         subject: &str,
         body: &str,
         people: &[Actor],
     ) -> Result<Vec<Mail>, ServiceError> {
-        let addresses = people.iter().map(|person| self.addresses.of_person(context, person));
-        let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
-        if !people.is_empty() && addresses.iter().all(Option::is_none) {
-            tracing::warn!(
-                subject,
-                event = "mail.no_address",
-                "no recipient of a mail has a known address: nobody is notified; see \"Who gets mail\" in the inbox"
-            );
+        let addresses = self.addresses.of_staff(context, people).await?.concat();
+        if !people.is_empty() && addresses.is_empty() {
+            log_no_address(subject);
         }
-        Ok(Mail::for_each(subject, body, addresses.into_iter().flatten()))
+        Ok(Mail::for_each(subject, body, addresses.into_iter()))
+    }
+
+    /// Returns a mail with this text for each address of the administrators.
+    async fn address_to_administrators(
+        &self,
+        context: &Context,
+        subject: &str,
+        body: &str,
+    ) -> Result<Vec<Mail>, ServiceError> {
+        let addresses = self.addresses.of_administrators(context).await?;
+        if addresses.is_empty() {
+            log_no_address(subject);
+        }
+        Ok(Mail::for_each(subject, body, addresses.into_iter()))
     }
 
     /// Builds the message of a mail (RFC 5322 and MIME).
@@ -210,6 +227,15 @@ impl Mailer {
     }
 }
 
+fn log_no_address(subject: &str) {
+    tracing::warn!(
+        subject,
+        event = "mail.no_address",
+        "no recipient of a mail has a known address: nobody is notified; see \"Who gets mail\" \
+         in the inbox"
+    );
+}
+
 /// Returns how a mail refers to the computer with this host name.
 fn computer(host_name: &Text) -> String {
     match host_label(host_name).as_str() {
@@ -225,13 +251,9 @@ fn host_label(host_name: &Text) -> String {
     host_name.as_str().split('.').next().unwrap_or_default().to_owned()
 }
 
-/// Names the caller of a record by identity, and then by the name that they may have chosen.
+/// Names the caller of a record, for the staff.
 fn author(record: &AuditRecord) -> String {
-    match &record.actor {
-        Some(actor) if record.actor_name.is_empty() => actor.to_string(),
-        Some(actor) => format!("{actor} ({:?})", record.actor_name.as_str()),
-        None => "an erased user".to_owned(),
-    }
+    Wording::default().caller(record)
 }
 
 /// Returns whether the record is that of a successful key disclosure.
@@ -242,25 +264,19 @@ fn is_disclosure(record: &AuditRecord) -> bool {
 /// Returns the text about the disclosure that `record` begins and whose records are `all`. It omits
 /// the mount points, because a device could put a link into them.
 fn body(subject: &str, record: &AuditRecord, all: &[AuditRecord]) -> String {
-    let who = match &record.actor {
-        Some(Actor::Oidc(person)) if !record.actor_name.is_empty() => {
-            format!("{}, with the ID {}", record.actor_name, person.subject())
-        }
-        Some(Actor::Oidc(person)) => person.subject().to_owned(),
-        Some(actor) => actor.to_string(),
-        None => "an unknown user".to_owned(),
-    };
+    let who = Wording { form: Form::Short, ..Wording::default() }.caller(record);
     let by = if record.is_self_service() { "by themselves" } else { "at the help desk" };
     let ids = all.iter().filter_map(|one| one.protector).map(|id| id.to_string().to_uppercase());
     let id = ids.collect::<Vec<_>>().join("\nKey ID:  ");
-    let reason = record.reason.as_ref().map(|reason| reason.code()).unwrap_or_default();
+    let reason =
+        record.reason.as_ref().map(|reason| reason_title(reason.code())).unwrap_or_default();
     format!(
         "{subject}.\n\n\
          When:    {}\nTo whom: {who}, {by}\nReason:  {reason}\nKey ID:  {id}\n\n\
          If you know nothing of this, tell your help desk: your computer may have been stolen.\n\
          The key keeps working until the computer replaces it, which a computer that is marked as \
          lost cannot do.\n",
-        holdfast_client::console::time(record.time.as_millis()),
+        time(record.time.as_millis()),
     )
 }
 
@@ -272,7 +288,7 @@ fn holder_body(subject: &str, record: &AuditRecord) -> String {
          When:         {}\nAudit record: {}\n\n\
          The key is stored under another record, such as an import or an earlier installation.\n\
          If you know nothing of this, tell your help desk: your computer may have been stolen.\n",
-        holdfast_client::console::time(record.time.as_millis()),
+        time(record.time.as_millis()),
         record.sequence,
     )
 }
@@ -296,6 +312,7 @@ mod tests {
             cas: TrustedCas::System,
             credentials: None,
             addresses: [("CORP".to_owned(), rule.to_owned())].into(),
+            administrators: Vec::new(),
         };
         let (user, domains) = (User::new(domain, name).unwrap(), "corp.example".parse().unwrap());
         Mailer::new(&config)
@@ -315,6 +332,7 @@ mod tests {
                 from,
                 credentials: None,
                 addresses,
+                administrators: Vec::new(),
             })
             .is_ok()
         };

@@ -213,7 +213,7 @@ impl Server {
         let ports = [(listeners.portal, portal_port), (listeners.self_service, self_service_port)];
         let shared = (api.clone(), rpc.clone());
         let (pages, portal) =
-            self.portal_server(ports, &renewal, shared, bearer.clone(), drain.clone());
+            self.portal_server(ports, &renewal, shared, bearer.clone(), &running, drain.clone());
         let mut settings = SettingsApplier::new(&self, Arc::clone(&renewal), running, pages);
         let stop = first_of(stop, self.fence.fenced()).shared();
         settings.apply_unless(stop.clone()).await;

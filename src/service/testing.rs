@@ -343,7 +343,12 @@ impl Bench {
     pub async fn grant_for(&self, n: u8, operator: &str, role: Role, reach: DeviceScope) {
         self.create_groups(reach.groups().cloned().collect::<Vec<_>>()).await;
         let permit = self.permit(&alice(), Operation::GrantRole).unwrap();
-        let grant = CommandBody::Grant { grantee: operator.parse().unwrap(), role, reach };
+        let grant = CommandBody::Grant {
+            grantee: operator.parse().unwrap(),
+            role,
+            reach,
+            name: Default::default(),
+        };
         self.context.change(&permit, request(n), grant).await.unwrap();
     }
 

@@ -264,8 +264,8 @@ impl<'a> Batch<'a> {
             CommandBody::FindKeys(query) => self.find(context, query),
             CommandBody::Disclose(disclose) => self.disclose(context, disclose),
             CommandBody::DisclosureFailed(failed) => self.disclosure_failed(context, failed),
-            CommandBody::Grant { grantee, role, reach } => {
-                self.grant(context, grantee, *role, reach)
+            CommandBody::Grant { grantee, role, reach, name } => {
+                self.grant(context, grantee, *role, reach, name)
             }
             CommandBody::Revoke { grantee, role } => self.revoke(context, grantee, *role),
             CommandBody::LinkCredentials { credentials } => self.link(context, credentials),
@@ -312,6 +312,7 @@ impl<'a> Batch<'a> {
             CommandBody::Renew(renew) if renew.expired => self.renew_expired(context, renew),
             CommandBody::Renew(renew) => self.renew(context, renew),
             CommandBody::AssignUser(change) => self.assign_user(context, change),
+            CommandBody::AssignKeys(rows) => self.assign_keys(context, rows),
             CommandBody::RemoveUser(change) => self.remove_user(context, change),
             CommandBody::AddToGroup { device, group } => self.add_to_group(context, *device, group),
             CommandBody::RegisterDevice(registration) => self.register(context, registration),

@@ -51,7 +51,7 @@ pub use network_unlock::{BindingKey, NetworkUnlock};
 pub use retention::{AuditArchive, Destination, RetentionStep};
 pub use session::{CreateLoginLink, DiscloseOwn, KeepSession, LoginAttempt, UseLoginLink};
 pub use unlock_change::{KeySlot, UnlockChange};
-pub use users::{UserChange, UserRemoval};
+pub use users::{KeyAssignment, UserChange, UserRemoval};
 
 /// The position of an entry in the Raft log: its term and index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -118,6 +118,8 @@ pub enum CommandBody {
         role: Role,
         /// The devices to which the grant applies.
         reach: DeviceScope,
+        /// The grantee's name in Active Directory; empty if it is unknown.
+        name: Text,
     },
     Revoke {
         grantee: Grantee,
@@ -243,8 +245,10 @@ pub enum CommandBody {
     RegisterDevice(Registration),
     /// Renews the certificate of a device.
     Renew(Renew),
-    /// Assigns a user to a device.
+    /// Assigns a user to a device, or one imported key to a user.
     AssignUser(UserChange),
+    /// Assigns imported keys of devices without an agent to users.
+    AssignKeys(Vec<KeyAssignment>),
     /// Removes a user from a device.
     RemoveUser(UserRemoval),
     /// Adds a device to a group.

@@ -42,7 +42,7 @@ pub use command::{
 };
 pub use command::{Appointment, CreateLoginLink, NamedKey, UseLoginLink};
 pub use command::{BindingKey, KeySlot, NetworkUnlock, UnlockChange};
-pub use command::{DataSubject, EraseUser, Registration, UserRemoval};
+pub use command::{DataSubject, EraseUser, KeyAssignment, Registration, UserRemoval};
 pub use digest::Digest;
 pub use machine::{Entry, Machine};
 pub use meta::{ArchivedAudit, DiscardedLog, LostPeriod, RestoreStatus, StateMeta};
@@ -53,7 +53,7 @@ pub use records::{
     PolicyVersion, Seal, SealedKey, Session, StoredKey, Token, Volume,
 };
 pub use records::{AuditedRequest, NetworkBinding, UnlockAddress};
-pub use records::{Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
+pub use records::{ComputerCounts, Erasure, ErasureStage, SyncOutcome, SyncReport, SyncStatus};
 pub use records::{FenceStep, FormerServer, FormerServers};
 pub use records::{KnownLogin, Person, RunKey, ServiceToken};
 pub use rejection::{Rejection, RejectionKind, Unusable};

@@ -32,7 +32,7 @@ pub use access::administrators::{OrphanedTokens, has_two_administrators, orphane
 pub use access::credentials::{CredentialFilter, CredentialStatus, credentials, has_login};
 pub(super) use access::denials::{agent_ca_withdrawn, denied_by};
 pub use access::denials::{denial_of, denials};
-pub use access::grants::{granted, granted_groups, grants, roles_of};
+pub use access::grants::{granted, granted_groups, grants, login_name, roles_of};
 pub(super) use access::grants::{
     granted_from, grants_from, is_still_administrator, last_known_grants,
 };
@@ -90,6 +90,10 @@ use device_cache::DeviceCache;
 pub(super) use devices::dependants::heirs;
 pub use devices::groups::{created_groups, devices_in, groups_of};
 pub(super) use devices::groups::{created_groups_from, device_groups_from, groups_from};
+pub use devices::key_assignments::{
+    AssignmentProblem, Computer, ComputerUser, PlannedAssignment, plan_key_assignment,
+};
+pub(super) use devices::key_assignments::{assigned_users, assignment_problem, imported_key_of};
 pub use devices::links::{Link, merge_targets};
 pub(super) use devices::links::{
     is_cloned, merge_family, merge_targets_from, volume_holders, with_merged,

@@ -70,9 +70,9 @@ pub use session::Session;
 pub(crate) use session::{AttemptCounter, LoginAttempts};
 pub(crate) use settings::{GroupSettings, SettingHistory};
 pub(super) use sync::Syncs;
-pub use sync::{SyncOutcome, SyncReport, SyncStatus};
+pub use sync::{ComputerCounts, SyncOutcome, SyncReport, SyncStatus};
 pub use users::DeviceUser;
-pub(super) use users::{DeviceUsers, ObservedDomains, ReportInput};
+pub(super) use users::{AssignedKey, DeviceUsers, ObservedDomains, ReportInput};
 
 /// The stored record of a device: its reported attributes, its users and its volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]

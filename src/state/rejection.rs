@@ -331,6 +331,9 @@ rejections! {
         "no imported key with this id has been disclosed: `holdfast key history` lists the keys of a device"
     )]
     NoDisclosedImport => "NO_DISCLOSED_IMPORT", Precondition("protector_id");
+    /// The key to assign is not among the imported keys of the device.
+    #[error("the device has no imported key with this id: `holdfast key history` lists its keys")]
+    UnknownImportedKey => "UNKNOWN_IMPORTED_KEY", NotFound;
     /// No inheritance exists that the command could end.
     #[error(
         "no restriction is inherited through this volume: `holdfast device show` lists what a device inherits"
@@ -464,7 +467,7 @@ rejections! {
     #[error("the user name is ambiguous, because several domains are in use: write it as name@domain, or set `user.domains`")]
     AmbiguousUser => "AMBIGUOUS_USER", Field("user");
     /// Administrators have assigned as many users of a device as they may.
-    #[error("{0} users of this device have been assigned, which is the limit: enrol the machine again as a new device")]
+    #[error("{0} users or keys of this device have been assigned, which is the limit: enrol the machine again as a new device")]
     TooManyUserDecisions(limit: usize) => "TOO_MANY_USER_DECISIONS", Limit("users");
     /// Administrators have removed as many users of a device as they may.
     #[error("{0} users have been removed from this device, which is the limit: erase users who have left (`holdfast user erase`)")]

@@ -249,7 +249,12 @@ pub fn failed_disclosure() -> CommandBody {
 }
 
 pub fn grant(to: &str, role: Role) -> CommandBody {
-    CommandBody::Grant { grantee: to.parse().unwrap(), role, reach: DeviceScope::ALL }
+    CommandBody::Grant {
+        grantee: to.parse().unwrap(),
+        role,
+        reach: DeviceScope::ALL,
+        name: Default::default(),
+    }
 }
 
 pub fn revoke(from: &str, role: Role) -> CommandBody {

@@ -44,6 +44,7 @@ const BLOCKING_CALLS: &[&str] = &[
 /// The modules that may contain such calls, each with the reason why no async thread waits.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("auth/trust", "runs in the bulkhead of the system's CAs"),
+    ("portal/cluster/settings/values", "only decodes an upload that is in memory"),
     ("replication/raft/transport/dial", "the start runs it on the blocking pool"),
     ("replication/raft/transport/local_server", "only a command reads a file, and not a server"),
     ("replication/raft/restore", "only commands call it, and not a server"),

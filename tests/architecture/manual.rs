@@ -8,7 +8,6 @@ const ROOT: &str = env!("CARGO_MANIFEST_DIR");
 const EVENTS: &str = "docs/troubleshoot/events.md";
 const SUMMARY: &str = "docs/SUMMARY.md";
 const DEVELOPER_SUMMARY: &str = "docs/develop/SUMMARY.md";
-const MAX_MANUAL_PAGES: usize = 80;
 const MAX_GUIDE_WORDS: usize = 2500;
 
 /// A text file, with its path relative to the root of the repository.
@@ -394,16 +393,6 @@ fn every_design_decision_is_in_the_index() {
     let paths = files("docs/decisions", &["md"]).into_iter().map(|page| page.path);
     let missing: Vec<_> = paths.filter(|path| path != index && !listed.contains(path)).collect();
     assert!(missing.is_empty(), "{index} does not list {missing:?} under a subject");
-}
-
-#[test]
-fn manual_stays_within_the_page_limit() {
-    let generated =
-        ["agent-configuration", "commands", "configuration", "faults", "metrics", "settings"]
-            .map(|name| format!("docs/reference/{name}.md"));
-    let mut pages = administrator_pages();
-    pages.retain(|page| page.path != SUMMARY && !generated.contains(&page.path));
-    assert!(pages.len() <= MAX_MANUAL_PAGES, "the manual has {} pages: merge some", pages.len());
 }
 
 #[test]

@@ -7,5 +7,6 @@ pub(crate) mod imposter;
 pub(crate) mod load;
 pub(crate) mod logs;
 pub(crate) mod machine;
+pub(crate) mod postfix;
 pub(crate) mod require;
 pub(crate) mod stores;

@@ -140,7 +140,7 @@ def set_up_mail(page, server):
         "mail.server": server.url,
         "mail.from": "Holdfast <holdfast@example.org>",
         "mail.addresses": "CORP = {name}@example.org",
-        "mail_recipient": "ruth@example.org",
+        "mail.administrators": "ruth@example.org",
     }
     waits = test_and_save(
         page, "mail", values, {"mail.server": server.url + "?tls=required"}, "failed at “Encryption with STARTTLS”"

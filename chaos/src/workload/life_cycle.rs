@@ -169,7 +169,7 @@ async fn exchange(client: &Client, command: LifeCycleCommand) -> Result<(), Clie
         C::LiftHold(device) => client.lift_hold(id(device), REASON).await,
         C::Merge { old, new } => client.merge_device(id(old), id(new)).await,
         C::Unmerge(device) => client.unmerge_device(id(device)).await,
-        C::AssignUser(device) => client.assign_user(id(device), &user).await.map(drop),
+        C::AssignUser(device) => client.assign_user(id(device), &user, None).await.map(drop),
         C::RemoveUser(device) => client.remove_user(id(device), &user).await.map(drop),
         C::EraseUser => client.erase_user(&user, &[], REASON).await,
         C::Delete(device) => client.delete_device(id(device), REASON).await,

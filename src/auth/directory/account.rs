@@ -24,7 +24,7 @@ const WINDOWS_EPOCH_OFFSET_MS: u64 = 11_644_473_600_000;
 /// and an account can be in slightly more groups.
 const GROUPS_PER_SEARCH: usize = 200;
 /// Selects people, and excludes computers, trusts and contacts.
-const IS_PERSON: &str = "(sAMAccountType=805306368)";
+pub(super) const IS_PERSON: &str = "(sAMAccountType=805306368)";
 /// The flag of `userAccountControl` for a disabled account.
 const DISABLED: i64 = 0x2;
 /// The flag of `msDS-User-Account-Control-Computed` for a locked account.
@@ -236,7 +236,7 @@ fn time_ms(entry: &Entry, attribute: &str) -> Option<u64> {
 }
 
 /// Converts a binary SID to its text form ([MS-DTYP] 2.4.2).
-fn sid_text(bytes: &[u8]) -> Option<String> {
+pub(super) fn sid_text(bytes: &[u8]) -> Option<String> {
     let ([1, count, authority @ ..], rest) = bytes.split_first_chunk::<8>()? else { return None };
     let (parts, []) = rest.as_chunks::<4>() else { return None };
     let authority = authority.iter().fold(0_u64, |all, byte| (all << 8) | u64::from(*byte));

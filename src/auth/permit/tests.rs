@@ -21,7 +21,7 @@ fn allowed(caller: &Caller, roles: &[Role]) -> Vec<&'static str> {
 }
 
 /// The operations that an administrator may perform.
-const ADMINISTRATOR: [&str; 96] = [
+const ADMINISTRATOR: [&str; 98] = [
     "GetDeviceEvidence",
     "UnlockLogin",
     "IssueServiceToken",
@@ -59,6 +59,8 @@ const ADMINISTRATOR: [&str; 96] = [
     "ListGroups",
     "ListDeviceUsers",
     "AssignUser",
+    "PlanKeyAssignments",
+    "AssignKeys",
     "RemoveUser",
     "ListKeys",
     "OrderRotation",
@@ -122,8 +124,14 @@ const ADMINISTRATOR: [&str; 96] = [
 
 #[test]
 fn each_role_permits_exactly_its_operations() {
-    let common =
-        ["ListReasons", "GetStatus", "GetSealStatus", "GiveShare", "ListCompliancePolicies"];
+    let common = [
+        "ListNames",
+        "ListReasons",
+        "GetStatus",
+        "GetSealStatus",
+        "GiveShare",
+        "ListCompliancePolicies",
+    ];
     let expect = |roles: &[Role], own: &[&str]| {
         let mut expected: Vec<&str> = own.iter().chain(&common).copied().collect();
         expected.extend(["InitCluster", "GetRenewalKey", "CreateLoginLink"]);
@@ -294,8 +302,8 @@ fn service_account_only_reads_devices_and_discloses_whatever_its_roles() {
     assert_eq!(
         found.join(" "),
         "DiscloseKey ExportReports FindKeys GetDevice GetSealStatus GetStatus ListDeviceGroups \
-         ListDeviceUsers ListDevices ListExemptions ListGroups ListKeys ListReasons ResolveDevice \
-         RunReport"
+         ListDeviceUsers ListDevices ListExemptions ListGroups ListKeys ListNames ListReasons \
+         ResolveDevice RunReport"
     );
     assert!(allowed(&account, &[]).is_empty());
 }

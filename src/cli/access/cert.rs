@@ -136,7 +136,11 @@ async fn execute(context: &Context, command: CertCommand) -> CommandResult {
         }
         CertCommand::AgentCa(command) => return agent_ca::run(context, command).await,
         CertCommand::List => {
-            let denials = context.connection.client()?.denials().await?;
+            let client = context.connection.client()?;
+            let mut denials = client.denials().await?;
+            context
+                .add_names(&client, denials.iter_mut().map(|denial| &mut denial.denied_by))
+                .await;
             context.printer.print(&DenialsView::from(denials))?;
         }
     }

@@ -139,7 +139,9 @@ async fn execute(context: &Context, command: SettingsCommand) -> CommandResult {
                 actor: entry.actor,
                 change: entry.change,
             });
-            context.printer.print(&HistoryView { changes: changes.collect() })?;
+            let mut changes: Vec<_> = changes.collect();
+            context.add_names(&client, changes.iter_mut().map(|change| &mut change.actor)).await;
+            context.printer.print(&HistoryView { changes })?;
         }
     }
     Ok(Exit::Ok)

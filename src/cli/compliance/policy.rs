@@ -91,7 +91,8 @@ async fn execute(context: &Context, command: PolicyCommand) -> CommandResult {
         }
         PolicyCommand::History => {
             let versions = client.compliance_policies(false).await?;
-            let versions = versions.into_iter().map(PolicyView::from).collect();
+            let mut versions: Vec<_> = versions.into_iter().map(PolicyView::from).collect();
+            context.add_names(&client, versions.iter_mut().map(|policy| &mut policy.set_by)).await;
             context.printer.print(&HistoryView { versions })?;
         }
         PolicyCommand::Test { device } => {

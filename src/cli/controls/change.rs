@@ -4,6 +4,7 @@ use holdfast_client::Client;
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, Show, TextOutput, time};
 use holdfast_core::named_enum;
+use holdfast_core::wording::Wording;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -34,7 +35,7 @@ pub struct ChangeArgs {
 pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandResult {
     let client = context.connection.client()?;
     let is_approval = matches!(command, ChangeCommand::Approve(_));
-    let changes = match command {
+    let mut changes = match command {
         ChangeCommand::List => {
             let mut changes = Vec::new();
             for change in client.pending_changes().await? {
@@ -48,6 +49,7 @@ pub(super) async fn run(context: &Context, command: ChangeCommand) -> CommandRes
         ChangeCommand::Approve(args) => decide(&client, &args.numbers, true).await?,
         ChangeCommand::Cancel(args) => decide(&client, &args.numbers, false).await?,
     };
+    context.add_names(&client, changes.iter_mut().map(|change| &mut change.proposed_by)).await;
     context.printer.print(&ChangesView { changes })?;
     if is_approval {
         crate::warn_of_stranded_machines(context.printer, &client).await;
@@ -148,9 +150,8 @@ struct ChangeView {
 
 impl ChangeView {
     fn new(change: v1::PendingChange, state: ChangeState) -> Self {
-        let setting = |one: &v1::ProposedSetting| match &one.proposed {
-            Some(new) => format!("{} from \"{}\" to \"{new}\"", one.key, one.value),
-            None => format!("{} stays \"{}\"", one.key, one.value),
+        let setting = |setting: &v1::ProposedSetting| {
+            Wording::default().setting(&setting.key, &setting.value, setting.proposed.as_deref())
         };
         Self {
             change_id: change.change_id,

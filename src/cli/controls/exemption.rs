@@ -153,7 +153,8 @@ pub(super) async fn run(context: &Context, command: ExemptionCommand) -> Command
         }
         ExemptionCommand::List => {
             let exemptions = client.exemptions().await?;
-            let exemptions = exemptions.into_iter().map(ExemptionView::from).collect();
+            let mut exemptions: Vec<_> = exemptions.into_iter().map(ExemptionView::from).collect();
+            context.add_names(&client, exemptions.iter_mut().map(|entry| &mut entry.by)).await;
             context.printer.print(&ExemptionsView { exemptions })?;
         }
     }

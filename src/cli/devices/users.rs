@@ -1,13 +1,18 @@
 //! `holdfast device user`: lists, assigns and removes the users of a device.
 
+mod assignment_file;
+
+use std::path::PathBuf;
+
 use holdfast_client::console::{CommandResult, Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::user_text;
-use holdfast_core::domain::User;
+use holdfast_core::domain::{ProtectorId, User};
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use crate::Context;
 use crate::devices::named::{self, NamedDevice};
+use crate::values::guid;
 
 /// Subcommands of `holdfast device user`.
 #[derive(Debug, clap::Subcommand)]
@@ -22,10 +27,37 @@ pub enum DeviceUserCommand {
     },
     /// Assign a user, who then has self-service instead of the reported users
     ///
-    /// In two-person mode, this needs a second administrator.
+    /// The user gets the keys that the device's agent escrows. An imported key is assigned by its
+    /// id, with --key-id. In two-person mode, this needs a second administrator.
     ///
     /// Example: `holdfast device user add laptop-0042 ivan@corp.example`
-    Add(UserArgs),
+    Add {
+        #[command(flatten)]
+        args: UserArgs,
+        /// Assign only this imported key of the device
+        #[arg(long, value_name = "KEY_ID", value_parser = guid::<ProtectorId>)]
+        key_id: Option<ProtectorId>,
+    },
+    /// List the imported keys to assign to the users in a CSV file (step 1 of 2)
+    ///
+    /// Changes nothing, and prints the file for `holdfast device user apply`. A doubtful row gets a
+    /// note instead of key ids, and the exit code is then 7.
+    ///
+    /// Example: `holdfast device user plan users.csv > plan.csv`
+    Plan {
+        /// CSV file with the columns computer and user
+        file: PathBuf,
+    },
+    /// Assign the imported keys that a CSV file lists to their users (step 2 of 2)
+    ///
+    /// Applies only rows with key ids, and none for an enrolled device or a removed user. In
+    /// two-person mode, a second administrator approves 250 rows at a time.
+    ///
+    /// Example: `holdfast device user apply plan.csv`
+    Apply {
+        /// CSV file that `holdfast device user plan` has printed
+        file: PathBuf,
+    },
     /// Remove a user at once from a device, and from the later records of its disk or machine
     ///
     /// A name without a domain removes that name in every domain.
@@ -46,28 +78,37 @@ pub struct UserArgs {
 
 pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> CommandResult {
     let client = context.connection.client()?;
-    let assigned = matches!(command, DeviceUserCommand::Add(_));
     match command {
-        DeviceUserCommand::Add(args) | DeviceUserCommand::Remove(args) => {
+        DeviceUserCommand::Add { args, key_id } => {
             let device = args.device.id_to_mark(context, &client).await?;
-            let mut replaced_changes = Vec::new();
-            let changed = match assigned {
-                true => client.assign_user(device, &args.user).await?,
-                false => {
-                    let done = client.remove_user(device, &args.user).await?;
-                    named::warn_of_earlier_records(context, &client, device).await;
-                    replaced_changes = done.replaced_changes;
-                    done.changed
-                }
-            };
-            let (device_id, user) = (device.to_string(), args.user.to_string());
+            let changed = client.assign_user(device, &args.user, key_id).await?;
             context.printer.print(&ChangeView {
-                device_id,
-                user,
-                assigned,
+                device_id: device.to_string(),
+                user: args.user.to_string(),
+                key_id: key_id.map(|id| id.to_string()),
+                assigned: true,
                 changed,
-                replaced_changes,
+                replaced_changes: Vec::new(),
             })?;
+        }
+        DeviceUserCommand::Remove(args) => {
+            let device = args.device.id_to_mark(context, &client).await?;
+            let done = client.remove_user(device, &args.user).await?;
+            named::warn_of_earlier_records(context, &client, device).await;
+            context.printer.print(&ChangeView {
+                device_id: device.to_string(),
+                user: args.user.to_string(),
+                key_id: None,
+                assigned: false,
+                changed: done.changed,
+                replaced_changes: done.replaced_changes,
+            })?;
+        }
+        DeviceUserCommand::Plan { file } => {
+            return assignment_file::plan(context, &client, &file).await;
+        }
+        DeviceUserCommand::Apply { file } => {
+            return assignment_file::apply(context, &client, &file).await;
         }
         DeviceUserCommand::List { device } => {
             let device = device.id_to_read(context, &client).await?;
@@ -83,6 +124,9 @@ pub(crate) async fn run(context: &Context, command: DeviceUserCommand) -> Comman
 struct ChangeView {
     device_id: String,
     user: String,
+    /// The imported key, if only that was assigned.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_id: Option<String>,
     assigned: bool,
     changed: bool,
     /// The pending assignments that a removal has replaced.
@@ -95,7 +139,8 @@ impl Show for ChangeView {
         let done = if self.assigned { "assigned to" } else { "removed from" };
         let note = if self.changed { "" } else { " (nothing changed)" };
         let (user, device) = (&self.user, &self.device_id);
-        TextOutput::new().line(format!("{user} is {done} device {device}{note}")).lines(
+        let key = self.key_id.as_ref().map(|id| format!("key {id} of ")).unwrap_or_default();
+        TextOutput::new().line(format!("{user} is {done} {key}device {device}{note}")).lines(
             self.replaced_changes.iter().map(|id| format!("this replaces pending change {id}")),
         )
     }
@@ -118,6 +163,8 @@ struct UserView {
     active_days: u32,
     self_service: bool,
     ambiguous: bool,
+    /// The imported keys that are assigned to the user.
+    assigned_key_ids: Vec<String>,
 }
 
 impl From<&v1::DeviceUser> for UserView {
@@ -135,6 +182,7 @@ impl From<&v1::DeviceUser> for UserView {
             active_days: one.active_days,
             self_service: one.self_service,
             ambiguous: one.ambiguous,
+            assigned_key_ids: one.assigned_key_ids.clone(),
         }
     }
 }
@@ -155,6 +203,10 @@ impl Show for UsersView {
         });
         let mut output = TextOutput::new()
             .table(["user", "status", "last login", "active days", "self-service"], rows);
+        for UserView { user, assigned_key_ids, .. } in &self.users {
+            let lines = assigned_key_ids.iter().map(|id| format!("{user} has imported key {id}"));
+            output = output.lines(lines);
+        }
         if self.users.iter().any(|user| user.ambiguous) {
             output = output.line(
                 "names without a domain are ambiguous, because several domains are in use: name \

@@ -31,8 +31,8 @@ pub struct ImportArgs {
     yes: bool,
     /// List the keys and values that are in the sources but not on the servers
     ///
-    /// The exit code is 6 if there are any, and otherwise 7 if a key is refused. An incomplete
-    /// source always gives 7.
+    /// The exit code is 6 if there are any other than times, and otherwise 7 if a key is refused.
+    /// An incomplete source always gives 7.
     #[arg(long, conflicts_with = "yes")]
     compare: bool,
     /// Replace stored computers, users, volumes and times with those of the sources
@@ -85,6 +85,8 @@ async fn send(
         if count > 0 {
             let batch = found.into_iter().filter_map(|found| view.prepare(found)).collect();
             view.check().map_err(spill_error)?;
+            // Every further batch would otherwise search for an unsealed server again.
+            let mode = if view.has_uncompared_keys() { ImportMode::NewOnly } else { mode };
             requests.push(async move {
                 send_batch(client, batch, mode).await.map(|sent| (count, sent))
             });

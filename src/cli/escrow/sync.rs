@@ -3,10 +3,11 @@
 //! The service has no files of its own. It asks the servers which of a source's key ids they lack,
 //! so restarts, a second instance and a restored cluster need no coordination.
 
+mod missing;
 mod pass;
 mod source;
 
-use holdfast_client::console::{CliError, CommandResult, Exit};
+use holdfast_client::console::{CliError, CommandResult, Exit, Format};
 use holdfast_core::causes::with_causes;
 use holdfast_core::telemetry::{self, LogFormat};
 use holdfast_core::tls::Identity;
@@ -27,6 +28,12 @@ pub struct SyncArgs {
     controllers: Vec<String>,
     #[command(flatten)]
     access: SourceAccess,
+    /// List the active Windows computers that have no key in Holdfast as CSV, and exit
+    ///
+    /// This reads one domain controller, needs the role data-migration, and changes nothing. The
+    /// exit code is 7 if the directory withholds keys from the user.
+    #[arg(long, conflicts_with_all = ["entra", "forget"])]
+    list_missing: bool,
     /// Remove a source that is no longer followed from the cluster status and the metrics
     ///
     /// This needs the role administrator. Imported keys are kept.
@@ -35,6 +42,16 @@ pub struct SyncArgs {
 }
 
 impl SyncArgs {
+    /// Returns the feed of the one domain controller that `--list-missing` reads.
+    fn only_directory(&self) -> Result<DirectoryFeed, CliError> {
+        let [address] = self.controllers.as_slice() else {
+            return Err(CliError::usage("--list-missing: give exactly one domain controller"));
+        };
+        let password = self.access.password(&mut None)?;
+        DirectoryFeed::new(self.access.ldap(address, password)?)
+            .map_err(|error| CliError::usage(error.to_string()))
+    }
+
     /// Returns each source with its name in the cluster status.
     fn sources(&self) -> Result<Vec<(String, Source)>, CliError> {
         if self.access.password_file.is_none() {
@@ -60,10 +77,11 @@ impl SyncArgs {
     }
 }
 
-/// Runs the service until it receives SIGTERM or SIGINT, or removes the status of a source.
+/// Runs the service until it receives SIGTERM or SIGINT, lists the computers without a key, or
+/// removes the status of a source.
 ///
 /// # Errors
-/// Fails only on invalid arguments or unreadable files. The service reports and retries every
+/// The service fails only on invalid arguments or unreadable files. It reports and retries every
 /// other failure.
 pub fn run(context: &Context, args: SyncArgs) -> crate::CommandFuture<'_> {
     Box::pin(execute(context, args))
@@ -76,6 +94,14 @@ async fn execute(context: &Context, args: SyncArgs) -> CommandResult {
         context.printer.progress(format!("{source} is removed from the cluster status"));
         return Ok(Exit::Ok);
     }
+
+    if args.list_missing {
+        if context.printer.format() == Format::Json {
+            return Err(CliError::usage("--list-missing writes only CSV; omit --output"));
+        }
+        return missing::list(&client, args.only_directory()?, context.printer).await;
+    }
+
     let (Some(cert), Some(key)) = (&context.connection.cert, &context.connection.key) else {
         return Err(CliError::usage("give --cert and --key: a service cannot use an access token"));
     };

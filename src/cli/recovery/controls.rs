@@ -5,7 +5,7 @@ use std::time::Duration;
 use holdfast_client::console::{CliError, CommandResult};
 use holdfast_client::console::{Exit, Show, TextOutput, dash, time};
 use holdfast_client::views::ChangedView;
-use holdfast_client::{ClientError, wire};
+use holdfast_client::{Client, ClientError, wire};
 use holdfast_core::domain::{DisclosurePolicy, GroupName, limits};
 use holdfast_core::named_enum;
 use holdfast_proto::v1;
@@ -95,7 +95,7 @@ pub(super) async fn run(context: &Context, command: ControlsCommand) -> CommandR
     let client = context.connection.client()?;
     match command {
         ControlsCommand::Show => {
-            context.printer.print(&StatusView::new(client.disclosure_status().await?)?)?;
+            context.printer.print(&named_status(context, &client).await?)?;
         }
         ControlsCommand::Set(args) => {
             let status = client.disclosure_status().await?;
@@ -119,7 +119,7 @@ pub(super) async fn mass_recovery(
     match command {
         MassRecoveryCommand::Start { duration, reason } => {
             client.start_mass_recovery(duration, &reason).await?;
-            context.printer.print(&StatusView::new(client.disclosure_status().await?)?)
+            context.printer.print(&named_status(context, &client).await?)
         }
         MassRecoveryCommand::End => {
             let last = client.disclosure_status().await?.mass_recovery;
@@ -132,6 +132,16 @@ pub(super) async fn mass_recovery(
             context.printer.print(&ChangedView { what, changed: true })
         }
     }
+}
+
+async fn named_status(context: &Context, client: &Client) -> Result<StatusView, CliError> {
+    let mut status = client.disclosure_status().await?;
+    let recovery = status.mass_recovery.iter_mut();
+    let people = recovery.flat_map(|recovery| {
+        [&mut recovery.started_by, &mut recovery.approved_by, &mut recovery.ended_by]
+    });
+    context.add_names(client, people.chain([&mut status.set_by])).await;
+    Ok(StatusView::new(status)?)
 }
 
 /// Output of `holdfast key controls show`.

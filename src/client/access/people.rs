@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use holdfast_core::domain::{Actor, DeviceScope, FieldError, Grantee, OperatorName, Role, TokenId};
+use holdfast_core::domain::{
+    Actor, DeviceScope, FieldError, Grantee, OperatorName, Role, TokenId, limits,
+};
+use holdfast_core::wording::{Form, Wording, may_have_name, named};
 use holdfast_proto::v1;
 
 use crate::error::ClientError;
@@ -33,6 +36,11 @@ impl PersonName<'_> {
             exact: true,
             ..Default::default()
         }
+    }
+
+    /// Returns the request for the credentials that have the name and can be given a role.
+    pub fn request_for_grant(self) -> v1::ListCredentialsRequest {
+        v1::ListCredentialsRequest { for_grant: true, ..self.request() }
     }
 
     /// Returns the credential that the server has selected in its response to [`Self::request`].
@@ -68,16 +76,26 @@ impl PersonName<'_> {
 pub fn credential_text(credential: &v1::Credential) -> String {
     match credential.identity.parse() {
         Ok(Actor::Operator(_)) => credential.identity.clone(),
-        _ => named_identity(&credential.name, &credential.identity),
+        _ => named(&credential.name, &credential.identity, Form::Exact),
     }
 }
 
-/// Returns `NAME <IDENTITY>`, or only the identity if the name is empty.
-pub fn named_identity(name: &str, identity: &str) -> String {
-    if name.is_empty() { identity.to_owned() } else { format!("{name} <{identity}>") }
-}
-
 impl Client {
+    /// Returns a renderer with the names that the server has for these identities.
+    pub async fn wording(&self, mut identities: Vec<String>) -> Result<Wording, ClientError> {
+        identities.retain(|identity| may_have_name(identity));
+        identities.sort_unstable();
+        identities.dedup();
+
+        let mut wording = Wording::default();
+        for page in identities.chunks(limits::MAX_PAGE_ITEMS) {
+            let request = v1::ListNamesRequest { identities: page.to_vec() };
+            let names = self.read(request).await?.names.into_iter();
+            wording.names.extend(names.map(|entry| (entry.identity, entry.name)));
+        }
+        Ok(wording)
+    }
+
     /// Grants the holder of a certificate a role for all devices. Returns whether the grant changed.
     pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
         Ok(self.grant_for(&operator.clone().into(), role, &DeviceScope::ALL).await?.changed)
@@ -149,6 +167,17 @@ impl Client {
     /// Fails as [`PersonName::selected`] does.
     pub async fn credential(&self, name: PersonName<'_>) -> Result<v1::Credential, ClientError> {
         Ok(name.selected(self.read(name.request()).await?)?)
+    }
+
+    /// Returns the credential that a new grant to this name is for.
+    ///
+    /// # Errors
+    /// Fails as [`Self::credential`] does, and if Active Directory does not confirm the name.
+    pub async fn credential_for_grant(
+        &self,
+        name: PersonName<'_>,
+    ) -> Result<v1::Credential, ClientError> {
+        Ok(name.selected(self.read(name.request_for_grant()).await?)?)
     }
 
     /// Stores the digest of a new token for the account `service/NAME`.

@@ -116,7 +116,7 @@ fn address(text: &str) -> Result<Option<IpAddr>, FieldError> {
 
 /// Converts a protobuf audit record to the domain type. The result is unverified until it has been
 /// checked against the hash chain.
-pub(crate) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError> {
+pub fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError> {
     let position = record.position.unwrap_or_default();
     let actor: Option<Actor> = optional(&record.actor)?;
     let reason = record.reason.clone().unwrap_or_default();
@@ -162,7 +162,7 @@ pub(crate) fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, Fiel
 }
 
 /// Converts the details of a protobuf audit record to the domain type.
-pub fn parse_details(details: &[v1::AuditDetail]) -> Result<AuditDetails, FieldError> {
+fn parse_details(details: &[v1::AuditDetail]) -> Result<AuditDetails, FieldError> {
     AuditDetails::from_pairs(details.iter().map(|detail| (&detail.name, detail.value.clone())))
 }
 

@@ -14,6 +14,7 @@ use tonic::{Response, Status};
 use crate::call::CallTimeouts;
 use crate::endpoint::{LocalFailure, SERVERS_PER_CLUSTER, local_failure};
 use crate::rpc::{self, OutgoingMessage};
+use crate::views::server_addresses;
 use crate::{Address, Client, ClientError, ClientOptions, Refusal};
 
 /// Minimum time for a call that follows the first attempts, which may have used up the deadline.
@@ -202,7 +203,7 @@ fn add_address_fault(status: &mut v1::GetStatusResponse, reports: &[AddressRepor
     let fault = v1::ClusterFault {
         kind: kind.to_string(),
         severity: mirror!(severity, Severity => v1::FaultSeverity).into(),
-        summary: kind.summary(&node_ids),
+        summary: kind.summary(&node_ids, &server_addresses(&status.members)),
         remedy: definition.remedy.to_owned(),
         command: definition.command.to_owned(),
         node_ids,

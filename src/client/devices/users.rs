@@ -1,6 +1,6 @@
 //! The users of a device.
 
-use holdfast_core::domain::{DeviceId, User};
+use holdfast_core::domain::{DeviceId, ProtectorId, User, limits};
 use holdfast_proto::v1;
 
 use crate::error::ClientError;
@@ -13,16 +13,49 @@ impl Client {
         self.call(message).await.map(|response| response.users)
     }
 
-    /// Proposes to assign a user to a device. Returns false if the user is assigned already.
+    /// Proposes to assign a user to a device, or only to its imported key `key`. Returns false if
+    /// the user is assigned already.
     ///
     /// # Errors
     /// In two-person mode, [`ClientError::is_pending`] is true.
-    pub async fn assign_user(&self, device: DeviceId, user: &User) -> Result<bool, ClientError> {
+    pub async fn assign_user(
+        &self,
+        device: DeviceId,
+        user: &User,
+        key: Option<ProtectorId>,
+    ) -> Result<bool, ClientError> {
         let message = v1::AssignUserRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
             user: Some(wire::user(user)),
+            key_id: key.map(|id| id.to_string()).unwrap_or_default(),
         };
+        self.call(message).await.map(|response| response.changed)
+    }
+
+    /// Returns for each row the imported keys that it would assign, or why it is held back.
+    pub async fn plan_key_assignments(
+        &self,
+        rows: &[v1::ComputerUser],
+    ) -> Result<Vec<v1::PlannedKeyAssignment>, ClientError> {
+        let mut planned = Vec::new();
+        for rows in rows.chunks(limits::MAX_ASSIGNMENT_ROWS) {
+            let response = self.read(v1::PlanKeyAssignmentsRequest { rows: rows.to_vec() }).await?;
+            if response.rows.len() != rows.len() {
+                return Err(ClientError::BadResponse("the number of rows differs".to_owned()));
+            }
+            planned.extend(response.rows);
+        }
+        Ok(planned)
+    }
+
+    /// Proposes to assign the imported keys in at most [`limits::MAX_ASSIGNMENT_ROWS`] rows.
+    /// Returns false if no row has assigned a key.
+    ///
+    /// # Errors
+    /// In two-person mode, [`ClientError::is_pending`] is true.
+    pub async fn assign_keys(&self, rows: Vec<v1::KeyAssignment>) -> Result<bool, ClientError> {
+        let message = v1::AssignKeysRequest { request_id: new_request_id(), rows };
         self.call(message).await.map(|response| response.changed)
     }
 

@@ -45,19 +45,23 @@ pub struct NewImport {
 pub enum ImportMode {
     /// Nothing is changed.
     DryRun,
+    /// Only the keys that need no comparison are stored, which a sealed server can do.
+    NewOnly,
     /// New keys are stored, and stored keys get the values that they lack.
     Fill,
     /// As with `Fill`, and the import's values also replace stored ones.
     Correct,
 }
 
-/// The ids of keys that were neither imported nor deleted.
+/// The ids under which no imported key is stored.
 #[derive(Debug, Default)]
 pub struct MissingImports {
-    /// The ids under which no key is stored.
+    /// The ids under which no key is stored, and none was deleted.
     pub unknown: Vec<ProtectorId>,
     /// The ids under which a device has escrowed a key, which may differ from the source's.
     pub escrowed: Vec<ProtectorId>,
+    /// The ids of keys that were deleted deliberately, and must not be imported again.
+    pub deleted: Vec<ProtectorId>,
 }
 
 impl NewImport {
@@ -114,8 +118,12 @@ impl Client {
         let mut outcomes = Vec::with_capacity(sealed.len());
         for keys in into_batches(sealed) {
             let count = keys.len();
-            let (dry_run, correct) = (mode == ImportMode::DryRun, mode == ImportMode::Correct);
-            let message = v1::ImportKeysRequest { keys, dry_run, correct };
+            let message = v1::ImportKeysRequest {
+                keys,
+                dry_run: mode == ImportMode::DryRun,
+                correct: mode == ImportMode::Correct,
+                new_only: mode == ImportMode::NewOnly,
+            };
             let answer = self.call(message).await?;
             if answer.outcomes.len() != count {
                 return Err(ClientError::BadResponse(
@@ -130,7 +138,7 @@ impl Client {
         Ok(outcomes)
     }
 
-    /// Returns those of `ids` that were neither imported nor deleted.
+    /// Returns those of `ids` under which no imported key is stored.
     pub async fn missing_imports(
         &self,
         ids: &[ProtectorId],
@@ -146,6 +154,7 @@ impl Client {
             let answer = self.read(message).await?;
             missing.unknown.extend(parse(&answer.unknown_ids)?);
             missing.escrowed.extend(parse(&answer.escrowed_ids)?);
+            missing.deleted.extend(parse(&answer.deleted_ids)?);
         }
         Ok(missing)
     }

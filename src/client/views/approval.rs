@@ -1,5 +1,6 @@
 //! Output types for approval requests.
 
+use holdfast_core::wording::{Form, named, reason};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -92,9 +93,9 @@ impl Show for ApprovalsView {
             [
                 approval.approval_id.to_string(),
                 approval.state.to_string(),
-                approval.requester.clone(),
+                named(&approval.requester_name, &approval.requester, Form::Exact),
                 dash(&approval.user),
-                format!("{} {}", approval.reason, approval.reason_text).trim().to_owned(),
+                reason(&approval.reason, &approval.reason_text),
                 dash(&approval.ticket),
                 approval.protector_id.clone(),
                 dash(&approval.host_name),

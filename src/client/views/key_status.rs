@@ -36,7 +36,7 @@ impl KeyView {
 
     /// Returns true if this is a disclosed imported key that no agent will replace.
     pub fn awaits_manual_replacement(&self) -> bool {
-        self.volume_unreported && self.disclosed_at_ms != 0 && self.status == KeyStatus::Imported
+        self.replacement_due && (self.volume_unreported || self.is_superseded())
     }
 
     /// Returns true if another tool has added the key to its volume, and the agent found it there.

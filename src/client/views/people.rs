@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use holdfast_core::wording::{Form, named};
 use holdfast_proto::v1;
 use serde::Serialize;
 
 use super::role;
-use crate::access::people::named_identity;
 use crate::console::{Show, TextOutput, dash, time};
 
 /// The grants, and the credentials to which they apply.
@@ -20,7 +20,7 @@ pub struct PeopleView {
 pub struct GrantView {
     /// The name in a certificate, the identity of a login, or `group/NAME`.
     pub grantee: String,
-    /// The display name of a login; empty for other grantees.
+    /// The display name of a login, or the name of a group of Active Directory; may be empty.
     pub grantee_name: String,
     pub role: &'static str,
     pub granted_by: String,
@@ -91,7 +91,7 @@ impl Show for PeopleView {
         }
         let grants = self.grants.iter().map(|grant| {
             [
-                named_identity(&grant.grantee_name, &grant.grantee),
+                named(&grant.grantee_name, &grant.grantee, Form::Exact),
                 grant.role.to_owned(),
                 if grant.groups.is_empty() { "all".to_owned() } else { grant.groups.join(", ") },
                 dash(&grant.granted_by),

@@ -59,6 +59,7 @@ pub fn compliance_counts(head: &v1::RunReportResponse) -> Result<Counts, ClientE
         retired: counts.retired,
         unmanaged: counts.unmanaged,
         merged: counts.merged,
+        with_key: counts.with_key,
     })
 }
 

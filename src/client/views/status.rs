@@ -14,6 +14,7 @@ use self::address::AddressView;
 use self::custody::NoticeView;
 pub use self::fault::FaultView;
 use self::member::MemberView;
+pub use self::member::server_addresses;
 use super::backup::BackupView;
 use super::expiry::ExpiryView;
 use super::sync::SyncView;
@@ -227,7 +228,10 @@ impl Show for StatusView {
             );
             ("restored", format!("to the state of {state}; {since}"))
         });
-        let syncs = self.syncs.iter().map(|sync| ("sync", sync.summary()));
+        let syncs = self
+            .syncs
+            .iter()
+            .flat_map(|sync| [("sync", sync.summary()), ("Windows computers", sync.computers())]);
         let due = self.certificates.iter().filter_map(|one| Some(("RENEW", one.summary()?)));
         let facts = self.source_facts().into_iter().chain(facts);
         let facts = facts.chain(restored).chain(syncs).chain(due);

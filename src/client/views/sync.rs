@@ -20,6 +20,10 @@ pub(super) struct SyncView {
     overdue: bool,
     keys: u64,
     refused: u64,
+    /// The active Windows computers that have a key in Holdfast; null if unknown.
+    computers_with_key: Option<u64>,
+    /// The active Windows computers that have no key in Holdfast; null if unknown.
+    computers_without_key: Option<u64>,
     problem: String,
 }
 
@@ -35,6 +39,8 @@ impl From<v1::SyncStatus> for SyncView {
             overdue: status.overdue,
             keys: report.keys,
             refused: report.refused,
+            computers_with_key: report.computers.map(|counts| counts.with_key),
+            computers_without_key: report.computers.map(|counts| counts.without_key),
             problem: report.problem,
         }
     }
@@ -58,5 +64,16 @@ impl SyncView {
         let keys = if *keys == 0 { String::new() } else { format!(", {keys} keys") };
         let colon = if problem.is_empty() { "" } else { ": " };
         format!("{source} by {service}: {success}{keys}{state}{colon}{problem}")
+    }
+
+    /// Returns the line about the source's computers that `cluster status` shows.
+    pub(super) fn computers(&self) -> String {
+        let source = &self.source;
+        match self.computers_with_key.zip(self.computers_without_key) {
+            Some((with_key, without_key)) => {
+                format!("{source}: {with_key} with a key in Holdfast, {without_key} without")
+            }
+            None => format!("{source}: unknown"),
+        }
     }
 }

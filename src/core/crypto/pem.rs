@@ -256,6 +256,21 @@ mod tests {
     }
 
     #[test]
+    fn binary_file_is_refused_with_the_command_that_converts_it() {
+        for (start, command) in [
+            (b"\x30\x82\x03\x0b\x30\x82\x01".as_slice(), "openssl x509 -inform der"),
+            (b"\x30\x82\x0a\x07\x02\x01\x03", "openssl pkcs12 -in"),
+            (b"\x30\x80\x02\x01\x03\x30\x80", "openssl pkcs12 -in"),
+            (b"\x30\x82\x03\x3a\x06\x09\x2a", "openssl pkcs7 -inform der"),
+            (b"\x30\x81\x87\x02\x01\x00\x30", "openssl pkey -inform der"),
+        ] {
+            for fault in [certificates(start).unwrap_err(), read_private_key(start).unwrap_err()] {
+                assert!(fault.to_string().contains(command), "{fault}");
+            }
+        }
+    }
+
+    #[test]
     fn incomplete_or_unexpected_block_is_an_error_and_never_skipped() {
         let trusted = TWO.replace("CERTIFICATE", "TRUSTED CERTIFICATE");
         let joined = format!("{}{TWO}", ONE.trim_end());

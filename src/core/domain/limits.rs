@@ -95,6 +95,10 @@ pub const MAX_MERGED_DEVICES: usize = 16;
 pub const MAX_DEVICE_USERS: usize = 32;
 /// Maximum number of users that administrators can remove from one device.
 pub const MAX_REMOVED_USERS: usize = 256;
+/// Maximum number of rows in one assignment of imported keys, which one approval covers.
+pub const MAX_ASSIGNMENT_ROWS: usize = 250;
+/// Maximum number of key ids in one of those rows.
+pub const MAX_ASSIGNMENT_ROW_KEYS: usize = 8;
 /// Number of days after an active day for which `self_service.users = recent` gives self-service.
 pub const RECENT_LOGIN_DAYS: u32 = 90;
 /// Minimum time at the console that makes a day an active day of a user, in milliseconds.

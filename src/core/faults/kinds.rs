@@ -1,5 +1,9 @@
 //! The table of all kinds of faults, which is the only definition of a healthy cluster.
 
+use std::collections::BTreeMap;
+
+use crate::wording::server;
+
 crate::named_enum! {
     /// How urgent a fault is, with the most urgent first.
     #[derive(PartialOrd, Ord)]
@@ -270,7 +274,7 @@ kinds! {
         "Wait for the server's snapshot. If this lasts, check its disk space and its log.";
     NoMailRecipient = "no_mail_recipient", Info, Cluster, Allows,
         "Faults are mailed to nobody, because no administrator has a known address.",
-        "Follow \"Get mail about faults\" in the manual.";
+        "Set mail.administrators: see \"Get mail about faults\" in the manual.";
     BackupNotScheduled = "backup_not_scheduled", Info, Cluster, Allows,
         "The cluster is more than a day old, and has no scheduled backups.",
         "Choose a backup location in the settings.";
@@ -320,8 +324,10 @@ impl FaultKind {
     }
 
     /// Returns the sentence that describes this fault of the servers with the ids in `nodes`.
-    pub fn summary(self, nodes: &[u64]) -> String {
-        let ids: Vec<_> = nodes.iter().map(u64::to_string).collect();
+    /// `addresses` has the address of each member.
+    pub fn summary(self, nodes: &[u64], addresses: &BTreeMap<u64, String>) -> String {
+        let named = |id: &u64| server(*id, addresses.get(id).map_or("", String::as_str));
+        let ids: Vec<_> = nodes.iter().map(named).collect();
         let (servers, is, does) = match ids.as_slice() {
             [] => ("a server".to_owned(), "is", "does"),
             [only] => (format!("server {only}"), "is", "does"),

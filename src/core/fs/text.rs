@@ -34,6 +34,47 @@ pub enum NotText {
     /// The input is UTF-16, which is not supported for input that is read line by line.
     #[error("is UTF-16 text: save it as UTF-8")]
     Utf16,
+    /// The bytes are a certificate in DER.
+    #[error(
+        "is a binary certificate (.cer), and not PEM: run \
+         `openssl x509 -inform der -in FILE -out cert.pem` to convert it"
+    )]
+    DerCertificate,
+    /// The bytes are a PKCS #12 file, which contains certificates and usually their key.
+    #[error(
+        "is a PKCS #12 file (.pfx), and not PEM: run \
+         `openssl pkcs12 -in FILE -nokeys -out cert.pem` for its certificates, and \
+         `openssl pkcs12 -in FILE -nocerts -nodes -out key.pem` for its key. \
+         If openssl reports an unsupported algorithm, add -legacy to both"
+    )]
+    Pkcs12,
+    /// The bytes are a PKCS #7 bundle of certificates in DER.
+    #[error(
+        "is a binary bundle of certificates (.p7b), and not PEM: run \
+         `openssl pkcs7 -inform der -in FILE -print_certs -out cert.pem` to convert it"
+    )]
+    Pkcs7,
+    /// The bytes are a private key in DER.
+    #[error(
+        "is a binary private key, and not PEM: run \
+         `openssl pkey -inform der -in FILE -out key.pem` to convert it"
+    )]
+    DerKey,
+}
+
+impl NotText {
+    /// Recognises the binary files that certificate authorities deliver in place of PEM. Each is an
+    /// ASN.1 sequence with a length in the long form, with which no UTF-8 text can begin.
+    fn of_asn1(bytes: &[u8]) -> Option<Self> {
+        let [0x30, length @ 0x80..=0x84, rest @ ..] = bytes else { return None };
+        match rest.get(usize::from(length & 0x7f)..)? {
+            [0x30, 0x81 | 0x82, ..] => Some(Self::DerCertificate),
+            [0x02, 0x01, 0x03, ..] => Some(Self::Pkcs12),
+            [0x02, 0x01, 0x00 | 0x01, ..] => Some(Self::DerKey),
+            [0x06, ..] => Some(Self::Pkcs7),
+            _ => None,
+        }
+    }
 }
 
 impl From<NotText> for io::Error {
@@ -53,6 +94,10 @@ pub fn first_line(bytes: &[u8]) -> Result<&[u8], NotText> {
 
 /// Decodes UTF-8 with or without a byte order mark, or UTF-16 with one. Line endings are preserved.
 pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
+    if let Some(binary) = NotText::of_asn1(bytes) {
+        return Err(binary);
+    }
+
     // Allocate the full capacity up front: a reallocation would leave copies of a secret in memory.
     // Two bytes of UTF-16 become at most three of UTF-8.
     let mut text = Zeroizing::new(String::with_capacity(bytes.len().saturating_mul(2)));

@@ -15,6 +15,8 @@ pub struct Counts {
     pub unmanaged: u64,
     /// The number of records that were merged into another device.
     pub merged: u64,
+    /// The number of active and unmanaged devices of which a key is stored.
+    pub with_key: u64,
 }
 
 impl Counts {

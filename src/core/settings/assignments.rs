@@ -45,11 +45,13 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
         return Ok((key.to_owned(), value.to_owned()));
     };
     let path = dir.join(value);
+    // The smaller limit of a secret is left to the servers, so that a .pfx file, which often
+    // exceeds it, is refused for its format.
+    let max = limits::MAX_SETTING_FILE_BYTES as u64;
     let content = if definition.kind == SettingKind::Secret {
-        let secret = text::read(&path, limits::MAX_SETTING_SECRET_BYTES as u64);
+        let secret = text::read(&path, max);
         secret.map(|secret| secret.trim_end_matches(['\r', '\n']).to_owned())
     } else {
-        let max = limits::MAX_SETTING_FILE_BYTES as u64;
         File::open(&path).and_then(|file| read_secret(file, max)).map(|all| STANDARD.encode(&*all))
     };
     match content {

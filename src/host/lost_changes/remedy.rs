@@ -104,7 +104,12 @@ impl<'a> Remedy<'a> {
             GroupAdd if details.has(Detail::Certificate) => run("device register").registration(),
             GroupAdd => Self::add_to_group(record),
             GroupRemove => run("device group remove").detail(Detail::Group).device(),
-            UserAssign => run("device user add").device().required("user", record.user.as_ref()),
+            // Each key of an assignment from a file has a record of its own.
+            UserAssign if record.device.is_none() => return None,
+            UserAssign => run("device user add")
+                .device()
+                .required("user", record.user.as_ref())
+                .options("--key-id", record.protector),
             UserRemove => run("device user remove").device().required("user", record.user.as_ref()),
             // The restored cluster does not know that the key was disclosed. An imported key does
             // not have the id that the agent gives its volume.

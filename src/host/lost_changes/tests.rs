@@ -209,7 +209,7 @@ fn repeatable_records() -> Vec<AuditRecord> {
     use CommandBody as Body;
     let (reason, eve) = (|| name(HOSTILE), User::new("CORP", "o'eve").unwrap());
     let fingerprint = Fingerprint::of(b"certificate");
-    let assignment = UserChange { device: device(1), user: eve.clone() };
+    let assignment = UserChange { device: device(1), user: eve.clone(), key: None };
     let person = DataSubject { user: eve.clone(), logins: [operator("eve")].into() };
     let Body::Rekey(split) = rekey(1, 2, 1) else { unreachable!() };
     let mut bodies = vec![
@@ -386,7 +386,7 @@ fn change_that_could_be_approved_after_its_reversal_is_not_listed() {
         for body in [
             add_to_group(1, "berlin"),
             remove_from_group(1, "vip"),
-            CommandBody::AssignUser(UserChange { device: device(1), user: user("eve") }),
+            CommandBody::AssignUser(UserChange { device: device(1), user: user("eve"), key: None }),
             CommandBody::RemoveUser(UserRemoval { device: device(1), user: user("eve") }),
             deny("operator/hugo"),
             CommandBody::Allow { subject },

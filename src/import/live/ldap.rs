@@ -4,6 +4,7 @@
 //! read and still reports success, so the names of all objects are counted too: an account that may
 //! not read a recovery key can still see that it exists.
 
+mod computers;
 mod feed;
 
 use std::sync::Arc;

@@ -260,7 +260,8 @@ impl TableImporter<'_> {
                 (Some((_, best)), _)
                     if best.field.is_none() || field == "id" && has_new_computer =>
                 {
-                    (*best, field == "id" && (best.last_name() == "id" || ranked.len() > 1))
+                    // Content cannot tell a key's GUID from any other GUID.
+                    (*best, field == "id")
                 }
                 (None, Some(own)) => (own, true),
                 _ => continue,

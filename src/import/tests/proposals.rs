@@ -21,6 +21,8 @@ fn confirm(file: &str, expected: &str) -> Imported {
     let columns: Vec<_> = first.proposals.iter().map(|one| (one.field, &*one.column)).collect();
     let shown: Vec<_> = columns.iter().map(|(field, name)| format!("{field}={name}")).collect();
     assert_eq!(shown.join(" "), expected, "{file}\n{first:?}");
+    let mut ids = first.proposals.iter().filter(|proposal| proposal.field == "id");
+    assert!(ids.all(|proposal| proposal.is_doubtful), "{file}");
     let found = with_columns(file, &columns);
     assert_eq!(
         keys(&found),

@@ -32,6 +32,10 @@ use shared::{StepPage, landing_page, local_path, with_cookies};
 
 /// Path of the OIDC callback (the redirect URI).
 pub const CALLBACK_PATH: &str = "/login/answer";
+/// The advice for a login whose cookie the browser no longer has.
+pub(crate) const COOKIE_ADVICE: &str = "The browser must allow cookies for this address";
+/// Path to which the password form is sent.
+pub(crate) const PASSWORD_PATH: &str = "/login/password";
 /// Maximum size of an ID token that the browser keeps for the logout, in bytes. Reverse proxies
 /// often limit all headers of a response to 4 KiB.
 const MAX_ID_TOKEN_COOKIE_BYTES: usize = 2000;
@@ -165,7 +169,7 @@ fn provider_unreachable(to: &str) -> Failure {
 }
 
 fn failed(error: &LoginError, to: &str) -> Failure {
-    let refused = matches!(error, LoginError::Refused(_) | LoginError::Foreign(_));
+    let refused = matches!(error, LoginError::Refused(_));
     if !refused {
         tracing::warn!(%error, event = "portal.login_failed", "a login at the portal failed");
     }
@@ -230,8 +234,7 @@ pub(crate) async fn finish(
         if known.is_some() {
             return Ok(Redirect::to("/").into_response());
         }
-        let message = "This response does not belong to a login that was recently started in this browser; cookies must be allowed.";
-        return Err(Failure::log_in(NextAction::LogIn("/".to_owned()), message));
+        return Err(Failure::abandoned_login("/", COOKIE_ADVICE));
     };
     let to = local_path(&to);
     let (provider, metadata) = portal.provider(to).await?;
@@ -239,6 +242,10 @@ pub(crate) async fn finish(
     let code = match login.code(&query) {
         Err(LoginError::Refused(_)) if kind == LoginKind::SilentRenewal => {
             return Ok(restart(false, to));
+        }
+        // The usual cause is a tab that stayed at the provider while another tab began a login.
+        Err(error @ LoginError::Foreign(_)) => {
+            return Err(Failure::abandoned_login(to, error.to_string()));
         }
         code => code.map_err(|error| failed(&error, to))?,
     };

@@ -24,7 +24,7 @@ use crate::layout::table::{PAGE_ROWS, Row, Table};
 use crate::layout::{Page, csv_download};
 use crate::params::Params;
 use crate::response::{Failure, HandlerResult};
-use names::{credential_label, credential_name, provider_group};
+use names::{credential_label, credential_name, group_label, provider_group};
 
 const PATH: &str = "/people";
 
@@ -39,7 +39,7 @@ fn person_row(own: &[v1::Credential], denials: &[v1::Denial], frame: &Frame) -> 
     // Certificates come first, and only a login has the person's full name.
     let (first, last) = (own.first()?, own.last()?);
     let grants = || own.iter().flat_map(|one| &one.grants);
-    let with_source = |grant: &v1::Grant| match provider_group(&grant.grantee) {
+    let with_source = |grant: &v1::Grant| match group_label(grant) {
         Some(group) => format!("{}, through the group {group}", role_text(grant)),
         None => format!("{}, granted by {}", role_text(grant), frame.name(&grant.granted_by)),
     };
@@ -106,7 +106,7 @@ fn export(credentials: &[v1::Credential], denials: &[v1::Denial]) -> Table {
                 Cell::text(one.person.first().unwrap_or(&one.identity)),
                 of_grant(|grant| role(grant.role).to_owned()),
                 of_grant(|grant| grant.groups.join(" ")),
-                of_grant(|grant| provider_group(&grant.grantee).unwrap_or_default()),
+                of_grant(|grant| group_label(grant).unwrap_or_default()),
                 of_grant(|grant| grant.granted_by.clone()),
                 if one.seen_at_ms == 0 { Cell::default() } else { Cell::at(one.seen_at_ms) },
                 Cell::text(if is_denied { "Denied" } else { "Allowed" }),
@@ -143,9 +143,9 @@ fn group_table(grants: &[v1::Grant], frame: &Frame) -> Table {
     let row = |grant: &v1::Grant| {
         let values = [("grantee", grant.grantee.as_str()), ("role", role(grant.role))];
         let row = Row::new([
-            Cell::prose(provider_group(&grant.grantee)?),
+            Cell::prose(group_label(grant)?),
             Cell::prose(role_text(grant)),
-            Cell::text(frame.name(&grant.granted_by)),
+            frame.person(&grant.granted_by),
             frame.ago(grant.granted_at_ms),
         ]);
         Some(row.action(frame.action(Action::REVOKE, values)))
@@ -187,7 +187,7 @@ impl Portal {
             let row = Row::new([
                 Cell::prose(self.subject_label(person, frame, denial.subject.parse()?).await?),
                 Cell::prose(&denial.reason),
-                Cell::text(frame.name(&denial.denied_by)),
+                frame.person(&denial.denied_by),
                 frame.ago(denial.denied_at_ms),
             ]);
             rows.push(row.action(frame.action(Action::ALLOW, [("subject", &denial.subject)])));

@@ -8,14 +8,14 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::response::Response;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
-use holdfast_client::ClientError;
 use holdfast_client::evidence::{Checkpoint, ExportHead, ExportWriter};
 use holdfast_client::rpc::ResponseStream;
-use holdfast_core::domain::{AuditPosition, Detail};
+use holdfast_client::{ClientError, parse_record};
+use holdfast_core::domain::{AuditOutcome, AuditPosition, AuditRecord};
 use holdfast_core::report::{Csv, LineSink as _};
+use holdfast_core::wording::{self, Wording};
 use holdfast_proto::v1;
 
-use super::rows::is_erased;
 use crate::Portal;
 use crate::access::person::PortalUser;
 use crate::layout::{csv_download, download};
@@ -76,58 +76,78 @@ pub(crate) async fn checkpoint(
     Ok(download(&name, "application/json", checkpoint.to_line().map_err(malformed)?.into()))
 }
 
-/// Returns the columns that every record has, with the names of the export's fields.
-fn fields(record: &v1::AuditRecord) -> [(&'static str, String); 23] {
-    let (reason, user) =
-        (record.reason.clone().unwrap_or_default(), record.user.clone().unwrap_or_default());
+/// The columns of a CSV file. Programs read the verifiable export, which has every field.
+const CSV_COLUMNS: [&str; 14] = [
+    "Record",
+    "Time",
+    "Who",
+    "Address",
+    "Action",
+    "Result",
+    "Computer",
+    "End user",
+    "Reason",
+    "Ticket",
+    "Details",
+    "Device ID",
+    "Volume ID",
+    "Key ID",
+];
+
+fn cells(wording: &Wording, record: &AuditRecord) -> [String; CSV_COLUMNS.len()] {
+    fn text(value: Option<impl ToString>) -> String {
+        value.map(|value| value.to_string()).unwrap_or_default()
+    }
+
+    let result = match &record.outcome {
+        AuditOutcome::Ok => "OK".to_owned(),
+        AuditOutcome::Repeated => "Repeated".to_owned(),
+        AuditOutcome::Refused(code) if record.count > 1 => {
+            format!("Refused {} times: {}", record.count, wording::refusal(code))
+        }
+        AuditOutcome::Refused(code) => format!("Refused: {}", wording::refusal(code)),
+    };
+    let notes = [
+        text(record.is_self_service().then_some("self-service")),
+        text(record.subject.is_erased().then_some("(erased)")),
+        wording.event(record),
+    ];
+
     [
-        ("sequence", record.sequence.to_string()),
-        ("time", holdfast_client::console::time(record.time_ms)),
-        ("actor", record.actor.clone()),
-        ("actor_name", record.actor_name.clone()),
-        ("caller_kind", record.caller_kind.clone()),
-        ("address", record.address.clone()),
-        ("action", record.action.clone()),
-        ("outcome", record.outcome.clone()),
-        ("device_id", record.device_id.clone()),
-        ("host_name", record.host_name.clone()),
-        ("volume_id", record.volume_id.clone()),
-        ("protector_id", record.protector_id.clone()),
-        ("version", record.version.to_string()),
-        ("user_domain", user.domain),
-        ("user_name", user.name),
-        ("reason_code", reason.code),
-        ("reason_text", reason.text),
-        ("ticket", record.ticket.clone()),
-        ("count", record.count.to_string()),
-        ("request_id", record.request_id.clone()),
-        ("caller_erased", is_erased(record.caller.as_ref()).to_string()),
-        ("subject_erased", is_erased(record.subject.as_ref()).to_string()),
-        ("hash", hex::encode(&record.hash)),
+        record.sequence.to_string(),
+        holdfast_client::console::time(record.time.as_millis()),
+        wording.caller(record),
+        text(record.address),
+        wording::action(record.action.as_str()),
+        result,
+        record.host_name.to_string(),
+        text(record.user.as_ref()),
+        text(record.reason.as_ref().map(|given| wording::reason(given.code(), given.text()))),
+        record.ticket.to_string(),
+        wording.joined(notes),
+        text(record.device),
+        text(record.volume),
+        text(record.protector),
     ]
 }
 
-/// Returns records as `NAME.csv`, with a column for each field and for each detail.
+/// Returns records as `NAME.csv`.
 pub(super) fn csv(
+    portal: Arc<Portal>,
     name: &str,
     parts: impl Stream<Item = Result<Vec<v1::AuditRecord>, tonic::Status>> + Send + 'static,
 ) -> Response {
-    let common = fields(&v1::AuditRecord::default()).map(|(name, _)| name);
-    let header = Csv::header(common.into_iter().chain(Detail::ALL.iter().map(|one| one.name())));
-    let lines = parts.map_err(io::Error::other).map_ok(|records| {
+    let lines = parts.map(move |records| -> io::Result<_> {
         let mut csv = Csv::default();
-        for record in &records {
-            fields(record).iter().for_each(|(_, value)| csv.text(value));
-            for detail in Detail::ALL {
-                let own = record.details.iter().filter(|one| one.name == detail.name());
-                csv.text(&own.map(|one| one.value.as_str()).collect::<Vec<_>>().join(" "));
-            }
+        for record in &records.map_err(io::Error::other)? {
+            let record = parse_record(record).map_err(io::Error::other)?;
+            let wording = portal.backend.wording(&record).map_err(io::Error::other)?;
+            cells(&wording, &record).iter().for_each(|cell| csv.text(cell));
             csv.end();
         }
-        csv.into_bytes()
+        Ok(csv.into_bytes())
     });
-    csv_download(
-        name,
-        Body::from_stream(futures::stream::iter([Ok(header.into_bytes())]).chain(lines)),
-    )
+
+    let header = futures::stream::iter([Ok(Csv::header(CSV_COLUMNS).into_bytes())]);
+    csv_download(name, Body::from_stream(header.chain(lines)))
 }

@@ -36,6 +36,12 @@ const AUDITOR: StepText = StepText {
     task: "Only an auditor can read the audit log.",
     evidence: "The role is granted, and no auditor has logged in yet.",
 };
+const HELP_DESK: StepText = StepText {
+    title: "Add the help desk",
+    href: "/actions/grant?kind=group&role=help-desk",
+    task: "The help desk finds keys for callers. An administrator cannot read any key.",
+    evidence: "The role is granted, and no member of the help desk has logged in yet.",
+};
 const LOGIN: StepText = StepText {
     title: "Set up the login",
     href: "/settings/login",
@@ -46,13 +52,20 @@ const MAIL: StepText = StepText {
     title: "Set up mail",
     href: "/settings/mail",
     task: "Mail tells users about disclosures, and administrators about faults.",
-    evidence: "No test mail was sent with these settings yet. Enter a recipient, and test them.",
+    evidence: "No test mail was sent with these settings yet. Send one to the administrators.",
 };
 const BACKUPS: StepText = StepText {
     title: "Schedule backups",
     href: "/settings/backups",
     task: "Without a backup, the loss of the servers is the loss of every key.",
     evidence: "No backup has been stored yet.",
+};
+const IMPORT: StepText = StepText {
+    title: "Import your keys",
+    href: "/devices?status=unmanaged",
+    task: "Bring in the keys from Active Directory, Entra ID, MBAM or files. This needs a \
+           terminal. Follow “Import keys continuously” or “Migrate from MBAM” in the manual.",
+    evidence: "A sync service reports, and no imported key is stored yet.",
 };
 const DEVICE: StepText = StepText {
     title: "Enrol the first device",
@@ -75,6 +88,8 @@ struct Step {
     /// What is missing.
     hint: &'static str,
     status: Cell,
+    /// Whether the installation is complete without this step.
+    is_optional: bool,
 }
 
 impl Step {
@@ -84,7 +99,14 @@ impl Step {
             true => (text.evidence, Cell::badge("Started", Tone::Warning)),
             false => (text.task, Cell::badge("To do", Tone::Neutral)),
         };
-        (!step.done).then_some(Self { title: text.title, href: text.href, hint, status })
+        let StepText { title, href, .. } = *text;
+        (!step.done).then_some(Self { title, href, hint, status, is_optional: false })
+    }
+
+    /// Marks the step as optional if `is_optional` is true.
+    fn optional_if(self, is_optional: bool) -> Self {
+        let status = if is_optional { Cell::badge("Optional", Tone::Neutral) } else { self.status };
+        Self { status, is_optional, ..self }
     }
 }
 
@@ -130,22 +152,34 @@ impl Portal {
             true => StepText { href: "/login?again=true", ..LOGIN },
             false => LOGIN,
         };
+        let line = |text: &StepText, step: Option<v1::SetupStep>| {
+            Step::new(text, step.unwrap_or_default())
+        };
+
+        // Keys come from imports or from agents, and an installation needs only one of the two.
+        let import = line(&IMPORT, progress.import);
+        let device = line(&DEVICE, step(has_device, has_device && has_stored_key));
+        let has_keys = import.is_none() || device.is_none();
+
         let steps = [
-            (CERTIFICATE, progress.certificate.map(|own| v1::SetupStep { done, ..own })),
-            (login, progress.login),
-            (AUDITOR, progress.auditor),
-            (MAIL, progress.mail),
-            (BACKUPS, progress.backups),
-            (DEVICE, step(has_device, has_device && has_stored_key)),
-            (REHEARSAL, step(false, progress.rehearsed)),
-        ]
-        .map(|(text, step)| Step::new(&text, step.unwrap_or_default()));
+            line(&CERTIFICATE, progress.certificate.map(|own| v1::SetupStep { done, ..own })),
+            line(&login, progress.login),
+            line(&AUDITOR, progress.auditor),
+            line(&HELP_DESK, progress.help_desk),
+            line(&MAIL, progress.mail),
+            line(&BACKUPS, progress.backups),
+            import.map(|step| step.optional_if(has_keys)),
+            device.map(|step| step.optional_if(has_keys)),
+            line(&REHEARSAL, step(false, progress.rehearsed)),
+        ];
         let checklist = Checklist {
             total: steps.len(),
             steps: steps.into_iter().flatten().collect(),
             has_two_administrators: progress.has_two_administrators,
             token: person.csrf_token.clone(),
         };
-        Ok((!progress.dismissed && !checklist.steps.is_empty()).then_some(checklist))
+
+        let is_complete = checklist.steps.iter().all(|step| step.is_optional);
+        Ok((!progress.dismissed && !is_complete).then_some(checklist))
     }
 }

@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::settings;
 use crate::Portal;
-use crate::access::login::{CALLBACK_PATH, EmptyForm};
+use crate::access::login::{CALLBACK_PATH, COOKIE_ADVICE, EmptyForm, PASSWORD_PATH};
 use crate::catalogue::Action;
 use crate::client_address::ViaProxy;
 use crate::layout::cell::sentence;
@@ -75,6 +75,7 @@ pub(crate) async fn offer_retry(
     // The callback makes its own check first. Once it has redeemed the provider's code, no other
     // server can finish the login, so it waits for an election.
     let is_watched = needs_majority && path != CALLBACK_PATH;
+    let is_password_form = path == PASSWORD_PATH;
     let mut response = tokio::select! {
         biased;
         response = handler.run(Request::from_parts(parts, Body::from(body))) => response,
@@ -89,6 +90,8 @@ pub(crate) async fn offer_retry(
             failure.next = NextAction::Retry(Box::new(retry));
         } else if failure.reason == NOT_LOGGED_IN && retry.fields.is_some() {
             failure.next = NextAction::LogInAndResend(Box::new(retry));
+        } else if failure.reason == FOREIGN_FORM && is_own_page && is_password_form {
+            *failure = Failure::abandoned_login("/", COOKIE_ADVICE);
         } else if failure.reason == FOREIGN_FORM && is_own_page {
             // The page is older than the browser's cookies, as after a restart of the browser.
             let fields = labelled(&retry.target, retry.fields.unwrap_or_default());

@@ -20,10 +20,11 @@ use http::{HeaderMap, StatusCode};
 use crate::Portal;
 use crate::access::person::{PortalUser, Submitted};
 use crate::actions::{is_about_input, redirect, redirect_pending};
+use crate::client_address::is_other_host;
 use crate::layout::frame::Frame;
 use crate::params::Params;
 use crate::response::{self, Failure, HandlerResult};
-use feedback::{ACCOUNT, CALLBACK, Feedback, RECIPIENT};
+use feedback::{ACCOUNT, CALLBACK, Feedback};
 use page::SubjectPage;
 use state::SettingsState;
 use subjects::{SUBJECTS, Subject};
@@ -83,6 +84,7 @@ pub(crate) async fn submit(
     State(portal): State<Arc<Portal>>,
     person: PortalUser,
     Path(name): Path<String>,
+    headers: HeaderMap,
     Submitted(mut form): Submitted<Params>,
 ) -> HandlerResult {
     portal.require(&person, Operation::SetSettings)?;
@@ -93,7 +95,18 @@ pub(crate) async fn submit(
         Ok(changes) => perform(&portal, &person, &form, changes.clone()).await,
         Err(error) => Err(error.clone().into()),
     };
+    let new_url = changes.iter().flatten().find(|change| change.key == "portal.url");
+    let new_url = new_url.map_or("", |change| change.value.as_str());
+
     let (status, feedback) = match result {
+        // A redirect would be refused at this address, and the session does not exist at the other.
+        Ok(Outcome::Done(_)) if is_other_host(new_url, &headers) => {
+            state = SettingsState::read(&portal, &person, Some(subject)).await?;
+            let has_login = ["oidc.issuer", "directory.controllers"]
+                .into_iter()
+                .any(|key| !state.values.get(key).is_empty());
+            (StatusCode::OK, Feedback::moved(new_url, has_login || person.has_browser_certificate))
+        }
         Ok(Outcome::Done(_)) if form.has("from", "checklist") => {
             return Ok(redirect("/home", "checklist"));
         }
@@ -156,7 +169,6 @@ async fn perform(
             request_id,
             group: form.text("test"),
             changes,
-            mail_recipient: form.text(RECIPIENT.name),
             login_secret: form.text("login_secret"),
             login_callback: form.text(CALLBACK.name),
             login_account: form.text(ACCOUNT.name),

@@ -81,7 +81,7 @@ pub(crate) fn request(exemption: &v1::Exemption, frame: &Frame) -> [Cell; 2] {
     let Some(request) = &exemption.request else { return Default::default() };
     let who = match request.by.parse() {
         Ok(Actor::Agent(_)) => Cell::text(frame.t("The device itself")),
-        _ => Cell::person(&frame.name(&request.by), &request.by),
+        _ => frame.person(&request.by),
     };
     [who, Cell::prose(&request.reason)]
 }
@@ -111,7 +111,7 @@ pub(crate) fn decisions(exemption: &v1::Exemption, frame: &Frame, back: &str) ->
 fn row(exemption: &v1::Exemption, frame: &Frame) -> Row {
     let (status, [requester, reason]) = (status(exemption, frame), request(exemption, frame));
     let [decider, decision] = match is_decided(exemption) {
-        true => [Cell::text(frame.name(&exemption.by)), Cell::prose(&exemption.reason)],
+        true => [frame.person(&exemption.by), Cell::prose(&exemption.reason)],
         false => Default::default(),
     };
     let ends = frame.ago(if status == ExemptionStatus::Denied { 0 } else { exemption.until_ms });
@@ -134,7 +134,7 @@ fn show_facts(page: &mut Page, exemption: &v1::Exemption) {
     }
     if is_decided(exemption) {
         facts.extend([
-            ("Decided by", Cell::person(&frame.name(&exemption.by), &exemption.by)),
+            ("Decided by", frame.person(&exemption.by)),
             ("Reason for the decision", Cell::prose(&exemption.reason)),
             ("Decided", frame.ago(exemption.at_ms)),
         ]);

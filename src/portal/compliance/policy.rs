@@ -15,7 +15,7 @@ use holdfast_proto::v1;
 
 use crate::Portal;
 use crate::access::person::PortalUser;
-use crate::layout::cell::{Cell, Link};
+use crate::layout::cell::{Cell, Link, Tone};
 use crate::layout::table::{Row, Table};
 use crate::layout::{Page, download};
 use crate::params::Params;
@@ -27,6 +27,10 @@ use versions::{newest, numbered};
 /// Adds the sections of a policy. If `is_editable` is set, each has a link to its form.
 fn add_sections(page: &mut Page, text: &str, is_editable: bool) -> Result<(), FieldError> {
     let policy = CompliancePolicy::parse(text)?;
+    if let Some(notice) = rules::enforcement_notice(&policy) {
+        page.notice(Tone::Neutral, notice);
+    }
+
     for group in rules::sections(&policy) {
         let name = group.map(ToString::to_string).unwrap_or_default();
         let edit = Link::new("Edit", Params::from([("group", name.as_str())]).url(EDITOR_PATH));
@@ -55,7 +59,7 @@ impl Portal {
             may_restore.then(|| Link::new("Restore", format!("{EDITOR_PATH}?version={number}"))),
         );
         self.add_names(&mut page.frame, [(&version.set_by, version.set_at_ms)])?;
-        let author = Cell::text(page.frame.name(&version.set_by));
+        let author = page.frame.person(&version.set_by);
         page.facts([("Set by", author), ("Set", Cell::at(version.set_at_ms))]);
         page.heading("What this version changed", None);
         match numbered(versions, number.saturating_sub(1)).ok() {
@@ -110,7 +114,7 @@ pub(crate) async fn show(
             let number = one.version;
             Row::new([
                 Cell::text(format!("Version {number}")).to(format!("/policies?version={number}")),
-                Cell::text(page.frame.name(&one.set_by)),
+                page.frame.person(&one.set_by),
                 page.frame.ago(one.set_at_ms),
             ])
         };

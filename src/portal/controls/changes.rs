@@ -1,33 +1,26 @@
 //! The wording of changes, for their approvers and for auditors.
 
+use holdfast_core::wording::{Form, Wording};
 use holdfast_proto::v1;
 
+use crate::cluster::settings::full_label;
 use crate::layout::Page;
 use crate::layout::cell::{Cell, Link, sentence};
 use crate::layout::table::{Row, Table};
 
-/// Returns the name of a setting in words.
-pub(crate) fn setting_label(key: &str) -> String {
-    crate::cluster::settings::full_label(key).unwrap_or_else(|| key.to_owned())
-}
-
-/// Describes a setting that changes from `old` to `new`, or that keeps `old` if `new` is `None`.
-pub(crate) fn setting_line(key: &str, old: &str, new: Option<&str>) -> String {
-    let shown = |value: &str| {
-        if value.is_empty() { "not set".to_owned() } else { format!("“{value}”") }
-    };
-    match new {
-        Some(new) => format!("{}: from {} to {}", setting_label(key), shown(old), shown(new)),
-        None => format!("{}: stays {}", setting_label(key), shown(old)),
-    }
+/// Returns the renderer for pages, with the labels of the settings that have these keys.
+pub(crate) fn page_wording<'a>(keys: impl IntoIterator<Item = &'a String>) -> Wording {
+    let labels = keys.into_iter().filter_map(|key| Some((key.clone(), full_label(key)?)));
+    Wording { form: Form::Short, names: labels.collect() }
 }
 
 /// Returns everything that the approver has to read besides the title.
 pub(crate) fn lines(change: &v1::PendingChange) -> Vec<String> {
+    let wording = page_wording(change.settings.iter().map(|setting| &setting.key));
     let settings = change
         .settings
         .iter()
-        .map(|one| setting_line(&one.key, &one.value, one.proposed.as_deref()));
+        .map(|one| wording.setting(&one.key, &one.value, one.proposed.as_deref()));
     change.notes.iter().cloned().chain(settings).collect()
 }
 

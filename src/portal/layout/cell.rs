@@ -4,7 +4,8 @@
 use askama::Template;
 use holdfast_client::console::time;
 use holdfast_client::views::{ApprovalState, Compliance, DeviceState, KeyStatus};
-use holdfast_core::domain::REASONS;
+use holdfast_core::wording;
+pub(crate) use holdfast_core::wording::{reason_title, sentence, short_identity as person_name};
 
 /// The colour of a status. The status is always written out as well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,11 +124,11 @@ impl Cell {
     /// Creates a person's display name. People may be able to choose it, so the identity that the
     /// servers recorded is shown below it.
     pub(crate) fn person(display_name: &str, actor: &str) -> Self {
-        match (display_name, person_name(actor)) {
-            (name, account) if name.is_empty() || name == account => Self::text(account),
-            (name, account) if name.ends_with(&format!("({account})")) => Self::text(name),
-            (name, account) => Self { note: account.to_owned(), ..Self::text(name) },
+        if display_name.is_empty() {
+            return Self::text(person_name(actor));
         }
+        let id = wording::id_beside(display_name, actor);
+        Self::text(display_name).with_note(id.unwrap_or_default())
     }
 
     pub(crate) fn number(number: u64) -> Self {
@@ -153,7 +154,7 @@ impl Cell {
 
     /// Creates an exact time. The portal's script converts it from UTC to the browser's time zone.
     pub(crate) fn at(ms: u64) -> Self {
-        Self { time: time(ms), rank: ms, ..Self::text(formatted(ms, "%-d %b %Y, %T UTC")) }
+        Self { time: time(ms), rank: ms, ..Self::text(wording::time(ms)) }
     }
 
     /// Creates the name of a device as a link to its page.
@@ -205,33 +206,7 @@ pub(crate) fn grouped(number: u64) -> String {
 
 /// Formats the day of a time in UTC, such as 2026-12-29.
 pub(crate) fn date(ms: u64) -> String {
-    formatted(ms, "%F")
-}
-
-fn formatted(ms: u64, pattern: &str) -> String {
-    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-    time.map_or_else(|| ms.to_string(), |time| time.strftime(pattern).to_string())
-}
-
-/// Converts a name such as `not-on-volume` to words that start with a capital letter.
-pub(crate) fn sentence(name: &str) -> String {
-    let keeps_hyphens = name.contains(' ') || name.to_ascii_lowercase().starts_with("non-");
-    let words = if keeps_hyphens { name.to_owned() } else { name.replace('-', " ") };
-    let mut letters = words.chars();
-    letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
-}
-
-/// Returns the short name of a person who is recorded as `operator/NAME` or `oidc/ISSUER#SUBJECT`.
-pub(crate) fn person_name(actor: &str) -> &str {
-    match actor.strip_prefix("oidc/").and_then(|rest| rest.split_once('#')) {
-        Some((_, subject)) => subject,
-        None => actor.strip_prefix("operator/").or(actor.strip_prefix("ad/")).unwrap_or(actor),
-    }
-}
-
-/// Returns the title of a disclosure reason, or the code itself if it is unknown.
-pub(crate) fn reason_title(code: &str) -> &str {
-    REASONS.iter().find(|reason| reason.code == code).map_or(code, |reason| reason.title)
+    wording::formatted_time(ms, "%F")
 }
 
 /// Describes a time relative to the present. The portal's script translates the result.

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use holdfast_auth::{Decidable, Operation};
 use holdfast_core::domain::{Actor, Right, Role, Timestamp};
+use holdfast_core::wording::{Form, named};
 
-use super::cell::{Cell, Link, Status, person_name};
+use super::cell::{Cell, Link, Status};
 use crate::Portal;
 use crate::access::person::PortalUser;
 use crate::phrases::translate;
@@ -139,13 +140,19 @@ impl Frame {
         self.t(english).replace("{}", &value.to_string())
     }
 
-    /// Returns the display name that [`Portal::add_names`] found for a person, or else the short
-    /// form of their identity.
+    /// Returns a person for a sentence: the display name that [`Portal::add_names`] found, if any,
+    /// and the short form of their identity.
     pub(crate) fn name(&self, actor: impl AsRef<str>) -> String {
-        match self.names.get(actor.as_ref()) {
-            Some(name) if !name.is_empty() => name.clone(),
-            _ => person_name(actor.as_ref()).to_owned(),
-        }
+        named(self.display_name(actor.as_ref()), actor.as_ref(), Form::Short)
+    }
+
+    /// Returns a person like [`Self::name`], as a cell.
+    pub(crate) fn person(&self, actor: &str) -> Cell {
+        Cell::person(self.display_name(actor), actor)
+    }
+
+    fn display_name(&self, actor: &str) -> &str {
+        self.names.get(actor).map_or("", String::as_str)
     }
 
     /// Returns a time relative to the present.
@@ -222,7 +229,11 @@ impl Portal {
             if !frame.names.contains_key(identity)
                 && let Ok(actor) = identity.parse::<Actor>()
             {
-                let name = self.backend.display_name(&actor, Timestamp::from_millis(at_ms))?;
+                let mut name = self.backend.display_name(&actor, Timestamp::from_millis(at_ms))?;
+                // The audit record of that time may be archived, or be another person's.
+                if name.is_empty() {
+                    name = self.backend.login_name(&actor)?;
+                }
                 frame.names.insert(identity.clone(), name);
             }
         }

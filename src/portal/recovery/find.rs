@@ -244,6 +244,7 @@ impl Portal {
         }
         let mut frame = self.frame(person)?;
         self.add_names(&mut frame, key.device_lost.iter().map(|mark| (&mark.by, mark.at_ms)))?;
+        self.add_names(&mut frame, [(&key.imported_by, 0)])?;
         Ok(response::page(&KeyPage { frame, key, newest, asked, reasons: &REASONS, fault }))
     }
 

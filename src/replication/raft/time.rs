@@ -341,7 +341,12 @@ mod tests {
             users: Vec::new(),
         };
         let (role, reach) = (Role::HelpDesk, DeviceScope::ALL);
-        let grant = CommandBody::Grant { grantee: HUGO.parse().unwrap(), role, reach };
+        let grant = CommandBody::Grant {
+            grantee: HUGO.parse().unwrap(),
+            role,
+            reach,
+            name: Default::default(),
+        };
         vec![
             (operator("root"), CommandBody::Bootstrap(bootstrap)),
             (operator("root"), grant),

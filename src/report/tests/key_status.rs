@@ -156,18 +156,107 @@ fn key_whose_id_no_agent_can_see_is_never_reported_as_removed() {
     assert!(lines(&rig, Report::NoKeyHere).is_empty());
 }
 
+/// Returns key `p` of the imported computer "old", for source volume `v`. A higher `p` is newer.
+fn from_directory(p: u8, v: u8) -> ImportedKey {
+    let key = imported(DeviceId::of_name("old"), p, p);
+    ImportedKey { source_volume: Some(volume(v)), created: at(p.into()), ..key }
+}
+
+fn import(rig: &mut Rig, key: ImportedKey) {
+    rig.accept(operator(MIA), CommandBody::ImportKeys(vec![key]));
+}
+
+fn merge_imported_computer(rig: &mut Rig) {
+    let (old, new) = (DeviceId::of_name("old"), device(1));
+    rig.accept(operator(ROOT), CommandBody::MergeDevice { old, new, automatic: false });
+}
+
+/// Returns the column "Replacement" of the report of disclosed keys.
+fn replacements(rig: &Rig) -> Vec<Cell> {
+    lines(rig, Report::NotRotated).into_iter().map(|line| line[6].clone()).collect()
+}
+
 #[test]
-fn disclosed_imported_key_is_listed_until_a_newer_key_is_known() {
+fn disclosed_import_stays_listed_beside_a_newer_password_until_it_is_recorded_as_replaced() {
     let mut rig = Rig::ready();
-    let flagged = ImportedKey { disclosed: true, ..imported(DeviceId::of_name("old"), 4, 4) };
-    rig.accept(operator(MIA), CommandBody::ImportKeys(vec![imported(device(1), 2, 2), flagged]));
-    let [first, second] = [2, 4].map(|p| Cell::from(protector(p).to_string()));
-    assert_eq!(unrotated(&rig), std::slice::from_ref(&second));
-    assert_eq!(rig.disclose(2, 0).status, KeyStatus::Imported);
-    assert!(unrotated(&rig).contains(&first));
-    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    import(&mut rig, from_directory(2, 7));
+    rig.disclose(2, 0);
+    assert_eq!(replacements(&rig), [Cell::from("manual")]);
+
+    import(&mut rig, from_directory(3, 7));
     assert_eq!(summary(&rig, 2).status, KeyStatus::Superseded);
-    assert_eq!(unrotated(&rig), [second]);
+    assert_eq!(unrotated(&rig), [Cell::from(protector(2).to_string())]);
+    assert_eq!(replacements(&rig), [Cell::from("manual")]);
+
+    rig.accept(operator(ROOT), CommandBody::MarkKeyReplaced { protector: protector(2) });
+    assert_eq!(unrotated(&rig), []);
+
+    rig.disclose(2, 0);
+    assert_eq!(replacements(&rig), [Cell::from("manual")]);
+}
+
+#[test]
+fn key_that_only_its_source_has_disclosed_is_listed_until_a_newer_key_is_known() {
+    let mut rig = Rig::ready();
+    import(&mut rig, ImportedKey { disclosed: true, ..from_directory(2, 7) });
+    assert_eq!(replacements(&rig), [Cell::from("manual")]);
+
+    import(&mut rig, from_directory(3, 7));
+    assert_eq!(unrotated(&rig), []);
+}
+
+#[test]
+fn disclosed_import_stays_listed_until_the_agent_reports_it_gone() {
+    let mut rig = with_verified_key();
+    let disclosed = Cell::from(protector(2).to_string());
+    import(&mut rig, from_directory(2, 7));
+    rig.disclose(2, 0);
+
+    // The agent's own key proves nothing about a volume that the agent has not seen.
+    merge_imported_computer(&mut rig);
+    report(&mut rig, vec![inspected(&[1], Some((1, 1)))]);
+    assert_eq!(replacements(&rig), [Cell::from("manual")]);
+
+    report(&mut rig, vec![inspected(&[1, 2], Some((1, 1)))]);
+    assert!(unrotated(&rig).contains(&disclosed));
+
+    let incomplete = VolumeCompliance { recovery_keys_complete: false, ..inspected(&[], None) };
+    report(&mut rig, vec![incomplete]);
+    assert!(unrotated(&rig).contains(&disclosed));
+
+    report(&mut rig, vec![inspected(&[1], Some((1, 1)))]);
+    assert!(!unrotated(&rig).contains(&disclosed));
+}
+
+#[test]
+fn disclosed_import_that_its_source_volume_lacks_leaves_the_list_with_the_merge() {
+    let mut rig = with_verified_key();
+    import(&mut rig, from_directory(2, 1));
+    rig.disclose(2, 0);
+    assert_eq!(replacements(&rig), [Cell::from("manual")]);
+
+    merge_imported_computer(&mut rig);
+    assert_eq!(unrotated(&rig), []);
+}
+
+#[test]
+fn computers_with_a_stored_key_are_counted_once_with_or_without_the_agent() {
+    let mut rig = Rig::ready();
+    let with_key = |rig: &Rig| {
+        Fleet::read(rig.store(), at(rig.now)).unwrap().counts(&DeviceScope::ALL).with_key
+    };
+    report(&mut rig, vec![inspected(&[], None)]);
+    assert_eq!(with_key(&rig), 0);
+
+    import(&mut rig, from_directory(2, 7));
+    import(&mut rig, from_directory(3, 7));
+    assert_eq!(with_key(&rig), 1);
+
+    rig.escrow(escrow_of(1, 1, 1, 0, 1));
+    assert_eq!(with_key(&rig), 2);
+
+    merge_imported_computer(&mut rig);
+    assert_eq!(with_key(&rig), 1);
 }
 
 #[test]

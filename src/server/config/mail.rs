@@ -3,14 +3,18 @@
 use std::collections::BTreeMap;
 
 use holdfast_auth::TrustedCas;
-use holdfast_core::domain::SettingGroup;
+use holdfast_core::domain::{SettingGroup, Settings};
 use holdfast_core::settings::{ConfigError, invalid_setting, required};
+use lettre::Address;
 use zeroize::Zeroizing;
 
 use super::reader::SettingsReader;
 
 /// The placeholder for the account name in an address template.
 pub(crate) const NAME_PLACEHOLDER: &str = "{name}";
+
+/// Maximum number of entered addresses. A test sends to all of them within its timeout.
+const MAX_ADMINISTRATOR_ADDRESSES: usize = 10;
 
 /// Settings for notifying a device's users of disclosures by email.
 pub(crate) struct MailConfig {
@@ -25,6 +29,25 @@ pub(crate) struct MailConfig {
     /// For each account domain, the template that turns an account name into an email address, such
     /// as `{name}@corp.example`.
     pub(crate) addresses: BTreeMap<String, String>,
+    /// The addresses that get the administrators' mail; empty if the templates decide.
+    pub(crate) administrators: Vec<Address>,
+}
+
+/// Returns the addresses in `mail.administrators`.
+pub(crate) fn administrator_addresses(settings: &Settings) -> Result<Vec<Address>, ConfigError> {
+    let key = "mail.administrators";
+    let entries = settings.list(key);
+    if entries.len() > MAX_ADMINISTRATOR_ADDRESSES {
+        let what =
+            format!("has more than {MAX_ADMINISTRATOR_ADDRESSES} addresses: use a mailing list");
+        return Err(invalid_setting(key, what));
+    }
+
+    let parse = |entry: &str| {
+        let what = format!("{entry:?} is not a mail address such as ruth@example.org");
+        entry.parse().map_err(|_| invalid_setting(key, what))
+    };
+    entries.into_iter().map(parse).collect()
 }
 
 /// Returns whether this SMTP server URL enforces TLS before anything sensitive is sent.
@@ -70,6 +93,8 @@ impl MailConfig {
         }
         let from = required("mail.from", reader.text("mail.from"))?;
         let cas = TrustedCas::new(reader.certificates("mail.ca")?);
-        Ok(Some(Self { server, cas, from, credentials: user.zip(password), addresses }))
+        let administrators = administrator_addresses(reader.settings)?;
+        let credentials = user.zip(password);
+        Ok(Some(Self { server, cas, from, credentials, addresses, administrators }))
     }
 }

@@ -51,11 +51,15 @@ impl PortalCertificate {
     ) -> Result<(), FieldError> {
         if !new.secrets.contains_key(PRIVATE_KEY) {
             let is_new = |chain| Some(chain) != old.get(CERTIFICATE);
-            return match new.settings.get(CERTIFICATE).is_some_and(is_new) {
-                true => Err(FieldError::new(PRIVATE_KEY, "must be given with a new certificate")),
-                false => Ok(()),
-            };
+            if !new.settings.get(CERTIFICATE).is_some_and(is_new) {
+                return Ok(());
+            }
+
+            // A .pfx file contains the key, so the advice to convert it comes first.
+            new.certificates(CERTIFICATE).map_err(field_error)?;
+            return Err(FieldError::new(PRIVATE_KEY, "must be given with a new certificate"));
         }
+
         match Self::read(new).map_err(field_error)? {
             Some(own) if !(own.not_before..own.expiry.not_after).contains(&now) => {
                 Err(FieldError::new(CERTIFICATE, "has expired or is not valid yet"))

@@ -12,7 +12,7 @@ use holdfast_core::domain::{SettingGroup, Timestamp};
 use holdfast_core::settings::ConfigError;
 use holdfast_core::tls::Identity;
 use holdfast_proto::v1;
-use lettre::Address;
+use lettre::message::Mailbox;
 
 use super::login::{LoginInput, at_directory, at_provider};
 use crate::backups::{BackupLocationError, advice};
@@ -30,7 +30,7 @@ const CONNECTION: &str = "Connection";
 /// The client of the connection that is tested.
 pub(super) enum Probe {
     Backup(Box<BackupConfig>),
-    Mail(Box<Mailer>, Option<Address>),
+    Mail(Box<Mailer>, Vec<Mailbox>),
     /// An OIDC provider, the portal's registration there, and the portal's URL.
     Provider(Box<TokenVerifier>, Option<LoginClient>, String),
     Directory(Directory),
@@ -44,7 +44,7 @@ impl Probe {
         group: SettingGroup,
         reader: SettingsReader<'_>,
         reserved: &ReservedPaths,
-        mail_recipient: Option<Address>,
+        mail_recipients: Vec<Mailbox>,
     ) -> Result<Option<Self>, ConfigError> {
         Ok(match group {
             SettingGroup::Backup => {
@@ -52,7 +52,7 @@ impl Probe {
             }
             SettingGroup::Mail => {
                 let mailer = MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose()?;
-                mailer.map(|mailer| Self::Mail(Box::new(mailer), mail_recipient))
+                mailer.map(|mailer| Self::Mail(Box::new(mailer), mail_recipients))
             }
             SettingGroup::Login => {
                 let LoginConfig { tokens, client, directory } = LoginConfig::read(reader)?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use holdfast_core::faults::{FaultKind, Scope, Severity, StopEffect};
+use holdfast_core::wording::server;
 use holdfast_proto::{mirror, v1};
 
 /// All occurrences of one kind of fault.
@@ -24,9 +25,13 @@ impl Entry {
         }
     }
 
-    fn detail_lines(&self) -> Vec<String> {
+    fn detail_lines(&self, addresses: &BTreeMap<u64, String>) -> Vec<String> {
+        let named = |id: &u64| {
+            let address = addresses.get(id).map_or("", String::as_str);
+            format!("server {}", server(*id, address))
+        };
         let lines = self.details.iter().map(|(text, from)| {
-            let from: Vec<_> = from.iter().map(|id| format!("node {id}")).collect();
+            let from: Vec<_> = from.iter().map(named).collect();
             if from.is_empty() { text.clone() } else { format!("{}: {text}", from.join(", ")) }
         });
         lines.collect()
@@ -38,6 +43,8 @@ impl Entry {
 pub(crate) struct FaultList {
     pub(super) entries: BTreeMap<FaultKind, Entry>,
     pub(super) voters: BTreeSet<u64>,
+    /// The client address of each member.
+    pub(super) addresses: BTreeMap<u64, String>,
     /// The members that do not answer this server.
     pub(super) silent: BTreeSet<u64>,
     /// Whether this server, or a member that it reaches, is in contact with a leader.
@@ -116,11 +123,11 @@ impl FaultList {
             v1::ClusterFault {
                 kind: kind.to_string(),
                 severity: mirror!(definition.severity, Severity => v1::FaultSeverity).into(),
-                summary: kind.summary(&node_ids),
+                summary: kind.summary(&node_ids, &self.addresses),
                 remedy: definition.remedy.to_owned(),
                 command: definition.command.to_owned(),
                 node_ids,
-                details: entry.detail_lines(),
+                details: entry.detail_lines(&self.addresses),
                 duration_ms: u64::try_from(entry.duration.as_millis()).unwrap_or(u64::MAX),
                 forbids_stop: self.forbids_stop(*kind),
             }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use holdfast_client::views::server_addresses;
 use holdfast_core::faults::{FaultKind, MIN_REDUNDANT_VOTERS};
 use holdfast_proto::v1;
 
@@ -28,7 +29,8 @@ impl FaultList {
         let has_leader = reaches_leader || members.iter().any(follows);
 
         let silent = ids(|one| !one.reachable);
-        let mut list = Self { voters, silent, has_leader, ..Self::default() };
+        let addresses = server_addresses(members);
+        let mut list = Self { voters, addresses, silent, has_leader, ..Self::default() };
         for member in members {
             list.add_member(member, &reachable);
         }

@@ -17,7 +17,8 @@ use super::local::RecentEvents;
 use super::replicated::is_token_due;
 
 fn dead(node_id: u64) -> MemberStatus {
-    let node = Some(v1::NodeSpec { node_id, ..Default::default() });
+    let client_address = format!("keys{node_id}:7401");
+    let node = Some(v1::NodeSpec { node_id, client_address, ..Default::default() });
     MemberStatus { node, voter: true, ..Default::default() }
 }
 
@@ -84,9 +85,12 @@ fn a_dead_server_comes_first_and_no_fault_is_listed_twice() {
     let summaries: Vec<_> = faults.iter().map(|fault| &fault.summary).collect();
     assert_eq!(
         summaries,
-        ["Server 3 does not answer.", "Backups cannot be written from servers 1 and 2."]
+        [
+            "Server 3 (keys3) does not answer.",
+            "Backups cannot be written from servers 1 (keys1) and 2 (keys2)."
+        ]
     );
-    assert_eq!(faults[1].details, ["node 1, node 2: EIO"]);
+    assert_eq!(faults[1].details, ["server 1 (keys1), server 2 (keys2): EIO"]);
 }
 
 #[test]
@@ -133,7 +137,7 @@ fn an_isolated_server_reports_only_its_own_faults() {
         assert!(!list.is_safe_to_stop());
         let faults = list.encode();
         assert!(faults.iter().all(|fault| fault.node_ids == [1]), "{faults:?}");
-        assert_eq!(faults[0].details, ["node 2, node 3: timed out"]);
+        assert_eq!(faults[0].details, ["server 2 (keys2), server 3 (keys3): timed out"]);
     }
 }
 
@@ -309,7 +313,8 @@ fn faults_reference_is_current() {
         // Exit code 0 must imply that a server may be stopped.
         assert!(row.severity != Severity::Info || row.stop == StopEffect::Allows, "{kind}");
         let stop = if row.stop == StopEffect::Allows { "" } else { " Do not stop a server." };
-        let (severity, summary, remedy) = (row.severity, kind.summary(&[]), row.remedy);
+        let (severity, summary, remedy) =
+            (row.severity, kind.summary(&[], &Default::default()), row.remedy);
         let remedy = remedy.replace(". ", ".\n");
         page += &format!("\n## {kind}\n\n**Severity: {severity}.{stop}**\n{summary}\n\n{remedy}\n");
         page.extend(

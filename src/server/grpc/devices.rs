@@ -21,6 +21,8 @@ handlers! {
     LiftHold(LiftHoldRequest);
     ListDeviceUsers(ListDeviceUsersRequest) => users;
     AssignUser(AssignUserRequest);
+    PlanKeyAssignments(PlanKeyAssignmentsRequest) => plan_key_assignments;
+    AssignKeys(AssignKeysRequest);
     RemoveUser(RemoveUserRequest) => replacing;
     DeleteDevice(DeleteDeviceRequest);
     CancelDeletion(CancelDeletionRequest);

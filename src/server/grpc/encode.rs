@@ -120,6 +120,7 @@ pub(super) fn key_summary(key: &KeySummary) -> v1::KeySummary {
         volume_gone: key.volume_gone,
         volume_moved: key.volume_moved,
         volume_unreported: key.volume_unreported,
+        replacement_due: key.replacement_due,
         escrowed_at_ms: key.escrowed_at.as_millis(),
         disclosed_at_ms: millis(key.disclosed_at),
         has_key_package: key.has_package,

@@ -58,6 +58,7 @@ impl Api {
         Ok(v1::ListMissingImportsResponse {
             unknown_ids: texts(&missing.unknown),
             escrowed_ids: texts(&missing.escrowed),
+            deleted_ids: texts(&missing.deleted),
         })
     }
 
@@ -71,6 +72,7 @@ impl Api {
             ImportOutcome::Stored => v1::ImportOutcome::Taken.into(),
             ImportOutcome::Duplicate => v1::ImportOutcome::Known.into(),
             ImportOutcome::Different => v1::ImportOutcome::Different.into(),
+            ImportOutcome::NotCompared => v1::ImportOutcome::NotCompared.into(),
         });
         let differences = report.differences.into_iter().map(|(index, one, resolution)| {
             let (resolution, change_id) = match resolution {
@@ -115,10 +117,15 @@ parser!(v1::ImportKeysRequest, (Vec<ImportedKey>, ImportMode), |request| {
         return Err(FieldError::new("keys", what).into());
     }
     let keys = (0..).zip(request.keys).map(|(n, key)| imported(n, key));
-    let mode = match (request.dry_run, request.correct) {
-        (true, _) => ImportMode::DryRun,
-        (false, false) => ImportMode::Fill,
-        (false, true) => ImportMode::Correct,
+    let mode = match (request.new_only, request.dry_run, request.correct) {
+        (true, false, false) => ImportMode::NewOnly,
+        (true, ..) => {
+            let what = "cannot be combined with dry_run or correct";
+            return Err(FieldError::new("new_only", what).into());
+        }
+        (false, true, _) => ImportMode::DryRun,
+        (false, false, false) => ImportMode::Fill,
+        (false, false, true) => ImportMode::Correct,
     };
     Ok((keys.collect::<Result<_, _>>()?, mode))
 });

@@ -1,11 +1,14 @@
 //! The mail to people who have lost a role or their access, and to the administrators whom the root
 //! key may have replaced. One administrator can remove the others, but not without their knowledge.
 
-use holdfast_client::console::time;
-use holdfast_core::domain::{AuditAction, AuditOutcome, AuditRecord, Detail};
+use holdfast_core::domain::{Actor, AuditAction, AuditOutcome, AuditRecord, Detail, Role};
+use holdfast_core::wording::time;
 use holdfast_service::{Context, ServiceError};
 
-use super::{Mail, Mailer, author};
+use super::addresses::is_administrator;
+use super::{Mail, Mailer, author, log_no_address};
+
+const REMOVAL_SUBJECT: &str = "An administrator of Holdfast was removed";
 
 /// Returns whether the record is that of a revocation, a person's denial or a use of the root key
 /// as an approval.
@@ -26,12 +29,14 @@ pub(super) async fn compose(
     record: &AuditRecord,
 ) -> Result<Vec<Mail>, ServiceError> {
     let named = [Detail::Grantee, Detail::GranteeLogin, Detail::GranteeGroup, Detail::Identity];
-    let whom = named.into_iter().find_map(|one| record.details.get(one)).unwrap_or_default();
+    let wording = context.wording(record)?;
+    let whom = named.into_iter().find_map(|detail| wording.detail(&record.details, detail));
+    let whom = whom.unwrap_or_default();
     let (subject, people) = if is_appointment(record) {
         let subject = "The root key has approved a new administrator of Holdfast".to_owned();
         (subject, context.recent_administrators(record.clone()).await?)
     } else {
-        let subject = match record.details.get(Detail::Role) {
+        let subject = match wording.detail(&record.details, Detail::Role) {
             Some(role) => format!("Your grant of the role {role} in Holdfast was revoked"),
             None => "Your access to Holdfast was denied".to_owned(),
         };
@@ -43,5 +48,51 @@ pub(super) async fn compose(
         author(record),
         time(record.time.as_millis())
     );
-    mailer.address_to_people(context, &subject, &body, &people)
+    address(mailer, context, record, &Notice { subject, body }, &people).await
+}
+
+/// The subject and the body of the mail to the people whom a record concerns.
+struct Notice {
+    subject: String,
+    body: String,
+}
+
+/// Addresses the mail to the people's own addresses. If it concerns administrators, the entered
+/// addresses get a copy, because a removed administrator may have no other known address.
+async fn address(
+    mailer: &Mailer,
+    context: &Context,
+    record: &AuditRecord,
+    Notice { subject, body }: &Notice,
+    people: &[Actor],
+) -> Result<Vec<Mail>, ServiceError> {
+    let own = mailer.addresses.of_people(context, people).await?;
+    let mut mails = Mail::for_each(subject, body, own.into_iter().flatten());
+
+    let mut entered = mailer.addresses.entered.clone();
+    entered.retain(|address| mails.iter().all(|mail| mail.to != *address));
+    if is_appointment(record) {
+        mails.extend(Mail::for_each(subject, body, entered.into_iter()));
+    } else if removes_administrator(context, record, people)? {
+        let copy = format!("{REMOVAL_SUBJECT}. This is a copy of their notification.\n\n{body}");
+        mails.extend(Mail::for_each(REMOVAL_SUBJECT, &copy, entered.into_iter()));
+    }
+
+    if mails.is_empty() && !people.is_empty() {
+        log_no_address(subject);
+    }
+    Ok(mails)
+}
+
+/// Returns whether a removal ends the administrator role, or denies a person who has it.
+fn removes_administrator(
+    context: &Context,
+    record: &AuditRecord,
+    people: &[Actor],
+) -> Result<bool, ServiceError> {
+    match (record.details.get(Detail::Role), people) {
+        (Some(role), _) => Ok(role == Role::Administrator.as_str()),
+        (None, [denied]) => is_administrator(context, denied),
+        (None, _) => Ok(false),
+    }
 }

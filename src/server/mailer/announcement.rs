@@ -1,7 +1,7 @@
 //! The mail that announces a change of the mail settings. It is sent with the old settings.
 
-use holdfast_client::console::time;
 use holdfast_core::domain::AuditRecord;
+use holdfast_core::wording::{Wording, time};
 use holdfast_service::{Context, ServiceError};
 use holdfast_state::{Forwarded, StateMeta};
 
@@ -30,15 +30,15 @@ impl Mailer {
     ) -> Result<Announcement<'_>, ServiceError> {
         let describe = |record: &AuditRecord| {
             let who = author(record);
-            format!("{}\n  by {who}, {}\n", record.details, time(record.time.as_millis()))
+            let change = Wording::default().event(record);
+            format!("{change}\n  by {who}, {}\n", time(record.time.as_millis()))
         };
         let body = format!(
             "{SUBJECT}.\nThis mail has the old settings. Later ones may not reach you.\n\n{}\n\
              If you did not expect this, check `holdfast settings history`.\n",
             records.iter().map(describe).collect::<String>()
         );
-        let people = context.administrators().await?;
-        let mut unsent = self.address_to_people(context, SUBJECT, &body, &people)?;
+        let mut unsent = self.address_to_administrators(context, SUBJECT, &body).await?;
         // The log is read after the administrators, so that one who is removed meanwhile gets mail.
         let end = StateMeta::load(context.consensus().state_store())?.audit.sequence;
         let mut read =

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use holdfast_client::console::time;
 use holdfast_core::domain::{Actor, AuditRecord, SettingGroup, Timestamp};
+use holdfast_core::wording::time;
 use holdfast_service::{Context, ServiceError};
 use holdfast_state::query::{self, Request, RequestKind};
 
@@ -60,7 +60,7 @@ pub(super) async fn compose(
         );
     }
     let deciders = context.deciders(Some(request)).await?;
-    mailer.address_to_people(context, subject, &body, &deciders)
+    mailer.address_to_staff(context, subject, &body, &deciders).await
 }
 
 /// Returns the subject and the body. `portal` is the portal's URL, if it has one.

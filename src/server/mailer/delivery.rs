@@ -125,13 +125,13 @@ impl Delivery {
         let mails = if access::is_notified(record) {
             access::compose(&self.mailer, context, record).await?
         } else if primary_user::is_notified(record) {
-            primary_user::compose(&self.mailer, record, &context.mail_domains()?)
+            primary_user::compose(&self.mailer, record, &context.mail_domains()?).await
         } else if unlock_change::is_notified(record) {
-            unlock_change::compose(&self.mailer, context, record)?
+            unlock_change::compose(&self.mailer, context, record).await?
         } else if RequestKind::of(record).is_some() {
             decisions::compose(&self.mailer, context, &mut self.limiter, record).await?
         } else {
-            self.mailer.compose(context, record)?
+            self.mailer.compose(context, record).await?
         };
         self.outbox.add(record.sequence, mails, Instant::now());
         Ok(())

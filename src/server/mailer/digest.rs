@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use holdfast_client::console::time;
 use holdfast_core::domain::{AuditAction, AuditOutcome, AuditRecord, Detail, Timestamp};
+use holdfast_core::wording::{self, Wording, time};
 use holdfast_service::{Context, ServiceError};
 use tokio::time::Instant;
 
@@ -41,7 +41,7 @@ pub(super) struct Digest {
     /// When this server added the last change. The records' times come from other clocks too.
     added_at: Instant,
     /// The number of changes and the listed ones, by author and action.
-    changes: BTreeMap<(String, &'static str), (usize, Vec<String>)>,
+    changes: BTreeMap<(String, &'static str), (usize, Vec<AuditRecord>)>,
 }
 
 impl Digest {
@@ -92,11 +92,11 @@ impl Digest {
 
     pub(super) fn add(&mut self, record: &AuditRecord) {
         (self.last, self.added_at) = (record.time, Instant::now());
-        let (count, lines) =
+        let (count, listed) =
             self.changes.entry((author(record), record.action.as_str())).or_default();
         *count += 1;
-        if lines.len() < MAX_LISTED_CHANGES {
-            lines.push(describe(record));
+        if listed.len() < MAX_LISTED_CHANGES {
+            listed.push(record.clone());
         }
     }
 
@@ -114,8 +114,10 @@ impl Digest {
         let mut lines =
             vec![format!("{subject}."), format!("When: {}", time(self.first.as_millis()))];
         for ((author, action), (count, listed)) in &self.changes {
-            lines.push(format!("\n{action} by {author}:"));
-            lines.extend(listed.iter().map(|line| format!("- {line}")));
+            lines.push(format!("\n{}, by {author}:", wording::action(action)));
+            for record in listed {
+                lines.push(format!("- {}", describe(&context.wording(record)?, record)));
+            }
             lines.extend(
                 (*count > listed.len()).then(|| format!("- and {} more", count - listed.len())),
             );
@@ -125,16 +127,15 @@ impl Digest {
              Deletion, erasure and shorter retention wait: you can cancel them on Home.\n",
             self.sequence
         ));
-        let people = context.administrators().await?;
-        mailer.address_to_people(context, &subject, &lines.join("\n"), &people)
+        mailer.address_to_administrators(context, &subject, &lines.join("\n")).await
     }
 }
 
-fn describe(record: &AuditRecord) -> String {
+fn describe(wording: &Wording, record: &AuditRecord) -> String {
     let device =
         record.device.map(|id| format!("device \"{}\" ({id})", host_label(&record.host_name)));
     // A mail would outlast the erasure of the user that a waiting change names.
     let user = record.user.as_ref().filter(|_| record.action != AuditAction::ChangePropose);
-    let parts = [device, user.map(|user| format!("user {user}")), Some(record.details.to_string())];
+    let parts = [device, user.map(|user| format!("user {user}")), Some(wording.event(record))];
     parts.into_iter().flatten().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(", ")
 }

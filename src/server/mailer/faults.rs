@@ -69,11 +69,13 @@ impl FaultMail {
             0 => String::new(),
             count => format!(" (and {count} more)"),
         };
-        let subject = format!("Holdfast {}: {}{more}", label(*first), first.summary(nodes));
+        let addresses = context.server_addresses();
+        let summary = first.summary(nodes, &addresses);
+        let subject = format!("Holdfast {}: {summary}{more}", label(*first));
         let mut lines = Vec::from_iter(restore_notice(context)?);
         for (kind, nodes) in faults {
             let (label, definition) = (label(*kind).to_uppercase(), kind.definition());
-            lines.push(format!("{label} ({kind}): {}", kind.summary(nodes)));
+            lines.push(format!("{label} ({kind}): {}", kind.summary(nodes, &addresses)));
             let remedy = [definition.remedy, definition.command].map(str::to_owned);
             lines.extend(remedy.into_iter().filter(|line| is_start && !line.is_empty()));
             lines.push(String::new());
@@ -116,8 +118,8 @@ fn restore_notice(context: &Context) -> Result<Option<String>, ServiceError> {
 
 /// The delivery of the mail about faults, in one round after each check.
 pub(crate) struct FaultOutbox {
-    /// The administrators' addresses, by their text in lower case.
-    recipients: BTreeMap<String, Mailbox>,
+    /// The administrators' addresses.
+    recipients: Vec<Mailbox>,
     /// The mails that other recipients already have, oldest first.
     deferred: VecDeque<Mail>,
     /// Whether a mail is due in this round, and has reached nobody.
@@ -131,7 +133,7 @@ pub(crate) struct FaultOutbox {
 impl FaultOutbox {
     pub(crate) fn new(faults: &Faults) -> Self {
         Self {
-            recipients: BTreeMap::new(),
+            recipients: Vec::new(),
             deferred: VecDeque::new(),
             has_unsent: false,
             unsent_retry: RetrySchedule::new(),
@@ -150,10 +152,7 @@ impl FaultOutbox {
     ) -> Result<(), ServiceError> {
         self.recipients.clear();
         if is_sender {
-            for administrator in context.administrators().await? {
-                let to = mailer.addresses.of_person(context, &administrator)?;
-                self.recipients.extend(to.map(|to| (to.to_string().to_lowercase(), to)));
-            }
+            self.recipients = mailer.addresses.of_administrators(context).await?;
         }
         if is_sender && self.recipients.is_empty() {
             self.no_recipient.report("");
@@ -170,7 +169,7 @@ impl FaultOutbox {
             return false;
         }
         let mut attempts = Vec::new();
-        for to in self.recipients.values().cloned() {
+        for to in self.recipients.iter().cloned() {
             let mail = Mail::new(to, Arc::clone(&text.subject), Arc::clone(&text.body));
             attempts.push(async move { (mailer.send(&mail).await, mail) });
         }

@@ -1,9 +1,9 @@
 //! The mail that announces a new primary user to the present one, or else to all other users.
 
-use holdfast_client::console::time;
 use holdfast_core::domain::{
     AuditAction, AuditCode, AuditRecord, DAY_MS, Detail, UserDomains, limits,
 };
+use holdfast_core::wording::time;
 
 use super::{Mail, Mailer, computer};
 
@@ -18,7 +18,11 @@ pub(super) fn is_notified(record: &AuditRecord) -> bool {
 
 /// Returns the mail for the user of the audit record. It omits the successor's name, which the
 /// device chooses.
-pub(super) fn compose(mailer: &Mailer, record: &AuditRecord, domains: &UserDomains) -> Vec<Mail> {
+pub(super) async fn compose(
+    mailer: &Mailer,
+    record: &AuditRecord,
+    domains: &UserDomains,
+) -> Vec<Mail> {
     let computer = computer(&record.host_name);
     let delay_ms = u64::from(limits::NEXT_PRIMARY_USER_DELAY_DAYS) * DAY_MS;
     let due = time(record.time.as_millis().saturating_add(delay_ms));
@@ -32,5 +36,5 @@ pub(super) fn compose(mailer: &Mailer, record: &AuditRecord, domains: &UserDomai
          If the computer is theirs now, you need to do nothing. Otherwise, tell\n\
          your help desk before that time. An administrator can prevent the change.\n"
     );
-    mailer.address_to_each(&subject, &body, record.user.as_slice(), domains)
+    mailer.address_to_each(&subject, &body, record.user.as_slice(), domains).await
 }

@@ -4,25 +4,25 @@ use std::error::Error as _;
 
 use holdfast_core::causes::with_causes;
 use holdfast_core::net::describe_connect_error;
-use lettre::Address;
+use lettre::message::Mailbox;
 
 use super::transport::{StepObserver, TransportError};
 use super::{Mail, Mailer};
 
 impl Mailer {
-    /// Opens a session, and sends a fixed text if there is a recipient. Of the server's response,
+    /// Opens a session, and sends a fixed text to each recipient. Of the server's response,
     /// the error has only the code, because the text may repeat the password.
     pub(crate) async fn test(
         &self,
-        to: Option<Address>,
+        recipients: Vec<Mailbox>,
         begin: StepObserver<'_>,
     ) -> Result<(), String> {
-        let message = to.map(|to| {
+        let messages = recipients.into_iter().map(|to| {
             let body = "An administrator has tested the mail settings of Holdfast.\n";
-            self.message(&Mail::new(to.into(), "Test mail from Holdfast".into(), body.into()))
+            self.message(&Mail::new(to, "Test mail from Holdfast".into(), body.into()))
         });
-        let message = message.transpose().map_err(|error| error.to_string())?;
-        self.transport.test(message, begin).await.map_err(|error| match error {
+        let messages = messages.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
+        self.transport.test(messages, begin).await.map_err(|error| match error {
             TransportError::Smtp(error) => match error.status() {
                 Some(code) => format!("the mail server refused with the code {code}"),
                 None if error.is_response() => {

@@ -23,7 +23,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::config::mail::MailConfig;
 
 /// A function that receives the name of each step of a session when the step begins.
-pub(crate) type StepObserver<'a> = &'a mut (dyn FnMut(&'static str) + Send);
+pub(crate) type StepObserver<'a> = &'a mut (dyn FnMut(&str) + Send);
 
 /// The error of an SMTP session.
 #[derive(Debug, thiserror::Error)]
@@ -127,15 +127,17 @@ impl Transport {
         Ok(is_connected)
     }
 
-    /// Opens a session and sends `message`, if there is one. Calls `begin` before each step.
+    /// Opens a session and sends `messages`. Calls `begin` before each step.
     pub(super) async fn test(
         &self,
-        message: Option<Message>,
+        messages: Vec<Message>,
         begin: StepObserver<'_>,
     ) -> Result<(), TransportError> {
         let mut session = self.open(begin).await?;
-        if let Some(message) = message {
-            begin("Acceptance of the test mail");
+        for message in messages {
+            for to in message.envelope().to() {
+                begin(&format!("Acceptance of the test mail to {to}"));
+            }
             session.send(message.envelope(), &message.formatted()).await?;
         }
         session.abort().await;

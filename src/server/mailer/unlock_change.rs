@@ -1,7 +1,7 @@
 //! The mail about unlock methods that were added to a volume or removed from it.
 
-use holdfast_client::console::time;
 use holdfast_core::domain::{AuditAction, AuditRecord, Detail, User, limits};
+use holdfast_core::wording::time;
 use holdfast_service::{Context, ServiceError};
 
 use super::{MAX_ACCOUNT_BYTES, Mail, Mailer, computer};
@@ -12,7 +12,7 @@ pub(super) fn is_notified(record: &AuditRecord) -> bool {
 }
 
 /// Returns the mail for each user of the device that reported the change.
-pub(super) fn compose(
+pub(super) async fn compose(
     mailer: &Mailer,
     context: &Context,
     record: &AuditRecord,
@@ -20,7 +20,7 @@ pub(super) fn compose(
     let computer = computer(&record.host_name);
     let subject = format!("The ways to unlock {computer} were changed");
     let (users, domains) = (context.users_of_device(record)?, context.mail_domains()?);
-    Ok(mailer.address_to_each(&subject, &body(record, &computer), &users, &domains))
+    Ok(mailer.address_to_each(&subject, &body(record, &computer), &users, &domains).await)
 }
 
 fn body(record: &AuditRecord, computer: &str) -> String {

@@ -30,6 +30,7 @@ use tower::{Layer as _, ServiceExt as _};
 use super::{MAX_TOKEN_HEADER_BYTES, Server, TlsReloader};
 use crate::config::PortalConfig;
 use crate::grpc::{BearerAuthLayer, CallerLimits, ObserveLayer, RpcMetrics};
+use crate::running::RunningServices;
 use backend::LocalBackend;
 
 /// Maximum number of connections from one address at the self-service port. A browser opens six.
@@ -120,6 +121,7 @@ impl Server {
         renewal: &TlsReloader,
         (api, rpc): (Routes, RpcMetrics),
         bearer: BearerAuthLayer,
+        running: &RunningServices,
         drained: watch::Receiver<bool>,
     ) -> (PortalPages, impl Future<Output = ()> + Send + use<>) {
         let max_requests = self.config.limits.max_requests;
@@ -148,7 +150,8 @@ impl Server {
         let served = async move {
             futures::future::join_all(served).await;
         };
-        (PortalPages { ports, backend: Arc::new(LocalBackend::new(self, api, bearer)) }, served)
+        let backend = LocalBackend::new(self, api, bearer, running.directory.subscribe());
+        (PortalPages { ports, backend: Arc::new(backend) }, served)
     }
 
     fn portal_proxies(&self) -> Vec<std::net::IpAddr> {

@@ -300,7 +300,8 @@ impl<'a> SettingsApplier<'a> {
             SettingGroup::Mail => {
                 *self.running.mailer.lock() = None;
                 let mailer = MailConfig::read(reader)?.as_ref().map(Mailer::new).transpose()?;
-                let mailer = mailer.map(Arc::new);
+                let directory = self.running.directory.subscribe();
+                let mailer = mailer.map(|mailer| Arc::new(mailer.with_directory(directory)));
                 self.running.mailer.lock().clone_from(&mailer);
                 (mailer.map(ForwardTransport::Mail), None)
             }

@@ -98,7 +98,9 @@ async fn new_disclosures_are_mailed_and_a_bad_address_blocks_no_other_mail() {
     assert!(taken.lock()[1].0.contains("<carol@corp.example>"));
     let (to, text) = taken.lock()[0].clone();
     assert!(to.contains("<bob@corp.example>"), "{to}");
-    for expected in ["pc-1", "operator/alice", "LOST_PIN", &PROTECTOR.to_string().to_uppercase()] {
+    for expected in
+        ["pc-1", "To whom: alice,", "Reason:  Lost PIN", &PROTECTOR.to_string().to_uppercase()]
+    {
         assert!(text.contains(expected), "{expected}: {text}");
     }
     assert!(!text.contains("secret") && taken.lock().len() == 2, "the first is no news");

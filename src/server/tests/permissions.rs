@@ -13,6 +13,8 @@ use tonic::Status;
 use tonic::codec::Streaming;
 use tonic_prost::ProstCodec;
 
+use holdfast_core::domain::Detail;
+
 use super::*;
 use crate::grpc::{method_names, public_descriptors};
 
@@ -51,6 +53,7 @@ AdminService/ListDevices              H A R U X . . . .
 AdminService/ListGrants               . . . U X . . . .
 AdminService/ListGroups               H A R U X . . . .
 AdminService/ListHostNameMatches      . . . . X . . . .
+AdminService/ListNames                H A R U X . . . .
 AdminService/ListServiceTokens        . . . U X . . . .
 AdminService/OrderRotation            . . . . X . . . .
 AdminService/RegisterDevice           . . . . X . . . .
@@ -92,6 +95,7 @@ ClusterService/TransferLeadership     . . . . X . . . .
 ComplianceService/CheckIn             . . . . . . . a .
 ComplianceService/ReportCompliance    . . . . . . . a .
 ComplianceService/ReportUnlockChange  . . . . . . . a .
+DeviceService/AssignKeys              . . . . X . . . .
 DeviceService/AssignUser              . . . . X . . . .
 DeviceService/CancelDeletion          . . . . X . . . .
 DeviceService/DeleteDevice            . . . . X . . . .
@@ -106,6 +110,7 @@ DeviceService/MarkDeviceLost          . . . . X . . . .
 DeviceService/MarkKeyReplaced         . . . . X . . . .
 DeviceService/MergeDevice             . . . . X . . . .
 DeviceService/PlaceHold               . . . . X . . . .
+DeviceService/PlanKeyAssignments      . . . . X . . . .
 DeviceService/RemoveUser              . . . . X . . . .
 DeviceService/RetireDevice            . . . . X . . . .
 DeviceService/UnmergeDevice           . . . . X . . . .
@@ -266,23 +271,26 @@ async fn each_rpc_admits_exactly_its_permitted_callers_over_mtls() {
     let recorded = refused(&bench);
     for line in table.lines() {
         let method = line.split([' ', '/']).nth(1).unwrap();
-        let what = format!("{method} at node/1");
         for (column, actor) in actors.iter().enumerate() {
             let refused = line.split_whitespace().nth(1 + column).unwrap() == ".";
-            let found = recorded.contains(&(actor.clone(), what.clone()));
+            let found = recorded.contains(&(actor.clone(), method.to_owned()));
             assert_eq!(found, refused, "{method} by {actor}");
         }
     }
 }
 
-/// Returns the actor and the detail of every authorisation refusal in the audit log.
+/// Returns the actor and the RPC of every authorisation refusal in the audit log.
 fn refused(bench: &Bench) -> BTreeSet<(Actor, String)> {
     let view = bench.node.state_store();
     let records = holdfast_state::query::audit_records(view, 0, u64::MAX, usize::MAX).unwrap();
     let refusals = records.into_iter().filter(|record| {
         record.action == AuditAction::Refuse && REFUSALS.contains(&record.outcome.as_str())
     });
-    refusals.map(|record| (record.actor.unwrap(), record.details.to_string())).collect()
+    let refusals = refusals.map(|record| {
+        assert_eq!(record.details.number(Detail::RefusingNode), Some(1));
+        (record.actor.unwrap(), record.details.get(Detail::Operation).unwrap().to_owned())
+    });
+    refusals.collect()
 }
 
 #[tokio::test]

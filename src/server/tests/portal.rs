@@ -307,7 +307,9 @@ async fn cross_site_forms_and_requests_for_another_host_are_rejected() {
     assert!(page.status == 403 && page.body.contains("FOREIGN_FORM"), "{}", page.body);
     let other = http::Request::get("/?q=03030303").header(HOST, "evil.example");
     let page = hugo.send(other, String::new()).await;
-    assert!(page.status == 421 && page.body.contains(URL), "{}", page.body);
+    assert_eq!(page.shows(&format!("href=\"{URL}\"")).status, 421);
+    let style = http::Request::get("/portal.css").header(HOST, "evil.example");
+    assert_eq!(hugo.send(style, String::new()).await.status, 200, "that page has its style");
     let ahead = http::Request::get("/?q=03030303").header("sec-purpose", "prefetch;prerender");
     assert_eq!(hugo.send(ahead, String::new()).await.status, 503);
     for (path, status) in [("/nowhere", 404), (path.as_str(), 405), ("/keys/x", 400)] {

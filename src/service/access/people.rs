@@ -1,7 +1,10 @@
 //! Use cases that concern people: their groups at a login, and their names.
 
-use holdfast_auth::Caller;
-use holdfast_core::domain::{Actor, LoginClaims, ProviderGroup};
+use std::collections::BTreeMap;
+
+use holdfast_auth::{Caller, Permit};
+use holdfast_core::domain::{Actor, AuditRecord, LoginClaims, ProviderGroup, Right};
+use holdfast_core::wording::{self, Wording};
 use holdfast_state::{CommandBody, query};
 
 use super::sessions::LOGIN_OPERATION;
@@ -45,10 +48,66 @@ impl Context {
         self.propose_as(proposer, new_request_id(), CommandBody::RecordLogin).await.map(drop)
     }
 
-    /// Returns the display name with which a login was last used, from the local state. The name is
-    /// empty for any other actor, and for a login that was never used.
+    /// Returns the client address of each member, by its id.
+    pub fn server_addresses(&self) -> BTreeMap<u64, String> {
+        let members = self.consensus().local_view().members.into_iter();
+        let members = members.map(|status| status.member);
+        members.map(|member| (member.id.get(), member.client_address.to_string())).collect()
+    }
+
+    /// Returns the names of those identities that have one, from the local state.
+    pub fn names(
+        &self,
+        identities: impl IntoIterator<Item = String>,
+    ) -> Result<BTreeMap<String, String>, ServiceError> {
+        let mut names = BTreeMap::new();
+        for identity in identities {
+            let name = match identity.parse() {
+                Ok(Actor::Node(id)) => self.server_addresses().remove(&id.get()),
+                Ok(actor) => Some(self.login_name(&actor)?),
+                Err(_) => None,
+            };
+            names.extend(name.filter(|name| !name.is_empty()).map(|name| (identity, name)));
+        }
+        Ok(names)
+    }
+
+    /// Returns those of [`Self::names`] that the caller may read. SIDs are consecutive, so a caller
+    /// who may not list the logins could otherwise enumerate the users of self-service.
+    pub fn names_for(
+        &self,
+        permit: &Permit,
+        identities: Vec<String>,
+    ) -> Result<BTreeMap<String, String>, ServiceError> {
+        let roles = self.roles(permit.caller())?;
+        let lists_logins = !matches!(permit.actor(), Actor::Service(_))
+            && Right::ReadGrants.roles().iter().any(|role| roles.contains(role));
+
+        let mut readable = Vec::new();
+        for identity in identities {
+            let is_readable = match identity.parse() {
+                Ok(login @ Actor::Oidc(_)) => lists_logins || self.login_has_role(&login)?,
+                _ => true,
+            };
+            readable.extend(is_readable.then_some(identity));
+        }
+        self.names(readable)
+    }
+
+    fn login_has_role(&self, login: &Actor) -> Result<bool, ServiceError> {
+        let store = self.consensus().state_store();
+        let groups = query::known_login(store, login)?.unwrap_or_default().groups;
+        let claims = LoginClaims { groups, ..LoginClaims::default() };
+        Ok(!query::granted(store, login, &claims)?.is_empty())
+    }
+
+    /// Returns the renderer of an audit record, with the names of the identities in the record.
+    pub fn wording(&self, record: &AuditRecord) -> Result<Wording, ServiceError> {
+        Ok(Wording::exact(self.names(wording::identities(record))?))
+    }
+
+    /// Returns the name of a login from the local state, as [`query::login_name`] does.
     pub fn login_name(&self, actor: &Actor) -> Result<String, ServiceError> {
-        let login = query::known_login(self.consensus().state_store(), actor)?;
-        Ok(login.map(|login| login.display_name.to_string()).unwrap_or_default())
+        Ok(query::login_name(self.consensus().state_store(), actor)?.to_string())
     }
 }

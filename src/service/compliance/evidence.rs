@@ -13,6 +13,7 @@ use holdfast_core::domain::{
     Timestamp, limits,
 };
 use holdfast_core::faults::FaultKind;
+use holdfast_core::wording;
 use holdfast_state::query::{self, DeviceEvidence, ListedBinding, SimilarRecord, UnlockOverview};
 use holdfast_state::{AuditedRequest, CommandBody, KeyRef, Mark, Volume};
 use sha2::{Digest as _, Sha256};
@@ -328,8 +329,8 @@ fn record_lines(facts: &DeviceEvidence, record: &AuditRecord) -> Vec<String> {
     if !record.actor_name.is_empty() {
         add("Name", record.actor_name.to_string());
     }
-    let reason = record.reason.as_ref().map(|it| format!("{} {}", it.code(), it.text()));
-    add("Reason", reason.unwrap_or_default().trim().to_owned());
+    let reason = record.reason.as_ref().map(|it| wording::reason(it.code(), it.text()));
+    add("Reason", reason.unwrap_or_default());
     if record.subject.is_erased() {
         add("For user", "(erased, with the ticket, the remarks and the approver)".to_owned());
     } else {

@@ -65,6 +65,9 @@ pub enum ImportOutcome {
     Duplicate,
     /// A different key was already imported under this id, and is kept.
     Different,
+    /// The imported key was skipped because a stored key may be the same, and the mode is
+    /// [`ImportMode::NewOnly`].
+    NotCompared,
 }
 
 /// The result of an import call.
@@ -102,6 +105,11 @@ impl EscrowService {
             let body = CommandBody::AmendImports { keys: Vec::new(), correct: true };
             self.context.propose(permit, new_request_id(), body).await?;
         }
+        if mode == ImportMode::NewOnly {
+            let outcomes = self.import_new(permit, keys).await?;
+            return Ok(ImportReport { outcomes, differences: Vec::new(), shows_stored });
+        }
+
         let compares = self.record_comparison(permit, &keys).await?;
         let keys: Vec<_> = keys.into_iter().enumerate().collect();
         let mut compared = match compares {
@@ -122,8 +130,7 @@ impl EscrowService {
         let lost = self.context.scan(move |view| {
             let mut lost = Vec::new();
             for (index, key) in positions.into_iter().zip(new) {
-                let stored = query::sealed_key(view, imported_key_ref(key.protector))?;
-                if stored.is_none_or(|stored| stored.sealed != key.key) {
+                if !is_stored_as_sent(view, &key)? {
                     lost.push((index, key));
                 }
             }
@@ -144,6 +151,35 @@ impl EscrowService {
             differences.extend(resolved.into_iter().map(|(what, how)| (index, what, how)));
         }
         Ok(ImportReport { outcomes, differences, shows_stored })
+    }
+
+    /// Stores the keys that cannot duplicate a stored key, without decrypting any key.
+    async fn import_new(
+        &self,
+        permit: &Permit,
+        keys: Vec<ImportedKey>,
+    ) -> Result<Vec<ImportOutcome>, ServiceError> {
+        let all = keys.clone();
+        let new = self.context.scan(move |view| {
+            let mut new = Vec::new();
+            for key in all {
+                if candidates(view, (key.device, key.protector))?.is_empty() {
+                    new.push(key);
+                }
+            }
+            Ok(new)
+        });
+        self.store(permit, &new.await?).await?;
+
+        // The outcomes are read back, because only the first of several keys with one id is stored.
+        let outcomes = self.context.scan(move |view| {
+            let outcome = |key| match is_stored_as_sent(view, key)? {
+                true => Ok(ImportOutcome::Stored),
+                false => Ok(ImportOutcome::NotCompared),
+            };
+            keys.iter().map(outcome).collect()
+        });
+        outcomes.await
     }
 
     /// Returns those of `ids` that were neither imported nor deleted.
@@ -236,6 +272,12 @@ fn is_derived(id: ProtectorId) -> bool {
 
 fn imported_key_ref(protector: ProtectorId) -> KeyRef {
     KeyRef { protector, version: KeyVersion::IMPORTED }
+}
+
+/// Returns true if the imported key with the id of `key` has the ciphertext of `key`.
+fn is_stored_as_sent(view: &StateStore, key: &ImportedKey) -> Result<bool, StoreError> {
+    let stored = query::sealed_key(view, imported_key_ref(key.protector))?;
+    Ok(stored.is_some_and(|stored| stored.sealed == key.key))
 }
 
 /// Returns the stored keys that an imported key may duplicate: those with the same id, and the

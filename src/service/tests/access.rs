@@ -52,7 +52,12 @@ async fn node_permits_match_the_state_machines_authorisation() {
     bench.escrow(luks2_key().as_bytes()).await;
     let grant = |role| {
         let reach = DeviceScope::ALL;
-        CommandBody::Grant { grantee: "zoe".parse().unwrap(), role, reach }
+        CommandBody::Grant {
+            grantee: "zoe".parse().unwrap(),
+            role,
+            reach,
+            name: Default::default(),
+        }
     };
     let revoke = |role| CommandBody::Revoke { grantee: "zoe".parse().unwrap(), role };
     let unseal = |by| CommandBody::Unseal(Unseal { seals: 0, by });

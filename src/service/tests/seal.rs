@@ -176,7 +176,7 @@ async fn three_shares_of_five_unseal_a_node_after_its_record_is_committed() {
     assert_eq!((second.given, second.threshold, second.unsealed), (2, 3, false));
     let done = split.give(22, 5).await.unwrap();
     assert!(done.unsealed && split.bench.sealing.sealed_because().is_none());
-    let expected = (AuditAction::Unseal, "node 1 by shares 1, 4, 5".to_owned());
+    let expected = (AuditAction::Unseal, "server 1 by shares 1, 4, 5".to_owned());
     assert_eq!(split.last_action(), expected);
     assert_eq!(split.given().await, 0, "they are wiped");
     let (recovery, _) = split.bench.recovery();

@@ -95,8 +95,8 @@ table! {
     EndMassRecovery(number) => Alone, Action::MassRecoveryEnd,
         AuditDetails::of(Detail::MassRecovery, number);
 
-    Grant { grantee, role, reach } => Two, Action::Grant,
-        of::grant(grantee, *role).with_all(Detail::Groups, reach.groups());
+    Grant { grantee, role, reach, name } => Two, Action::Grant,
+        of::named_grant(grantee, *role, name).with_all(Detail::Groups, reach.groups());
     Revoke { grantee, role } => Alone, Action::Revoke, of::grant(grantee, *role);
     LinkCredentials { credentials } => Two, Action::UserLink,
         AuditDetails::default().with_all(Detail::Credentials, credentials);
@@ -179,6 +179,7 @@ table! {
         if renew.expired { Action::RenewExpired } else { Action::Renew }, renew.device;
 
     AssignUser(change) => Two, Action::UserAssign, of::user_change(change);
+    AssignKeys(rows) => Two, Action::UserAssign, AuditDetails::of(Detail::Devices, rows.len());
     RemoveUser(change) => Alone, Action::UserRemove, of::user_removal(change);
     // A repeated enrolment chooses the group of keys whose restrictions a restore has lost.
     RegisterDevice(new) =>

@@ -4,6 +4,7 @@ mod claims;
 pub(super) mod groups;
 mod id_conflict;
 mod inheritance;
+mod key_assignments;
 mod merge;
 mod state;
 mod users;

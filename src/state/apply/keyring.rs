@@ -58,7 +58,7 @@ impl Batch<'_> {
             set_at: self.meta.time,
         })?;
         let administrator = bootstrap.administrator.clone().into();
-        self.put_grant(context, &administrator, Role::Administrator, &DeviceScope::ALL)?;
+        self.put_grant(context, &administrator, Role::Administrator, &DeviceScope::ALL, None)?;
         self.meta.cluster = Some(bootstrap.cluster);
         let audit_fields = context.command.body.audit_fields();
         self.record(context, AuditAction::Bootstrap, AuditOutcome::Ok, audit_fields);

@@ -40,7 +40,7 @@ message! {
     KeySummary = KeySummary {
         mount_point, boot_order, boot_keys,
         version, protector_kind, volume_kind, rotation_due, volume_gone, volume_moved,
-        volume_unreported,
+        volume_unreported, replacement_due,
         has_package, host_name, users, device_shared,
         device_denied, device_lost, imported_by;
         protector: protector_id, device: device_id, volume: volume_id, escrowed_at: escrowed_at_ms,

@@ -153,7 +153,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     FindKeys(query) = FindKeys,
     Disclose(disclose) = Disclose,
     DisclosureFailed(failed) = DisclosureFailed,
-    Grant { grantee: grantee, role: role, reach: groups } as NewGrant = Grant,
+    Grant { grantee: grantee, role: role, reach: groups, name: name } as NewGrant = Grant,
     Revoke { grantee: grantee, role: role } as Revocation = Revoke,
     LinkCredentials { credentials: credentials } as LinkCredentials = LinkCredentials,
     RecordLogin = RecordLogin,
@@ -196,6 +196,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     CreateGroup(group) = CreateGroup,
     DeleteGroup(group) = DeleteGroup,
     AssignUser(change) = AssignUser,
+    AssignKeys(rows) = AssignKeys,
     RemoveUser(change) = RemoveUser,
     OrderRotation { device: device_id, volume: volume_id } as OrderRotation = OrderRotation,
     OrderTpmEnrolment { device: device_id, volume: volume_id }
@@ -251,7 +252,7 @@ choice! { CommandBody = command_body::Body in CommandBody.body {
     if let CommandBody::LinkCredentials { credentials } = body {
         return Person::check(credentials);
     }
-    let CommandBody::Grant { grantee, role, reach } = body else { return Ok(()) };
+    let CommandBody::Grant { grantee, role, reach, .. } = body else { return Ok(()) };
     Grant::check(grantee, *role, reach)
 } }
 

@@ -80,7 +80,7 @@ keyed! {
         (log_term, log_index): position,
     };
     Grant[grantee, role: parse_grant_key] = Grant {
-        granted_by; reach: groups, granted_at: granted_at_ms,
+        granted_by, name; reach: groups, granted_at: granted_at_ms,
     } check |grant| Grant::check(&grant.grantee, grant.role, &grant.reach);
     Denial[subject: parse_denial_key] = Denial { denied_by, reason, joining_node; denied_at: denied_at_ms };
     Token[id: TokenId::from_slice] = Token {

@@ -5,7 +5,7 @@ use holdfast_proto::store::v1 as pb;
 
 use super::CodecError;
 use super::fields::*;
-use crate::records::{SourceVolume, SyncReport, SyncStatus, Syncs};
+use crate::records::{ComputerCounts, SourceVolume, SyncReport, SyncStatus, Syncs};
 
 keyless! {
     Syncs = Syncs;
@@ -13,8 +13,9 @@ keyless! {
 
 message! {
     SourceVolume = SourceVolume { superseded; id: volume_id, created: created_ms };
+    ComputerCounts = ComputerCounts { with_key, without_key };
     SyncReport = SyncReport {
-        source, outcome, problem, keys, refused;
+        source, outcome, problem, keys, refused, computers;
         certificate_not_after: certificate_not_after_ms,
     };
     SyncStatus = SyncStatus {

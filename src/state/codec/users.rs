@@ -6,9 +6,10 @@ use holdfast_proto::store::v1 as pb;
 use super::CodecError;
 use super::fields::*;
 use crate::records::{
-    ActiveDays, Claim, DeviceUser, DeviceUsers, ObservedDomains, RemovedUser, RemovedUsers,
+    ActiveDays, AssignedKey, Claim, DeviceUser, DeviceUsers, ObservedDomains, RemovedUser,
+    RemovedUsers,
 };
-use crate::{UserChange, UserRemoval};
+use crate::{KeyAssignment, UserChange, UserRemoval};
 
 keyless! {
     ObservedDomains = ObservedDomains;
@@ -24,17 +25,26 @@ message! {
     };
     DeviceUser = DeviceUser {
         user, is_configured, assigned_index, is_removed, active_days, reported_days, is_primary,
-        primary_due_ms, keys_after_index;
+        primary_due_ms, keys_after_index, assigned_keys;
         last_login: last_login_ms, reported_login: reported_login_ms, last_active: last_active_ms,
     };
+    AssignedKey = AssignedKey { index; protector: protector_id };
     ActiveDays = ActiveDays { newest, bits };
     RemovedUsers = RemovedUsers { entries };
     RemovedUser = RemovedUser { user, index };
     UserRemoval = UserRemoval { user; device: device_id };
-    UserChange = UserChange { user; device: device_id };
+    UserChange = UserChange { user; device: device_id, key: protector_id };
+    KeyAssignment = KeyAssignment { user; device: device_id, keys: protector_ids }
+        check |row| KeyAssignment::check_key_count(row.keys.len());
 }
 
 by_hand! {
+    Vec<KeyAssignment> = pb::AssignKeys {
+        to |rows| pb::AssignKeys { rows: rows.to_stored() },
+        from |assign, field| checked(Self::from_stored(assign.rows, field)?, |rows| {
+            KeyAssignment::check_row_count(rows.len())
+        }),
+    }
     Claim = Bytes {
         to |claim| claim.0.to_stored(),
         from |bytes, field| Ok(Self(Codec::from_stored(bytes, field)?)),

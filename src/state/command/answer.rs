@@ -189,6 +189,8 @@ pub struct KeySummary {
     pub volume_moved: bool,
     /// Whether the key is imported and no agent has reported its volume.
     pub volume_unreported: bool,
+    /// Whether the key is imported, was disclosed, and is not known to be gone from its volume.
+    pub replacement_due: bool,
     pub escrowed_at: Timestamp,
     /// The time of the key's most recent disclosure; `None` if it was never disclosed.
     pub disclosed_at: Option<Timestamp>,

@@ -112,6 +112,39 @@ impl KeyRecord {
         }
     }
 
+    /// Returns true if this is a disclosed imported key that may still unlock its volume.
+    /// `is_reported_gone` is true if the volume that had the key has since been reported without it.
+    pub(crate) fn is_replacement_due(
+        &self,
+        status: KeyStatus,
+        device: &Device,
+        is_reported_gone: bool,
+    ) -> bool {
+        if self.at.version != KeyVersion::IMPORTED || self.disclosed_at.is_none() {
+            return false;
+        }
+        if status.is_current() {
+            return true;
+        }
+
+        // A volume can have several passwords, so a newer one does not show that this one is gone.
+        // It suffices only after a disclosure by the source system, which rotates its own keys.
+        self.first_disclosed_at.is_some()
+            && !self.is_replaced
+            && !is_reported_gone
+            && !self.is_gone_from_source_volume(device)
+    }
+
+    /// Returns true if `device` reports the volume that the key's source names, and not the key.
+    /// The other volumes prove nothing, because the key may unlock a disk that is not attached.
+    fn is_gone_from_source_volume(&self, device: &Device) -> bool {
+        let volume = self.source_volume.and_then(|source| device.volume(source.id));
+        volume.is_some_and(|volume| volume.lists(self.at.protector) == Some(false))
+            && device.volume_with(self.at.protector).is_none()
+            && self.is_reportable()
+            && !device.is_shared
+    }
+
     /// Returns true if an agent would report this key's id if the key were on a volume. A LUKS2
     /// header has ids only for the agent's own keys, and an import derives an id if it has none.
     pub(crate) fn is_reportable(&self) -> bool {

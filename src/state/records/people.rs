@@ -14,6 +14,9 @@ pub struct Grant {
     pub role: Role,
     /// The devices to which the grant applies.
     pub reach: DeviceScope,
+    /// The grantee's name in Active Directory when the role was granted; may be empty. It decides
+    /// no access.
+    pub name: Text,
     pub granted_by: Actor,
     pub granted_at: Timestamp,
 }

@@ -27,6 +27,18 @@ pub struct SyncReport {
     pub refused: u64,
     /// When the service's certificate expires.
     pub certificate_not_after: Timestamp,
+    /// The source's computers as of the last full comparison; `None` if they were not counted.
+    pub computers: Option<ComputerCounts>,
+}
+
+/// The numbers of a directory's active Windows computers. They are no measure of compliance,
+/// because a decrypted computer still has a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ComputerCounts {
+    /// The number of computers of which at least one key is stored.
+    pub with_key: u64,
+    /// The number of computers of which no key is stored.
+    pub without_key: u64,
 }
 
 /// The status of one sync service for one source. The times are those of the cluster.
@@ -46,6 +58,12 @@ impl SyncStatus {
     pub fn is_overdue(&self, now: Timestamp) -> bool {
         let since = self.succeeded_at.unwrap_or(self.first_reported_at);
         now.as_millis().saturating_sub(since.as_millis()) >= limits::SYNC_OVERDUE_MS
+    }
+
+    /// Returns the numbers of the source's computers; `None` if they were not counted, or are
+    /// outdated because the source is overdue.
+    pub fn computers(&self, now: Timestamp) -> Option<ComputerCounts> {
+        self.report.computers.filter(|_| !self.is_overdue(now))
     }
 }
 

@@ -6,7 +6,8 @@
 use std::cmp::Reverse;
 
 use holdfast_core::domain::{
-    AuditCode, DAY_MS, Login, SelfServiceUsers, Text, Timestamp, User, UserDomains, limits,
+    AuditCode, DAY_MS, Login, ProtectorId, SelfServiceUsers, Text, Timestamp, User, UserDomains,
+    limits,
 };
 
 use super::Claim;
@@ -20,6 +21,14 @@ pub(crate) struct ObservedDomains {
     pub(crate) domains: Vec<Text>,
     /// Whether a device has reported an account whose domain is the device's own name.
     pub(crate) has_local_accounts: bool,
+}
+
+/// An imported key that an administrator has assigned to a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct AssignedKey {
+    pub(crate) protector: ProtectorId,
+    /// The log index of the assignment. A later removal of the user ends the assignment.
+    pub(crate) index: u64,
 }
 
 /// One user of a device, with the reasons why the device has this user.
@@ -49,6 +58,8 @@ pub struct DeviceUser {
     pub(crate) primary_due_ms: Option<u64>,
     /// The user's self-service covers only the keys that were escrowed after this log index.
     pub(crate) keys_after_index: u64,
+    /// The imported keys of the device that the user gets. They give no right to any other key.
+    pub(crate) assigned_keys: Vec<AssignedKey>,
 }
 
 impl DeviceUser {
@@ -66,12 +77,26 @@ impl DeviceUser {
             is_primary: false,
             primary_due_ms: None,
             keys_after_index: 0,
+            assigned_keys: Vec::new(),
         }
     }
 
     /// Returns true if an administrator has assigned the user, and has not removed the user since.
     pub const fn is_assigned(&self) -> bool {
         self.assigned_index.is_some() && !self.is_removed
+    }
+
+    /// Returns true unless the user is removed and has not been assigned an imported key since.
+    pub const fn is_current(&self) -> bool {
+        !self.is_removed || !self.assigned_keys.is_empty()
+    }
+
+    /// Returns the number of assignments that the entry counts as. An entry that no report has
+    /// caused counts even after its keys have moved, so that the number of entries stays bounded.
+    fn assignments(&self) -> usize {
+        let count = usize::from(self.assigned_index.is_some()) + self.assigned_keys.len();
+        let is_reported = self.is_configured || self.last_login.is_some();
+        count.max(usize::from(!is_reported))
     }
 
     /// Returns true if an administrator who types `named` means this entry.
@@ -313,7 +338,9 @@ impl DeviceUsers {
     /// Forgets entries without a source, and the least active users beyond the limit. The primary
     /// user and an announced successor are never forgotten.
     fn evict(&mut self, today: u64) {
-        let is_kept = |one: &DeviceUser| one.is_configured || one.assigned_index.is_some();
+        let is_kept = |entry: &DeviceUser| {
+            entry.is_configured || entry.assigned_index.is_some() || !entry.assigned_keys.is_empty()
+        };
         self.entries.retain(|entry| is_kept(entry) || entry.last_login.is_some());
         let mut others: Vec<_> = self.entries.iter().filter(|entry| !is_kept(entry)).collect();
         others.sort_by_key(|one| {
@@ -338,7 +365,8 @@ impl DeviceUsers {
     }
 
     /// Marks the users that the device's removals cover, unless they were assigned to this
-    /// device afterwards. `domains` is the setting, without the domains that devices report.
+    /// device afterwards, and drops the keys that were assigned before a removal. `domains` is the
+    /// setting, without the domains that devices report.
     pub(crate) fn mark_removed(&mut self, removals: &RemovedUsers, domains: &UserDomains) {
         let is_removed = |entry: &DeviceUser| {
             removals.index_of(&entry.user, domains).is_some_and(|index| {
@@ -348,6 +376,12 @@ impl DeviceUsers {
         };
         let marks: Vec<_> = self.entries.iter().map(is_removed).collect();
         self.entries.iter_mut().zip(marks).for_each(|(entry, mark)| entry.is_removed = mark);
+
+        for entry in &mut self.entries {
+            if let Some(removal_index) = removals.index_of(&entry.user, domains) {
+                entry.assigned_keys.retain(|key| key.index > removal_index);
+            }
+        }
     }
 
     /// Returns the assigned users if an assignment is required, otherwise the configured users,
@@ -388,14 +422,14 @@ impl DeviceUsers {
     /// While the device has no main user, its most active user is shown as one, so that the
     /// user's exemption applies from the first login. That gives no self-service.
     pub(crate) fn listed(&self, domains: &UserDomains) -> (Vec<User>, u32) {
-        let mut others: Vec<_> = self.entries.iter().filter(|entry| !entry.is_removed).collect();
+        let mut others: Vec<_> = self.entries.iter().filter(|entry| entry.is_current()).collect();
         others.sort_by_key(|entry| Reverse(entry.last_login));
         let mut main: Vec<_> = self.main().collect();
         if main.is_empty() && !self.needs_assignment() {
             let by_activity = |one: &&DeviceUser| Reverse(one.active_days.bits.count_ones());
             main.extend(others.iter().copied().min_by_key(by_activity));
         }
-        let main = main.into_iter().filter(|entry| !entry.is_removed).map(|entry| (entry, 0));
+        let main = main.into_iter().filter(|entry| entry.is_current()).map(|entry| (entry, 0));
         let (mut users, mut occasional) = (Vec::<User>::new(), 0);
         for (entry, count) in main.chain(others.into_iter().map(|entry| (entry, 1))) {
             let is_listed = |user: &User| {
@@ -410,12 +444,12 @@ impl DeviceUsers {
         (users, occasional)
     }
 
-    /// Returns the number of users that administrators have ever assigned.
+    /// Returns the number of users that administrators have ever assigned, and of assigned keys.
     pub(crate) fn assignments(&self) -> usize {
-        self.entries.iter().filter(|entry| entry.assigned_index.is_some()).count()
+        self.entries.iter().map(DeviceUser::assignments).sum()
     }
 
-    /// Assigns a user at the log index `index`, with access to all keys of the device.
+    /// Assigns a user at the log index `index`, with access to all keys that the device escrows.
     /// Returns false if the user is assigned already.
     pub(crate) fn assign(&mut self, user: &User, index: u64) -> bool {
         if self.entries.iter().any(|entry| entry.user.is_same(user) && entry.is_assigned()) {
@@ -426,6 +460,29 @@ impl DeviceUsers {
         });
         self.requires_assignment = true;
         true
+    }
+
+    /// Assigns an imported key to a user at the log index `index`.
+    pub(crate) fn assign_key(&mut self, user: &User, protector: ProtectorId, index: u64) {
+        self.change(user, true, |entry| {
+            entry.assigned_keys.retain(|key| key.protector != protector);
+            entry.assigned_keys.push(AssignedKey { protector, index });
+        });
+    }
+
+    /// Ends all assignments of an imported key. Its users stay, so that they are still notified.
+    pub(crate) fn unassign_key(&mut self, protector: ProtectorId) {
+        for entry in &mut self.entries {
+            entry.assigned_keys.retain(|key| key.protector != protector);
+        }
+    }
+
+    /// Returns the users to whom an imported key is assigned.
+    pub(crate) fn with_key(&self, protector: ProtectorId) -> impl Iterator<Item = &User> {
+        let has_key = move |entry: &&DeviceUser| {
+            entry.assigned_keys.iter().any(|key| key.protector == protector)
+        };
+        self.entries.iter().filter(has_key).map(|entry| &entry.user)
     }
 
     /// Forgets a person, and ensures that what the device still reports does not add them again.

@@ -20,7 +20,12 @@ pub fn reach(groups: &[&str]) -> DeviceScope {
 
 /// Returns a grant that is limited to these groups.
 pub fn grant_for(to: &str, role: Role, groups: &[&str]) -> CommandBody {
-    CommandBody::Grant { grantee: to.parse().unwrap(), role, reach: reach(groups) }
+    CommandBody::Grant {
+        grantee: to.parse().unwrap(),
+        role,
+        reach: reach(groups),
+        name: Default::default(),
+    }
 }
 
 /// Returns the registration of device `d`, which puts it into a group before its first key.

@@ -129,7 +129,7 @@ fn each_reported_refusal_is_audited_once_despite_retries() {
     let last = rig.last_audit();
     assert_eq!((last.actor, last.count), (Some(agent(2)), 40));
     assert_eq!(last.outcome.as_str(), "FOREIGN_DEVICE");
-    assert_eq!(last.details.to_string(), "EscrowRecoveryKey at node/2");
+    assert_eq!(last.details.to_string(), "tried to escrow recovery key on server 2");
     assert!(matches!(rig.refuse(operator(ROOT), body), Rejection::NotGranted { .. }));
 }
 

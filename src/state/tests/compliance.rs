@@ -92,7 +92,8 @@ fn device_is_exempt_only_while_all_its_users_are() {
     // scope.
     let (berlin, bea) = ("berlin".parse::<GroupName>().unwrap(), "bea".parse().unwrap());
     let reach = DeviceScope::of([berlin.clone()]).unwrap();
-    let grant = CommandBody::Grant { grantee: bea, role: Role::HelpDesk, reach };
+    let grant =
+        CommandBody::Grant { grantee: bea, role: Role::HelpDesk, reach, name: Default::default() };
     rig.accept(operator(ROOT), grant);
     let unnamed = refused(&mut rig, operator("bea"), request("bob", None));
     assert!(matches!(unnamed, Rejection::UnknownUser), "{unnamed:?}");

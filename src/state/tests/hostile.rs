@@ -228,6 +228,7 @@ fn permitted_actor(body: &CommandBody) -> Actor {
         | CommandBody::CancelDeletion(_)
         | CommandBody::EndMassRecovery(_)
         | CommandBody::AssignUser(_)
+        | CommandBody::AssignKeys(_)
         | CommandBody::RemoveUser(_)
         | CommandBody::AddToGroup { .. }
         | CommandBody::OrderRotation { .. }

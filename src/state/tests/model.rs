@@ -232,6 +232,7 @@ impl Model {
                 CommandBody::AssignUser(_) | CommandBody::RemoveUser(_) => {
                     unreachable!("see tests/devices/users/model")
                 }
+                CommandBody::AssignKeys(_) => unreachable!("see tests/recovery/imported_keys"),
                 CommandBody::NoteForwarded(_) => unreachable!("see tests/audit/forwarded"),
                 CommandBody::CheckIns(_) => unreachable!("see tests/compliance/check_in"),
                 CommandBody::NetworkUnlock(_) => unreachable!("see tests/network_unlock"),
@@ -381,7 +382,7 @@ impl Model {
                 self.require_role(command, &desk, AuditAction::Disclose)?;
                 self.disclose(position, command, disclose)
             }
-            CommandBody::Grant { grantee, role, reach } => {
+            CommandBody::Grant { grantee, role, reach, .. } => {
                 self.require_administrator(command, AuditAction::Grant)?;
                 self.change(position, command, (grantee.to_string(), *role), Some(reach))
             }

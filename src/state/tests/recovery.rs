@@ -3,5 +3,6 @@
 mod boot;
 mod disclosure;
 mod find;
+mod imported_keys;
 mod search;
 pub(super) mod self_service;

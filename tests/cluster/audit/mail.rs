@@ -112,7 +112,8 @@ async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
     let leader = harness.cluster.leader().await.unwrap();
     let (dead, survivor) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     harness.cluster.kill_node(dead).await.unwrap();
-    assert_eq!(subjects(dir.path(), 1).await, [format!("warning: Server {dead} does not answer.")]);
+    let unreachable = format!("warning: Server {dead} (127.0.0.1) does not answer.");
+    assert_eq!(subjects(dir.path(), 1).await, [unreachable]);
 
     let transfer = ["cluster", "transfer", &survivor.to_string()];
     let transferred = wait_for("the other server leads", WAIT_TIMEOUT, || async {
@@ -121,7 +122,7 @@ async fn faults_are_mailed_once_across_leaders_and_without_a_quorum() {
     });
     transferred.await.unwrap();
     harness.cluster.kill_node(leader).await.unwrap();
-    let isolated = format!("Server {survivor} cannot reach a majority");
+    let isolated = format!("Server {survivor} (127.0.0.1) cannot reach a majority");
     assert!(subjects(dir.path(), 2).await[1].starts_with(&format!("critical: {isolated}")));
 
     for node in [leader, dead] {

@@ -150,7 +150,7 @@ async fn server_with_wrong_root_key_or_foreign_certificate_decrypts_nothing() {
         if ran.stderr().contains("does not answer") { Err(ran.stderr()) } else { Ok(ran) }
     });
     let sealed = sealed.await.unwrap().assert_code(7);
-    assert!(sealed.stderr().contains("Server 3 is sealed"), "{}", sealed.stderr());
+    assert!(sealed.stderr().contains("Server 3 (127.0.0.1) is sealed"), "{}", sealed.stderr());
     assert!(!sealed.stderr().contains("node 1"), "{}", sealed.stderr());
     let disclosed =
         harness.client(&harness.help_desk).disclose(&disclosure(escrow.protector)).await;

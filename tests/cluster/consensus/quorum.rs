@@ -45,7 +45,7 @@ async fn status_of(harness: &Harness, node: u64) -> (i32, Value) {
 }
 
 /// Opens a raw connection to one server. Unlike the client library, it does not retry calls.
-async fn connect(harness: &Harness, node: u64, who: &IssuedPaths) -> Channel {
+pub(crate) async fn connect(harness: &Harness, node: u64, who: &IssuedPaths) -> Channel {
     let ca = Authority::from_pem_file("node", &harness.cluster.client_ca()).unwrap();
     let identity = Identity::load(&who.certificate, &who.private_key).unwrap();
     let config = client_config(&ca, Some(&identity)).unwrap();

@@ -42,7 +42,8 @@ async fn status_exit_code_distinguishes_healthy_degraded_and_no_quorum() {
     .unwrap()
     .assert_code(3);
     assert_eq!(lost.json()["members"].as_array().unwrap().len(), 3, "all are listed all the same");
-    assert!(lost.stderr().contains("Server 1 cannot reach a majority"), "{}", lost.stderr());
+    let isolated = "Server 1 (127.0.0.1) cannot reach a majority";
+    assert!(lost.stderr().contains(isolated), "{}", lost.stderr());
     // Without a quorum, nothing is written or disclosed. The exit code shows that the caller is not
     // at fault.
     harness

@@ -1,5 +1,7 @@
 //! Tests that the holder of one group's token cannot bring another machine's key into that group.
 
+use std::path::Path;
+
 use holdfast_cli::pki::IssuedPaths;
 use holdfast_core::domain::{DeviceId, Mode, ProtectorId, Role};
 use holdfast_devtools::local_cluster::{SECOND_ADMINISTRATOR, wait_for};
@@ -13,6 +15,14 @@ use crate::support::harness::{
 
 /// The firmware UUID of the victim, which every impostor states too.
 const FIRMWARE: uuid::Uuid = uuid::uuid!("4c4c4544-0042-3510-8058-b9c04f4e5232");
+/// An export with one key, which is imported before the backup.
+const FIRST_EXPORT: &str = "Computer,KeyId,Key
+PC-1,f52d6323-1eb0-4baa-8689-ec9147e4b131,427438-052107-078254-570911-549054-504603-100254-219252
+";
+/// The row that a later export adds. The restore loses its import.
+const LATER_ROW: &str = "\
+PC-2,2b881443-1183-4d59-af13-8600c90be12a,471207-278498-422125-177177-561902-537405-468006-693451
+";
 
 /// Enrols a device with a new token for `group`, and returns its id and its certificate.
 async fn enrol(fleet: &Fleet, group: &str) -> (DeviceId, IssuedPaths) {
@@ -118,11 +128,19 @@ async fn every_printed_restriction_works_before_a_second_administrator_approves(
     check_printed_commands(Mode::TwoPerson).await;
 }
 
-/// Runs the printed commands. Only the placement of a device may wait for an approval.
-async fn repeat(harness: &Harness, changes: &serde_json::Value, mode: Mode) {
+/// Runs the printed commands. Only the placement of a device may wait for an approval, and the
+/// import of `source` skips the key that the backup has.
+async fn repeat(harness: &Harness, changes: &serde_json::Value, mode: Mode, source: &Path) {
     for change in changes["to_repeat"].as_array().unwrap() {
-        let line = change["command"].as_str().unwrap();
+        let line = change["command"].as_str().unwrap().replace("<SOURCE>", text(source));
         let words: Vec<_> = line.split(' ').skip(1).collect();
+        if line.contains("key import") {
+            let output = harness.run(&harness.administrator, &words).await.assert_code(7).stdout();
+            assert!(output.contains("SKIPPED: 1 of 2 keys"), "{output}");
+            assert!(output.contains("again once a server is unsealed"), "{output}");
+            continue;
+        }
+
         let places = line.contains("group add") && !line.contains(&harness.device.to_string());
         let code = if places && mode.is_two_person() { 8 } else { 0 };
         harness.run(&harness.administrator, &words).await.assert_code(code);
@@ -158,8 +176,17 @@ async fn check_printed_commands(mode: Mode) {
     if mode.is_two_person() {
         fleet.harness.enter_two_person_mode().await;
     }
-    let [backup, export] = ["backup", "export"].map(|name| dir.path().join(name));
+    let [backup, export, source] = ["backup", "export", "keys"].map(|name| dir.path().join(name));
+    let import = ["key", "import", text(&source), "--yes", "-o", "json"];
+    write_file(&source, FIRST_EXPORT.as_bytes());
+    fleet.admin(&import).await.assert_code(0);
     fleet.admin(&["backup", "create", "--to", text(&backup)]).await.assert_code(0);
+
+    // The mark can be repeated only after the import of its device.
+    write_file(&source, [FIRST_EXPORT, LATER_ROW].concat().as_bytes());
+    fleet.admin(&import).await.assert_code(0);
+    fleet.admin(&["device", "mark-lost", "PC-2", "--reason", "taxi"]).await.assert_code(0);
+
     // One device enrols, and one has a certificate of the configured CA.
     let (lost, _) = enrol(&fleet, "vip").await;
     let devices =
@@ -190,9 +217,13 @@ async fn check_printed_commands(mode: Mode) {
     let restored = restore(harness, 4, &admin, &args).await.assert_code(0).json();
     harness.cluster.start_node(4).await.unwrap();
     let harness = &fleet.harness;
-    repeat(harness, &restored["missing"]["changes"], mode).await;
+    repeat(harness, &restored["missing"]["changes"], mode, &source).await;
     assert_role_alone_does_not_confirm(&fleet).await;
     confirm_and_unseal(harness, 4).await;
+
+    assert_eq!(fleet.admin(&import).await.assert_code(0).json()["known"], 2);
+    let imported = fleet.admin(&["device", "show", "PC-2"]).await.assert_code(0).stdout();
+    assert!(imported.contains("taxi"), "{imported}");
 
     for ((id, files), (escrow, key)) in devices.iter().zip(&escrows) {
         run(harness, files, &format!("device report --device {id} --user ivan")).await;

@@ -203,6 +203,30 @@ async fn repeated_import_fills_in_and_an_administrator_corrects() {
     assert_eq!(found.assert_code(0).json()["keys"][0]["status"], "superseded");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn comparison_gives_the_counts_and_does_not_fail_for_a_time_alone() {
+    let harness = Harness::start().await;
+    let file = harness.cluster.dir().join("keys.csv");
+    let id = "f52d6323-1eb0-4baa-8689-ec9147e4b131";
+    let key = "427438-052107-078254-570911-549054-504603-100254-219252";
+
+    for (computer, time, mode, code, line) in [
+        ("PC-1", "", "--yes", 0, "imported"),
+        ("PC-1", "2024-03-01T10:00:00Z", "--compare", 0, "to fill in: "),
+        ("PC-1", "2024-03-01T10:00:00Z", "--yes", 0, "filled in: "),
+        ("PC-1", "2025-06-01T10:00:00Z", "--compare", 0, "another time: "),
+        ("PC-1", "2025-06-01T10:00:00Z", "--yes", 0, "another time: "),
+        ("PC-1", "2025-06-01T10:00:00Z", "--compare", 0, "keys (1) and computers (1)"),
+        ("PC-2", "2025-06-01T10:00:00Z", "--compare", 6, "DIFFERS: "),
+    ] {
+        let table = format!("Computer,KeyId,Key,Created\n{computer},{id},{key},{time}\n");
+        write_file(&file, table.as_bytes());
+        let command = ["key", "import", file.to_str().unwrap(), mode];
+        let output = harness.run(&harness.administrator, &command).await.assert_code(code).stdout();
+        assert!(output.contains(line), "{output}");
+    }
+}
+
 /// Runs a shell command with `input` on its standard input, and returns true if it succeeds.
 fn shell(line: &str, input: &str) -> bool {
     let mut shell = Command::new("sh").args(["-c", line]).stdin(Stdio::piped()).spawn().unwrap();

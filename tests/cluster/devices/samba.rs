@@ -1,6 +1,7 @@
 //! Tests of `holdfast key import ldaps://...` against a real domain controller: Debian's Samba, in
 //! a temporary directory and on its own loopback address.
 
+mod people;
 mod sync;
 
 use std::fmt::Write as _;
@@ -223,7 +224,7 @@ async fn import_reads_all_keys_from_a_domain_controller_or_reports_the_gaps() {
     let [_, _, c, d] = std::process::id().to_be_bytes();
     let address = format!("127.77.{c}.{}", d.max(1));
     require::root();
-    require::tools(&["samba", "samba-tool", "ldbadd", "ldbdel"]);
+    require::tools(&["samba", "samba-tool", "ldbadd", "ldbdel", "ldbmodify"]);
     let mut samba = Samba::provision(&address);
     // The login test copies the empty domain, because provisioning takes most of the time.
     crate::logins::login::play(

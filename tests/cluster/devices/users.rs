@@ -8,7 +8,7 @@ use tokio::process::Command;
 use uuid::Uuid;
 
 use crate::support::harness::{
-    Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, temporary_dir,
+    Harness, WAIT_TIMEOUT, new_escrow, new_key, operator, temporary_dir, write_file,
 };
 use crate::support::require;
 
@@ -51,6 +51,78 @@ async fn users_are_listed_assigned_by_two_administrators_and_removed() {
     harness.run(admin, &["device", "user", "remove", "pc-7", "maria"]).await.assert_code(0);
     let text = harness.run(admin, &["device", "user", "list", "pc-7"]).await.stdout();
     assert!(text.matches("removed").count() == 2 && !text.contains("yes"), "{text}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn imported_keys_of_a_fleet_are_planned_and_assigned_with_few_approvals() {
+    const COMPUTERS: usize = 300;
+    const APPROVALS: usize = COMPUTERS.div_ceil(250);
+    let harness = Harness::start().await;
+    let admin = &harness.administrator;
+    harness.run(admin, &["user", "grant", "ruth", "administrator"]).await.assert_code(0);
+    let ruth = harness.cluster.operator(&operator("ruth")).unwrap();
+    let write = |name: &str, text: &str| {
+        let path = harness.cluster.dir().join(name);
+        write_file(&path, text.as_bytes());
+        path.to_str().unwrap().to_owned()
+    };
+
+    // The name pc-0 was used by two machines.
+    let key_id = |number: usize| format!("{number:08x}-1eb0-4baa-8689-ec9147e4b131");
+    let key_row = |computer: usize, number: usize| {
+        let password = format!("{:06}{}", number * 11, "-052107".repeat(7));
+        format!("pc-{computer},{},{password}\n", key_id(number))
+    };
+    let mut keys = format!("Computer,RecoveryKeyId,RecoveryKey\n{}", key_row(0, 9999));
+    keys.extend((0..=COMPUTERS).map(|number| key_row(number, number)));
+    harness.run(admin, &["key", "import", &write("keys.csv", &keys), "--yes"]).await.assert_code(0);
+    harness.enter_two_person_mode().await;
+
+    let mut users = "Computer;User\npc-gone;CORP\\ann\npc-gone;a<b\n".to_owned();
+    users.extend((0..=COMPUTERS).map(|number| format!("PC-{number};CORP\\user{number}\n")));
+    let users = write("users.csv", &users);
+    let unplanned = harness.run(admin, &["device", "user", "apply", &users]).await.assert_code(2);
+    assert!(unplanned.stderr().contains("device user plan"), "{}", unplanned.stderr());
+
+    let planned = harness.run(admin, &["device", "user", "plan", &users]).await.assert_code(7);
+    let summary = format!("with key ids: {COMPUTERS}, held back: 3");
+    assert!(planned.stderr().contains(&summary), "{}", planned.stderr());
+    let plan = planned.stdout();
+    let notes = ["no device has this name", "must not contain `<`", "several volumes", &key_id(1)];
+    for (line, note) in plan.lines().skip(1).zip(notes) {
+        assert!(line.contains(note), "{line}");
+    }
+
+    // A repeated command proposes nothing new.
+    let plan = write("plan.csv", &plan);
+    let apply = ["device", "user", "apply", &plan, "-o", "json"];
+    for _ in 0..2 {
+        let applied = harness.run(admin, &apply).await.assert_code(8).json();
+        assert_eq!([&applied["proposed"], &applied["pending_changes"]], [COMPUTERS, APPROVALS]);
+    }
+    let pending = harness.run(&ruth, &["approval", "change", "list"]).await.assert_code(0).stdout();
+    assert_eq!(pending.matches(" gains the key ").count(), COMPUTERS);
+    assert!(pending.contains(&format!("CORP\\user7 gains the key {} of pc-7", key_id(7))));
+
+    harness.run(admin, &["device", "user", "remove", "pc-7", "CORP\\user7"]).await.assert_code(0);
+    for change in 2..2 + APPROVALS {
+        let approve = ["approval", "change", "approve", &change.to_string()];
+        harness.run(&ruth, &approve).await.assert_code(0);
+    }
+    let applied = harness.run(admin, &apply).await.assert_code(7).json();
+    assert_eq!(applied["already_assigned"], COMPUTERS - 1);
+    assert_eq!(applied["skipped"][0]["computer"], "PC-7");
+
+    let add = ["device", "user", "add", "pc-0", "CORP\\user0", "--key-id", &key_id(9999)];
+    harness.run(admin, &add).await.assert_code(8);
+    let change = (2 + APPROVALS).to_string();
+    harness.run(&ruth, &["approval", "change", "approve", &change]).await.assert_code(0);
+    for (computer, key) in [("pc-0", 9999), ("pc-8", 8)] {
+        let list = ["device", "user", "list", computer, "-o", "json"];
+        let listed = harness.run(admin, &list).await.assert_code(0).json();
+        assert_eq!(listed["users"][0]["assigned_key_ids"], serde_json::json!([key_id(key)]));
+        assert_eq!(listed["users"][0]["self_service"], true);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

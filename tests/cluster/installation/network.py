@@ -235,7 +235,8 @@ def all_name_servers_fail():
 def blocked_client_ports():
     for host in (1, 2):
         fault(host, "tcp dport 7401 reject with tcp reset")
-    output, _ = fails(LAPTOP, laptop("cluster status --safe-to-stop"), 7, "Servers 1 and 2 are running, but")
+    unreached = "Servers 1 (keys1.test) and 2 (keys2.test) are running, but"
+    output, _ = fails(LAPTOP, laptop("cluster status --safe-to-stop"), 7, unreached)
     assert "keys1.test:7401 FAILS" in output and "keys2.test:7401 FAILS" in output, output
 
     fault(2)
@@ -249,10 +250,10 @@ def isolated_first_server():
 
     def has_leaders_list():
         code, output, _ = attempt(LAPTOP, laptop("cluster status"))
-        return code == 7 and "Server 1 does not answer" in output and "CRITICAL" not in output
+        return code == 7 and "Server 1 (keys1.test) does not answer" in output and "CRITICAL" not in output
 
     wait_for("the laptop shows the leader's list", has_leaders_list)
-    output, _ = fails(1, "holdfast cluster status", 3, "Server 1 cannot reach a majority")
+    output, _ = fails(1, "holdfast cluster status", 3, "Server 1 (keys1.test) cannot reach a majority")
     assert "server_unreachable" not in output and "UNREACHABLE" not in output, output
     fault(1)
 

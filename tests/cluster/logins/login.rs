@@ -23,6 +23,19 @@ fn people_log_in_at_a_provider_with_default_settings_and_opaque_access_tokens() 
     play("oidc-provider", &[]);
 }
 
+/// Runs the guide's own commands with Samba and 2,000 computers.
+#[test]
+fn first_stage_of_the_migration_from_mbam_works_as_the_guide_describes() {
+    require::root();
+    require::tools(&["samba", "samba-tool", "ldbadd", "ldbdel", "chromedriver", "openssl"]);
+
+    let script = Path::new(ROOT).join("tests/login/migration");
+    let output = Command::new("python3").arg(script).arg(binary()).output().unwrap();
+
+    let [out, err] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    assert!(output.status.success(), "{out}\n{err}");
+}
+
 #[test]
 fn outside_clients_use_the_api_with_a_service_account() {
     let mut run = Command::new(require::file("api/bin/python"));

@@ -199,7 +199,7 @@ async fn root_key_goes_only_to_undenied_members_and_only_if_configured() {
         assert!(reasons[0].contains(reason), "{reason} in {}", reasons[0]);
     }
     assert!(reasons[1].contains("NODE_REMOVED"), "{}", reasons[1]);
-    assert!(reasons[0].contains("GetRootKey at node/1"), "{}", reasons[0]);
+    assert!(reasons[0].contains("get root key on server 1"), "{}", reasons[0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

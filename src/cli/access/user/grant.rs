@@ -8,6 +8,7 @@ use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput};
 use holdfast_client::views::{ChangedView, PeopleView};
 use holdfast_client::{Client, wire};
 use holdfast_core::domain::{Actor, DeviceScope, Grantee, GroupName, Role};
+use holdfast_core::wording::{Form, named};
 use serde::Serialize;
 
 use crate::Context;
@@ -86,7 +87,8 @@ pub struct GrantArgs {
     ///
     /// A person is an identity, the name in a certificate, or an account name from Active Directory
     /// or self_service.claims. For any other name, the command lists the identities that have it.
-    /// operator/NAME selects a certificate, and login/NAME a login.
+    /// operator/NAME selects a certificate, and login/NAME a login. With Active Directory, a grant
+    /// looks the name up and stores its SID; ad/SID and group/SID also work while it is down.
     name: String,
     /// Role to grant or revoke
     #[arg(value_parser = PossibleValuesParser::new(Role::ALL.map(Role::as_str)).try_map(|role| role.parse::<Role>()))]
@@ -131,16 +133,19 @@ struct Target {
 }
 
 impl GrantArgs {
-    async fn target(&self, client: &Client) -> Result<Target, CliError> {
+    async fn target(&self, client: &Client, is_grant: bool) -> Result<Target, CliError> {
         if self.name.starts_with(Grantee::GROUP_PREFIX) {
             let grantee = self.name.parse()?;
             return Ok(Target { shown: self.name.clone(), grantee, notes: Vec::new() });
         }
-        let credential = client.credential(PersonName(&self.name)).await?;
+        let credential = match is_grant {
+            true => client.credential_for_grant(PersonName(&self.name)).await?,
+            false => client.credential(PersonName(&self.name)).await?,
+        };
         let of_role = credential.grants.iter().filter(|one| one.role() == wire::role(self.role));
         let groups = of_role
-            .map(|one| &one.grantee)
-            .filter(|grantee| matches!(grantee.parse(), Ok(Grantee::Group(_))));
+            .filter(|grant| matches!(grant.grantee.parse(), Ok(Grantee::Group(_))))
+            .map(|grant| named(&grant.grantee_name, &grant.grantee, Form::Exact));
         let shown = match credential.identity.parse() {
             Ok(Actor::Operator(name)) => name.to_string(),
             _ => credential_text(&credential),
@@ -159,7 +164,7 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
     match command {
         GrantCommand::Grant(args) => context.printer.print(&grant(&client, args).await?)?,
         GrantCommand::Revoke(args) => {
-            let Target { shown, grantee, mut notes } = args.target(&client).await?;
+            let Target { shown, grantee, mut notes } = args.target(&client, false).await?;
             // A script that removes a person must not see success while the role remains.
             let keeps_role = !notes.is_empty();
             let done = client.revoke(&grantee, args.role).await?;
@@ -184,7 +189,8 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
         }
         GrantCommand::List { search } => {
             let search = search.unwrap_or_default();
-            let grants = if search.is_empty() { client.grants().await? } else { Vec::new() };
+            let mut grants = if search.is_empty() { client.grants().await? } else { Vec::new() };
+            context.add_names(&client, grants.iter_mut().map(|grant| &mut grant.granted_by)).await;
             context.printer.print(&PeopleView::new(grants, client.credentials(&search).await?))?;
         }
     }
@@ -194,7 +200,7 @@ pub(super) async fn run(context: &Context, command: GrantCommand) -> CommandResu
 async fn grant(client: &Client, args: AddArgs) -> Result<RoleChangeView, CliError> {
     let (role, reach) = (args.grant.role, DeviceScope::of(args.groups)?);
     reach.check(role)?;
-    let Target { shown, grantee, notes } = args.grant.target(client).await?;
+    let Target { shown, grantee, notes } = args.grant.target(client, true).await?;
     let changed = client.grant_for(&grantee, role, &reach).await?.changed;
     let what = format!("{shown} has the role {role} for {reach}");
     Ok(RoleChangeView { changed: ChangedView { what, changed }, notes })

@@ -73,7 +73,9 @@ pub(super) async fn run(context: &Context, command: ServiceTokenCommand) -> Comm
                 issued_at_ms: token.issued_at_ms,
                 expires_at_ms: token.expires_at_ms,
             });
-            context.printer.print(&TokensView { tokens: tokens.collect() })?;
+            let mut tokens: Vec<_> = tokens.collect();
+            context.add_names(&client, tokens.iter_mut().map(|token| &mut token.issued_by)).await;
+            context.printer.print(&TokensView { tokens })?;
         }
         ServiceTokenCommand::Revoke { token } => {
             let changed = client.revoke_service_token(token).await?;

@@ -74,6 +74,7 @@ pub(super) async fn run(context: &Context, args: AuditArgs) -> CommandResult {
         until_ms,
         stale: args.stale,
         csv: context.printer.format() == Format::Csv,
+        in_words: context.printer.format() == Format::Table,
         ..Default::default()
     };
     let report = context.connection.client()?.recovery_audit(&request).await;

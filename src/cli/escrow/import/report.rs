@@ -16,6 +16,9 @@ use super::send::{PendingKey, SentKey, spill_error};
 
 /// Maximum number of lines per list in the text output of an import. JSON output is complete.
 const MAX_LISTED_LINES: usize = 20;
+/// The API's name of a key's time. Each system records when it received a key, so two correct
+/// sources often differ in it.
+const TIME_FIELD: &str = "time";
 
 /// Output of `holdfast key import`: the counts and problems for the keys of all sources.
 #[derive(Debug, Default, Serialize)]
@@ -27,10 +30,17 @@ pub(super) struct ImportView {
     computers: usize,
     taken: usize,
     known: usize,
+    /// Number of keys that were skipped, because sealed servers cannot compare them.
+    not_compared: usize,
     /// Values that stored keys lacked. They are filled in, except in a dry run.
     filled: SpillList<DifferenceView>,
-    /// Values that differ from the stored ones, which are kept.
+    /// True if `filled` has a value other than a time.
+    #[serde(skip)]
+    fills_more_than_times: bool,
+    /// Values other than times that differ from the stored ones, which are kept.
     differing: SpillList<DifferenceView>,
+    /// Times that differ from the stored ones, which are kept. They do not affect the exit code.
+    differing_times: SpillList<DifferenceView>,
     corrected: SpillList<DifferenceView>,
     /// Corrections that wait for a second administrator.
     pending: SpillList<DifferenceView>,
@@ -203,8 +213,13 @@ impl ImportView {
     pub(super) fn count(&mut self, sent: SentKey) {
         let SentKey { location: place, computer, protector, outcome, differences } = sent;
         for one in differences {
+            let is_time = one.field == TIME_FIELD;
             let list = match one.resolution() {
-                ImportResolution::Filled => &mut self.filled,
+                ImportResolution::Filled => {
+                    self.fills_more_than_times |= !is_time;
+                    &mut self.filled
+                }
+                ImportResolution::Kept if is_time => &mut self.differing_times,
                 ImportResolution::Kept | ImportResolution::Unspecified => &mut self.differing,
                 ImportResolution::Corrected => &mut self.corrected,
                 ImportResolution::Pending => &mut self.pending,
@@ -226,6 +241,7 @@ impl ImportView {
                 }
             }
             ImportOutcome::Known => self.known += 1,
+            ImportOutcome::NotCompared => self.not_compared += 1,
             ImportOutcome::Different | ImportOutcome::Unspecified => {
                 self.refused.push(RefusedView {
                     place,
@@ -237,12 +253,17 @@ impl ImportView {
         }
     }
 
+    /// Returns true if a key was skipped because the servers are sealed.
+    pub(super) const fn has_uncompared_keys(&self) -> bool {
+        self.not_compared > 0
+    }
+
     /// Fails if a list is incomplete because its temporary file could not be written.
     pub(super) fn check(&self) -> Result<(), SpillError> {
         self.repaired.check().and(self.refused.check()).and(self.withheld.check())?;
         self.deleted.check().and(self.shared.check()).and(self.without_id.check())?;
         self.without_key.check().and(self.short.check()).and(self.notes.check())?;
-        self.filled.check().and(self.differing.check())?;
+        self.filled.check().and(self.differing.check()).and(self.differing_times.check())?;
         self.corrected.check().and(self.pending.check())?;
         self.missing.as_ref().map_or(Ok(()), SpillList::check)
     }
@@ -251,9 +272,9 @@ impl ImportView {
         match &self.missing {
             _ if self.proposals.iter().any(|one| one.is_required) => Exit::Usage,
             _ if !self.short.is_empty() => Exit::Partial,
-            Some(missing) if !missing.is_empty() || !self.filled.is_empty() => Exit::Conflict,
+            Some(missing) if !missing.is_empty() || self.fills_more_than_times => Exit::Conflict,
             _ if !self.differing.is_empty() => Exit::Conflict,
-            _ if !self.refused.is_empty() => Exit::Partial,
+            _ if !self.refused.is_empty() || self.has_uncompared_keys() => Exit::Partial,
             _ if !self.pending.is_empty() => Exit::Pending,
             _ => Exit::Ok,
         }
@@ -284,6 +305,7 @@ impl ImportView {
             ("already stored", self.known.to_string()),
             (filled_values, self.filled.len().to_string()),
             ("values that differ", (self.differing.len() + self.pending.len()).to_string()),
+            ("times that differ", self.differing_times.len().to_string()),
             ("values corrected", self.corrected.len().to_string()),
             ("repaired", self.repaired.len().to_string()),
             ("refused", self.refused.len().to_string()),
@@ -298,7 +320,8 @@ impl ImportView {
             one.line(&format!("waits for a second administrator as change {}", one.change_id))
         })?;
         text = list(text, &self.differing, |one| one.line("DIFFERS"))?;
-        if !self.differing.is_empty() {
+        text = list(text, &self.differing_times, |difference| difference.line("another time"))?;
+        if !self.differing.is_empty() || !self.differing_times.is_empty() {
             text = text.line("the stored values are kept: if the source is right, an administrator adds --correct --yes");
         }
         Ok(text)
@@ -345,6 +368,21 @@ impl ImportView {
         text = list(text, &self.short, |ShortView { source, what, wanted }| {
             format!("INCOMPLETE: {source}: {what}. Needed: {wanted}")
         })?;
+        if self.has_uncompared_keys() {
+            text = text.line(format!(
+                "SKIPPED: {} of {} keys may be stored already, and sealed servers cannot compare \
+                 them. Run this command again once a server is unsealed",
+                self.not_compared, self.keys
+            ));
+        }
+        if self.missing.is_some() {
+            text = text.line(format!(
+                "an incomplete export cannot be noticed here: check that the other system also \
+                 counts these keys ({}) and computers ({})",
+                self.keys, self.computers
+            ));
+        }
+
         text = self.proposals.iter().fold(text, |text, one| text.line(describe_proposal(one)));
         let required: Vec<_> =
             self.proposals.iter().filter(|one| one.is_required).map(option).collect();

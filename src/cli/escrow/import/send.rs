@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_client::console::CliError;
-use holdfast_client::{Client, ImportMode, ImportOutcome, NewImport};
+use holdfast_client::{Client, ErrorReason, ImportMode, ImportOutcome, NewImport};
 use holdfast_core::domain::{DeviceId, ProtectorId, Text, User, VolumeId, limits};
 use holdfast_import::{Computer, FoundKey, SpillError, SpillList, VolumeName};
 use holdfast_proto::v1;
@@ -74,7 +74,7 @@ impl PendingKey {
             }
         });
         let key = NewImport {
-            device: found.computer.device.unwrap_or_else(|| DeviceId::of_name(&known_as)),
+            device: DeviceId::of_name(&known_as),
             protector,
             host_name: Text::name("its computer", host_name).map_err(|error| error.to_string())?,
             serial_number: serial_number.map_err(|error| error.to_string())?,
@@ -102,7 +102,8 @@ fn derive_key_id(host_name: &str, number: u32) -> ProtectorId {
 }
 
 /// Sends a batch of keys for import and returns their outcomes. A key without an id gets the first
-/// derived id of its computer that does not already hold a different key.
+/// derived id of its computer that does not already hold a different key. If all servers are
+/// sealed, only the keys that need no comparison are stored, and a dry run fails.
 pub(crate) async fn send_batch(
     client: &Client,
     mut part: Vec<PendingKey>,
@@ -119,7 +120,14 @@ pub(crate) async fn send_batch(
             })
             .collect();
         let keys = Arc::new(keys);
-        let outcomes = client.import(Arc::clone(&keys), mode).await?;
+        let outcomes = match client.import(Arc::clone(&keys), mode).await {
+            // A restored cluster stays sealed until its lost marks are repeated, and those need the
+            // records of the lost imports. The client has already tried the other servers.
+            Err(error) if error.has_reason(ErrorReason::Sealed) && mode != ImportMode::DryRun => {
+                client.import(Arc::clone(&keys), ImportMode::NewOnly).await?
+            }
+            result => result?,
+        };
         let keys = Arc::into_inner(keys).ok_or_else(|| {
             CliError::failed("the outcome of some keys is unknown: run the import again")
         })?;

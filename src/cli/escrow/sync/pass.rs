@@ -8,6 +8,7 @@ use holdfast_core::domain::{ProtectorId, Timestamp, limits};
 use holdfast_import::SharedKey;
 use holdfast_proto::v1;
 
+use super::missing::without_key;
 use super::source::{Failure, Source};
 use crate::escrow::import::send::{BATCH_SIZE, PendingKey, send_batch};
 
@@ -24,6 +25,8 @@ pub(super) struct Synchroniser<'a> {
     certificate_not_after: Timestamp,
     /// The number of keys in the last full listing.
     keys: usize,
+    /// The numbers of computers in the last full listing; `None` if the source lists none.
+    computers: Option<v1::ComputerCounts>,
     /// The keys that were found to equal a key that a device has escrowed. They are not stored a
     /// second time, so the servers keep listing them as not imported.
     duplicates: BTreeSet<ProtectorId>,
@@ -46,6 +49,7 @@ impl<'a> Synchroniser<'a> {
             source,
             certificate_not_after,
             keys: 0,
+            computers: None,
             duplicates: BTreeSet::new(),
             refused: BTreeMap::new(),
             logged: BTreeMap::new(),
@@ -101,6 +105,13 @@ impl<'a> Synchroniser<'a> {
         for ids in missing.unknown.chunks(BATCH_SIZE).chain(missing.escrowed.chunks(BATCH_SIZE)) {
             self.import(ids).await?;
         }
+
+        if let Some(computers) = &listing.computers {
+            let without_key = without_key(self.client, computers).await?.len() as u64;
+            let with_key = (computers.len() as u64).saturating_sub(without_key);
+            self.computers = Some(v1::ComputerCounts { with_key, without_key });
+        }
+
         self.source.finish()
     }
 
@@ -128,11 +139,13 @@ impl<'a> Synchroniser<'a> {
             }
         }
         let mut imported = 0_usize;
+        let mut is_sealed = false;
         for sent in send_batch(self.client, pending, ImportMode::Fill).await? {
             self.refused.remove(&sent.protector);
             match sent.outcome {
                 ImportOutcome::Taken => imported += 1,
                 ImportOutcome::Known => drop(self.duplicates.insert(sent.protector)),
+                ImportOutcome::NotCompared => is_sealed = true,
                 ImportOutcome::Different | ImportOutcome::Unspecified => {
                     let reason = "differs from the key that was imported with this id";
                     self.refuse(Some(sent.protector), &sent.computer, reason);
@@ -145,6 +158,11 @@ impl<'a> Synchroniser<'a> {
                 let note = note?;
                 tracing::info!(source = self.name, "note: {note}");
             }
+        }
+
+        if is_sealed {
+            let problem = "all servers are sealed, and cannot compare keys";
+            return Err(Failure::Unavailable(problem.to_owned()));
         }
         Ok(())
     }
@@ -205,6 +223,7 @@ impl<'a> Synchroniser<'a> {
             keys: u64::try_from(self.keys).unwrap_or(u64::MAX),
             refused: u64::try_from(self.refused.len()).unwrap_or(u64::MAX),
             certificate_not_after_ms: self.certificate_not_after.as_millis(),
+            computers: self.computers,
         }
     }
 }

@@ -1,5 +1,8 @@
 //! The status of one cluster member.
 
+use std::collections::BTreeMap;
+
+use holdfast_core::wording::server;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -42,6 +45,19 @@ pub struct MemberView {
     /// Whether the member has no contact with a leader or is still applying the log; `None` if it
     /// is unreachable.
     lagging: Option<bool>,
+}
+
+impl MemberView {
+    /// Returns the member's id with its host, as in `3 (keys3.example.org)`.
+    pub fn label(&self) -> String {
+        server(self.node_id, &self.client_address)
+    }
+}
+
+/// Returns the client address of each member, by its id.
+pub fn server_addresses(members: &[v1::MemberStatus]) -> BTreeMap<u64, String> {
+    let nodes = members.iter().filter_map(|member| member.node.as_ref());
+    nodes.map(|node| (node.node_id, node.client_address.clone())).collect()
 }
 
 impl From<v1::MemberStatus> for MemberView {

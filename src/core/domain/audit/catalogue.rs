@@ -81,9 +81,9 @@ details! {
     /// What happened, if the action covers several events.
     Event = "event", Code, "{}";
     /// The name of the refused RPC.
-    Operation = "operation", Name, "{}";
+    Operation = "operation", Name, "tried to {}";
     /// The server that refused the RPC.
-    RefusingNode = "refusing_node", Number, " at node/{}";
+    RefusingNode = "refusing_node", Number, " on server {}";
     /// The number of a request to disclose a key.
     Approval = "approval", Number, "approval {}";
     /// The user who requested the approval.
@@ -110,7 +110,9 @@ details! {
     /// The login or the service account whose role was granted or revoked.
     GranteeLogin = "grantee_login", Login, " of {}";
     /// The group of the identity provider whose role was granted or revoked.
-    GranteeGroup = "grantee_group", Name, " of group/{}";
+    GranteeGroup = "grantee_group", Name, " of {}";
+    /// The name that Active Directory had for the SID in `grantee_group` when the role was granted.
+    GranteeGroupName = "grantee_group_name", Name, "";
     /// The certificate names and logins that were linked as one person.
     Credentials = "credentials", Login list, "one person has exactly {}";
     /// The groups to which a grant is limited.
@@ -128,7 +130,7 @@ details! {
     /// The logins that an erasure covers.
     Logins = "logins", Login list, "logins {}";
     /// The id of a server.
-    Node = "node", Number, "node {}";
+    Node = "node", Number, "server {}";
     /// The host name or the peer address of the server.
     Host = "host", Name, " at {}";
     /// The incarnation of the server's data directory.
@@ -136,9 +138,9 @@ details! {
     /// The numbers of the key shares that unsealed the server.
     Shares = "shares", Number list, " by shares {}";
     /// The server that transferred the root key.
-    FromNode = "from_node", Number, " with the root key from node {}";
+    FromNode = "from_node", Number, " with the root key from server {}";
     /// The number of an agent CA.
-    AgentCa = "agent_ca", Number, "agent CA {}";
+    AgentCa = "agent_ca", Number, "enrolment CA {}";
     /// The fingerprint of a certificate.
     Certificate = "certificate", Name, "certificate {}";
     /// The fingerprint of the certificate that the device presented.
@@ -150,7 +152,7 @@ details! {
     /// The id of an enrolment token or of a service account's token.
     Token = "token", Name, "token {}";
     /// The number of devices that a token admits, or from which restrictions are inherited.
-    Devices = "devices", Number, "{} devices";
+    Devices = "devices", Number, "{}";
     /// A device group.
     Group = "group", Name, "group {}";
     /// The firmware UUID that a machine stated at its enrolment.
@@ -174,13 +176,13 @@ details! {
     /// Set if the agent made the change without a request.
     Automatic = "automatic", Flag, "by the agent itself";
     /// The time at which the agent detected the change, by the device's clock.
-    DetectedMs = "detected_ms", Number, "detected at Unix time {} ms";
+    DetectedMs = "detected_ms", Number, "detected {}";
     /// The number of this notification of the users among the device's on that day.
     Notification = "notification", Number, "notification {} of the day";
     /// Set if a merge rests only on what the device reports about itself.
     NameMatch = "name_match", Flag, "automatic match";
     /// The number of keys that were sent.
-    Keys = "keys", Number, "{} keys";
+    Keys = "keys", Number, "{}";
     /// The ids of the keys that the device holds. Only a restore reads them, so they have no phrase.
     KeyIds = "key_ids", Name list, "";
     /// The fields of an imported key that were filled in or corrected.
@@ -256,15 +258,15 @@ details! {
     /// The name of a backup or an archive.
     File = "file", Name, "file {}";
     /// The server that created the restored backup; absent for a backup from a data directory.
-    BackupNode = "backup_node", Number, "backup of node {}";
+    BackupNode = "backup_node", Number, "backup of server {}";
     /// The time at which the restored backup was created.
-    BackupTimeMs = "backup_time_ms", Number, "created at Unix time {} ms";
+    BackupTimeMs = "backup_time_ms", Number, "created {}";
     /// The last log index in the restored backup.
     BackupIndex = "backup_index", Number, "log index {}";
     /// The servers that were started from disk copies.
-    CopiedNodes = "copied_nodes", Number list, "copies of nodes {}";
+    CopiedNodes = "copied_nodes", Number list, "copies of servers {}";
     /// The servers without which a rollback was confirmed.
-    MissingNodes = "missing_nodes", Number list, "without nodes {}";
+    MissingNodes = "missing_nodes", Number list, "without servers {}";
     /// The actor whose records were read.
     FilterActor = "filter_actor", Login, "actor {}";
     /// Set if the records were selected by a part of a name, which is not recorded.
@@ -276,9 +278,9 @@ details! {
     /// The key whose records were read.
     FilterKey = "filter_key", Name, "key {}";
     /// The start of the period whose records were read.
-    FilterSinceMs = "filter_since_ms", Number, "since Unix time {} ms";
+    FilterSinceMs = "filter_since_ms", Number, "since {}";
     /// The end of the period whose records were read.
-    FilterUntilMs = "filter_until_ms", Number, "until Unix time {} ms";
+    FilterUntilMs = "filter_until_ms", Number, "until {}";
     /// Set if the records were selected by a text, which is not recorded.
     FilterByText = "filter_by_text", Flag, "text search";
     /// The number of an erasure.
@@ -300,9 +302,9 @@ details! {
     /// The refusal code that prevents a deletion.
     Blocker = "blocker", Name, " ({})";
     /// The period of an exemption, a retention or a silence.
-    Days = "days", Number, " for {} days";
+    Days = "days", Number, " for {}";
     /// The period of a mass recovery or a token.
-    Seconds = "seconds", Number, " for {} seconds";
+    Seconds = "seconds", Number, " for {}";
     /// The reason that a person typed.
     Reason = "reason", Text, ": {}";
     /// Set if the record's time is from a clock that disagrees with the elapsed time.
@@ -339,7 +341,7 @@ crate::named_enum! {
         FenceOrdered = "fence-ordered" => "a former server was ordered to stop",
         Fenced = "fenced" => "a former server has accepted its fence order",
         FenceUndone = "fence-undone" => "a fenced server is running again",
-        AutoUnseal = "auto-unseal" => "nodes may read the root key again",
+        AutoUnseal = "auto-unseal" => "servers may read the root key again",
         RootKeyInFile = "root-key-in-file" => "root key in a file",
         LoginLinkUsed = "login-link-used" => "a login link was used",
         SelfServicePort = "self-service-port" => "at the self-service port",

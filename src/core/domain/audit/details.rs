@@ -1,6 +1,6 @@
 //! The details of an audit record: typed values under the names of a closed catalogue.
 //!
-//! Programs read details by name. English is rendered from them by [`AuditDetails::render`] alone,
+//! Programs read details by name. English is rendered from them by [`crate::wording`] alone,
 //! and is never stored, hashed or parsed.
 
 use std::collections::BTreeMap;
@@ -135,18 +135,18 @@ impl AuditDetails {
         self.0.retain(|detail, _| !detail.kind().is_personal());
     }
 
-    /// Renders the details in English. `phrase` returns the phrase of a detail, or `None` to omit
-    /// it, and `value` returns how one of its values is shown.
-    pub fn render(
+    /// Renders the details in English. `value` returns how one value of a detail is shown.
+    pub(crate) fn render(
         &self,
-        phrase: impl Fn(Detail) -> Option<&'static str>,
+        is_shown: impl Fn(Detail) -> bool,
         value: impl Fn(Detail, &str) -> String,
     ) -> String {
         let mut text = String::new();
         for (detail, values) in &self.0 {
-            let Some(phrase) = phrase(*detail).filter(|phrase| !phrase.is_empty()) else {
+            let phrase = detail.phrase();
+            if phrase.is_empty() || !is_shown(*detail) {
                 continue;
-            };
+            }
             let shown = values.iter().map(|one| value(*detail, one));
             // A phrase that begins with a separator continues the previous phrase.
             let separators = [' ', ':'];
@@ -180,17 +180,6 @@ impl AuditDetails {
         let mut members: Vec<_> = self.0.iter().filter_map(member).collect();
         members.sort();
         members
-    }
-}
-
-/// Renders the details in English, with complete logins.
-impl fmt::Display for AuditDetails {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let value = |detail: Detail, text: &str| {
-            let code = self.code(detail).filter(|_| detail.kind() == DetailKind::Code);
-            code.map_or(text, |code| code.phrase()).to_owned()
-        };
-        f.write_str(&self.render(|detail| Some(detail.phrase()), value))
     }
 }
 

@@ -167,8 +167,11 @@ catalogue! {
         "mail.user": Text = "", Two,
             "User name for SMTP authentication; mail.server must enforce TLS";
         "mail.password": Secret = "", Alone, "Password of mail.user";
+        "mail.administrators": List = "", Two,
+            "Addresses that get the administrators' mail and the test mail; at most 10";
         "mail.addresses": Table = "", Two,
-            "Address template of each account domain, such as {name}@corp.example; required";
+            "Address template of each account domain, such as {name}@corp.example, for people \
+             without an entered address or one in Active Directory; required";
     }
     Backup {
         "backup.to": Text = "", Two,

@@ -110,10 +110,17 @@ impl Settings {
             .with(Detail::KeptValue, self.audited(set.key()))
     }
 
-    /// Returns a digest of the mail server, its CA, the account and the sender.
+    /// Returns a digest of the mail server, its CA, the account, the sender, and the settings that
+    /// give the administrators their addresses.
     pub fn mail_digest(&self) -> u64 {
         let keys = ["mail.server", "mail.ca", "mail.user", "mail.from"];
-        let hash = Sha256::digest(keys.map(|key| self.get_or_default(key)).join("\0"));
+        let mut parts = keys.map(|key| self.get_or_default(key).to_owned()).to_vec();
+        match self.get("mail.administrators") {
+            Some(entered) => parts.push(entered.to_owned()),
+            None => parts.extend(self.table("mail.addresses").into_values()),
+        }
+
+        let hash = Sha256::digest(parts.join("\0"));
         hash.first_chunk().copied().map_or(0, u64::from_be_bytes)
     }
 

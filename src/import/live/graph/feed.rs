@@ -45,7 +45,7 @@ impl EntraFeed {
             "the application sees no recovery key. If there are any, grant it BitlockerKey.Read.All"
                 .to_owned()
         });
-        Ok(Listing { ids: self.keys.keys().copied().collect(), is_full: true })
+        Ok(Listing { ids: self.keys.keys().copied().collect(), is_full: true, computers: None })
     }
 
     /// Reads listed keys of the current pass. Each leaves a record in the tenant's audit log.

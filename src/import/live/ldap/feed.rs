@@ -13,9 +13,10 @@ use tokio::time::Instant;
 
 use super::{
     ANY_OBJECT, ATTRIBUTES, DirectoryError, LdapConfig, NO_ATTRIBUTES, SearchItem, Session,
-    is_address, is_recovery_key,
+    computers, is_address, is_recovery_key,
 };
-use crate::live::Listing;
+use crate::directory::PASSWORD;
+use crate::live::{ListedComputer, Listing};
 use crate::names::{self, ParsedDn};
 use crate::{DirectoryImporter, Entry, ImportResult, MergedImport};
 
@@ -132,8 +133,46 @@ impl DirectoryFeed {
         for entry in entries {
             self.objects.entry(key_id(&entry)).or_default().push(entry.dn);
         }
+
+        let is_full = since.is_none();
+        let computers = match is_full {
+            true => Some(self.computers(&mut session, &base).await?),
+            false => None,
+        };
+
         (self.session, self.listed_at) = (Some(session), Some(now));
-        Ok(Listing { ids: self.objects.keys().copied().collect(), is_full: since.is_none() })
+        Ok(Listing { ids: self.objects.keys().copied().collect(), is_full, computers })
+    }
+
+    /// Returns the active Windows computers, each with the keys of this pass that are below it.
+    /// Names are not compared, because they are neither unique nor permanent.
+    async fn computers(
+        &self,
+        session: &mut Session,
+        base: &str,
+    ) -> Result<Vec<ListedComputer>, DirectoryError> {
+        let mut keys: BTreeMap<&str, Vec<ProtectorId>> = BTreeMap::new();
+        for (id, objects) in &self.objects {
+            // Only one password is stored under an id, and any computer can copy another's id.
+            if objects.len() == 1 || session.have_one_password(objects).await? {
+                objects.iter().for_each(|dn| keys.entry(parent(dn)).or_default().push(*id));
+            }
+        }
+
+        let root = session.entry("", ANY_OBJECT, &["currentTime"]).await?;
+        let filter = root
+            .and_then(|root| computers::filter(root.text("currenttime")?))
+            .ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&session.server)))?;
+        let mut entries = session.all(base, &filter, computers::ATTRIBUTES, |_| true).await?;
+
+        // A paged search may return an object again if it changes in the meantime.
+        entries.sort_by(|left, right| left.dn.cmp(&right.dn));
+        entries.dedup_by(|left, right| left.dn == right.dn);
+
+        let listed = entries.iter().map(|entry| {
+            computers::listed_computer(entry, keys.remove(entry.dn.as_str()).unwrap_or_default())
+        });
+        Ok(listed.collect())
     }
 
     /// Returns all readable recovery objects, and records those of which only the name is visible.
@@ -245,6 +284,19 @@ impl Session {
             }
             None => Ok(entries),
         }
+    }
+
+    /// Returns true if those of the recovery objects that are still readable have one password.
+    async fn have_one_password(&mut self, objects: &[String]) -> Result<bool, DirectoryError> {
+        let mut previous: Option<Entry> = None;
+        for dn in objects {
+            let Some(entry) = self.entry(dn, READABLE_KEY, &[PASSWORD]).await? else { continue };
+            if previous.is_some_and(|previous| previous.value(PASSWORD) != entry.value(PASSWORD)) {
+                return Ok(false);
+            }
+            previous = Some(entry);
+        }
+        Ok(true)
     }
 
     /// Returns true if the object is among the children of its parent.

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderValue};
 
 use super::shared::with_cookies;
 use crate::access::person::{Cookie, cookie};
-use crate::response::{Failure, NextAction};
+use crate::response::Failure;
 
 /// The age at which a login counts as unfinished, in milliseconds. Tabs that a browser restores
 /// together start their logins sooner than that, and an older login was simply abandoned.
@@ -24,7 +24,8 @@ pub(crate) async fn end(response: Response) -> Response {
     with_cookies(response, [Cookie::LoginStart.forget()])
 }
 
-/// Returns the page with the advice if this browser has an unfinished login. It is shown once.
+/// Returns the page that offers a new login with the advice, if this browser has an unfinished
+/// login. It is shown once.
 pub(super) fn advice(
     headers: &HeaderMap,
     reauthentication: Reauthentication,
@@ -34,9 +35,5 @@ pub(super) fn advice(
     let started: u64 = cookie(headers, Cookie::LoginStart)?.parse().ok()?;
     let is_unfinished = UNFINISHED_AGE_MS.contains(&now.as_millis().saturating_sub(started));
     let advice = reauthentication.advice_without_callback().filter(|_| is_unfinished)?;
-    let message = format!(
-        "Your last login did not return from the identity provider. Log in again.\n\n{advice}."
-    );
-    let failure = Failure::log_in(NextAction::LogIn(to.to_owned()), &message);
-    Some(with_cookies(failure, [Cookie::LoginStart.forget()]))
+    Some(with_cookies(Failure::abandoned_login(to, advice), [Cookie::LoginStart.forget()]))
 }

@@ -7,7 +7,7 @@ use holdfast_client::views::role;
 use holdfast_core::domain::{Actor, FieldError, Grantee};
 use holdfast_proto::v1;
 
-use super::names::{Candidate, is_identity};
+use super::names::{Candidate, at_field, is_identity};
 use crate::layout::cell::sentence;
 use crate::layout::form::Form;
 use crate::perform::{Call, Outcome};
@@ -19,16 +19,19 @@ fn is_ambiguous(found: &[Candidate]) -> bool {
 
 impl Call<'_> {
     pub(crate) async fn grant_role(&self) -> Result<bool, Failure> {
-        let (grantee, role) = (self.chosen("grantee").await?.identity, self.role()?);
+        let matches = self.matches("grantee", true).await?;
+        let (grantee, role) = (self.only_match("grantee", matches)?.identity, self.role()?);
         let (request_id, groups) = (self.request_id.clone(), self.form.list("groups"));
         let request = v1::GrantRoleRequest { request_id, grantee, role, groups };
-        Ok(self.portal.call(self.person, request).await?.changed)
+        let done = self.portal.call(self.person, request).await;
+        Ok(done.map_err(|status| at_field("grantee", status.into()))?.changed)
     }
 
     pub(crate) async fn revoke_role(&self) -> Result<Outcome, Failure> {
         let (grantee, role) = (self.chosen("grantee").await?.identity, self.role()?);
         let request = v1::RevokeRoleRequest { request_id: self.request_id.clone(), grantee, role };
-        let done = self.portal.call(self.person, request).await?;
+        let done = self.portal.call(self.person, request).await;
+        let done = done.map_err(|status| at_field("grantee", status.into()))?;
         if !done.changed && done.replaced_changes.is_empty() {
             let what = "is not granted under this name; a role that comes from a group ends when \
                         the person leaves the group or is denied";
@@ -79,7 +82,7 @@ impl Call<'_> {
             _ => &[],
         };
         for field in fields {
-            let found = match self.matches(field).await {
+            let found = match self.matches(field, operation == Operation::GrantRole).await {
                 // The field keeps its text, and the submission reports what is wrong with it.
                 Err(failure) if failure.invalid_field().is_some() => continue,
                 found => found?,
@@ -102,7 +105,11 @@ impl Call<'_> {
         Ok(())
     }
 
-    async fn matches(&self, field: &'static str) -> Result<Vec<Candidate>, Failure> {
+    async fn matches(
+        &self,
+        field: &'static str,
+        is_for_grant: bool,
+    ) -> Result<Vec<Candidate>, Failure> {
         let kind = self.form.get(if field == "other" { "relation" } else { "kind" });
         let mut value = self.form.text(field);
         // A person's certificate and login often have the same name.
@@ -110,12 +117,15 @@ impl Call<'_> {
         if field == "other" && certificate.is_ok_and(|own| own == self.form.get("person")) {
             value.insert_str(0, Grantee::LOGIN_PREFIX);
         }
-        self.portal.candidates(self.person, (field, &value), kind).await
+        self.portal.candidates(self.person, (field, &value), kind, is_for_grant).await
     }
 
     /// Returns the one match of a field.
     async fn chosen(&self, field: &'static str) -> Result<Candidate, Failure> {
-        let found = self.matches(field).await?;
+        self.only_match(field, self.matches(field, false).await?)
+    }
+
+    fn only_match(&self, field: &'static str, found: Vec<Candidate>) -> Result<Candidate, Failure> {
         if is_ambiguous(&found) {
             let what = "can be shared or chosen freely, so check the ID and choose one";
             return Err(FieldError::new(field, what).into());

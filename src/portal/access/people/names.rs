@@ -1,7 +1,9 @@
 //! The translation between the names that administrators read and type, and the API's identities.
 
+use holdfast_client::ErrorReason;
 use holdfast_client::access::people::PersonName;
 use holdfast_core::domain::{Actor, DenialSubject, FieldError, Grantee, SearchTerm};
+use holdfast_core::wording::{Form, named};
 use holdfast_proto::v1;
 use tonic::Code;
 
@@ -46,6 +48,23 @@ pub(super) fn provider_group(grantee: &str) -> Option<String> {
     match grantee.parse() {
         Ok(Grantee::Group(group)) => Some(group.as_str().to_owned()),
         _ => None,
+    }
+}
+
+/// Returns the name of a grant's group, with its SID if it has one; `None` for a person's grant.
+pub(super) fn group_label(grant: &v1::Grant) -> Option<String> {
+    provider_group(&grant.grantee).map(|group| named(&grant.grantee_name, &group, Form::Short))
+}
+
+/// Turns the failure to resolve a name into an error of the form's field, so that the form stays
+/// open and a SID can be typed instead.
+pub(super) fn at_field(field: &'static str, failure: Failure) -> Failure {
+    match failure.invalid_field() {
+        Some(error) if error.field == "name" => FieldError::new(field, error.what.clone()).into(),
+        None if failure.has_reason(ErrorReason::DirectoryUnavailable) => {
+            FieldError::new(field, format!("cannot be looked up: {}", failure.message)).into()
+        }
+        Some(_) | None => failure,
     }
 }
 
@@ -110,11 +129,14 @@ impl Portal {
         person: &PortalUser,
         (field, value): (&'static str, &str),
         kind: &str,
+        is_for_grant: bool,
     ) -> Result<Vec<Candidate>, Failure> {
         let invalid = |error: FieldError| FieldError::new(field, error.what);
         let value = match kind {
             _ if value.is_empty() => return Err(FieldError::new(field, "must not be empty").into()),
-            "group" => Grantee::Group(value.parse().map_err(invalid)?).to_string(),
+            "group" if provider_group(value).is_none() => {
+                Grantee::Group(value.parse().map_err(invalid)?).to_string()
+            }
             _ if is_identity(value) => value.to_owned(),
             "certificate" => Actor::Operator(value.parse().map_err(invalid)?).to_string(),
             "fingerprint" => Some(format!("sha256:{}", value.replace(' ', "")))
@@ -124,13 +146,20 @@ impl Portal {
             _ => value.to_owned(),
         };
         if let Some(group) = provider_group(&value) {
-            return Ok(vec![Candidate::new(value, format!("Group {group}"))]);
+            let grants = self.grants(person).await?;
+            let granted = grants.iter().find(|grant| grant.grantee == value).and_then(group_label);
+            return Ok(vec![Candidate::new(value, format!("Group {}", granted.unwrap_or(group)))]);
         }
         let subject = value.parse::<DenialSubject>().ok();
         let mut found = Vec::new();
         // A login must not become a match for a fingerprint by choosing it as its name.
         if matches!(subject, None | Some(DenialSubject::Identity(_))) {
-            let named = self.call(person, PersonName(&value).request()).await?;
+            let request = match is_for_grant {
+                true => PersonName(&value).request_for_grant(),
+                false => PersonName(&value).request(),
+            };
+            let named = self.call(person, request).await;
+            let named = named.map_err(|status| at_field(field, status.into()))?;
             let candidate =
                 |one| Candidate { is_uncertain: !named.selected, ..Candidate::from(one) };
             found.extend(named.credentials.into_iter().map(candidate));

@@ -9,9 +9,6 @@ use crate::layout::form::Field;
 use crate::layout::table::Table;
 use crate::response::Failure;
 
-/// The field for the address that receives a test mail.
-pub(super) const RECIPIENT: Field = Field::text("mail_recipient", "Recipient of a test mail")
-    .hint("Only for the test. Without a recipient, the test sends no mail.");
 /// The field for the person whom a test looks up in Active Directory.
 pub(super) const ACCOUNT: Field = Field::text("login_account", "Your own account")
     .hint("Only for the test, which shows the groups and the roles of this account.");
@@ -35,6 +32,10 @@ pub(super) struct Feedback {
     pub(super) without_role: Option<String>,
     pub(super) problems: Vec<String>,
     pub(super) warnings: Vec<String>,
+    /// Whether the portal no longer answers at the address of this page.
+    pub(super) has_moved: bool,
+    /// The page at the portal's new address at which the user can continue.
+    pub(super) new_home: Option<String>,
 }
 
 /// Returns a message of the API as a sentence in the words of the forms.
@@ -50,7 +51,7 @@ impl Feedback {
     pub(super) fn refused(failure: &Failure) -> Self {
         let (invalid, message) = match failure.invalid_field() {
             Some(error) => {
-                let own = [RECIPIENT, CALLBACK].into_iter().find(|own| error.field == own.name);
+                let own = (error.field == CALLBACK.name).then_some(CALLBACK);
                 let label = label(&error.field).or(own.map(|own| own.label)).unwrap_or("The form");
                 (vec![error.field.to_string()], format!("{label}: {}", error.what))
             }
@@ -65,6 +66,24 @@ impl Feedback {
                        and replaces a waiting change.";
         let notice = Some((Tone::Bad, message.to_owned()));
         Self { notice, conflicts: Some(conflicts), ..Self::default() }
+    }
+
+    /// Confirms a change that has moved the portal to `url`. Unless the user `can_log_in` there,
+    /// they need a login link.
+    pub(super) fn moved(url: &str, can_log_in: bool) -> Self {
+        let next_step = match can_log_in {
+            true => "Continue there.",
+            false => "To continue there, create a new login link in the same way as the last one.",
+        };
+        let message =
+            format!("The settings are saved. The portal now answers only at {url}. {next_step}");
+
+        Self {
+            notice: Some((Tone::Good, message)),
+            has_moved: true,
+            new_home: can_log_in.then(|| format!("{url}/home")),
+            ..Self::default()
+        }
     }
 
     pub(super) fn tested(test: v1::TestSettingsResponse) -> Self {

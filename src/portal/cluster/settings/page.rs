@@ -5,7 +5,7 @@ use holdfast_auth::Operation;
 use holdfast_core::domain::{SettingDefinition, SettingKind};
 use holdfast_proto::v1;
 
-use super::feedback::{ACCOUNT, Feedback, RECIPIENT};
+use super::feedback::{ACCOUNT, Feedback};
 use super::state::SettingsState;
 use super::subjects::{Section, Subject};
 use super::values::{WITHHELD, is_file, is_write_only, kind};
@@ -95,10 +95,6 @@ impl SubjectPage<'_> {
             is_removed: self.form.has("remove", key),
             is_withheld: is_write_only(key) && was_entered,
         }
-    }
-
-    fn recipient(&self) -> Option<SettingInput> {
-        self.subject.has("mail.server").then(|| self.input(&RECIPIENT))
     }
 
     fn account(&self, section: &Section) -> Option<SettingInput> {

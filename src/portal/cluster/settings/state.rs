@@ -2,6 +2,7 @@
 
 use holdfast_auth::Operation;
 use holdfast_core::domain::SettingDefinition;
+use holdfast_core::wording;
 use holdfast_proto::v1;
 
 use super::subjects::{Subject, Switch};
@@ -61,7 +62,7 @@ impl SettingsState {
     pub(super) fn unapplied(&self) -> Vec<String> {
         let failing = self.status.members.iter().filter(|one| !one.settings_error.is_empty());
         let line = |one: &v1::MemberStatus| {
-            format!("Server {} cannot apply {}.", node_id(one), with_labels(&one.settings_error))
+            format!("Server {} cannot apply {}.", server(one), with_labels(&one.settings_error))
         };
         failing.map(line).collect()
     }
@@ -72,7 +73,7 @@ impl SettingsState {
             for fault in &member.faults {
                 if switch.faults.iter().any(|own| own.as_str() == fault.kind) {
                     let what = Cell::prose(sentence(&with_labels(&fault.detail)));
-                    faults.push((format!("Fault on server {}", node_id(member)), what));
+                    faults.push((format!("Fault on server {}", server(member)), what));
                 }
             }
         }
@@ -200,8 +201,9 @@ impl SettingsState {
     }
 }
 
-fn node_id(member: &v1::MemberStatus) -> u64 {
-    member.node.as_ref().map_or(0, |node| node.node_id)
+fn server(member: &v1::MemberStatus) -> String {
+    let node = member.node.clone().unwrap_or_default();
+    wording::server(node.node_id, &node.client_address)
 }
 
 /// Returns each setting that a pending change replaces, with its new value.

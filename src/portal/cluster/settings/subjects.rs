@@ -163,7 +163,7 @@ const MAIL: Section = Section {
     switch: Some(Switch {
         key: "mail.server",
         off: "Turn mail off",
-        test: Some("Test the mail server"),
+        test: Some("Send a test mail"),
         faults: &[FaultKind::MailServer],
     }),
     common: &[
@@ -172,8 +172,14 @@ const MAIL: Section = Section {
              follow the host.",
         ),
         Field::text("mail.from", "Sender").hint("Such as Holdfast <holdfast@example.org>."),
-        Field::text("mail.addresses", "Address rules")
-            .hint("One line for each account domain, such as CORP = {name}@example.org"),
+        Field::text("mail.administrators", "Addresses of the administrators").hint(
+            "They get the mail about faults and changes, and the test mail. Without any, the \
+             address rules apply.",
+        ),
+        Field::text("mail.addresses", "Address rules").hint(
+            "For people without an address in Active Directory. One line for each account \
+             domain, such as CORP = {name}@example.org",
+        ),
         Field::text("mail.user", "User name")
             .hint("Leave this empty if the mail server needs no login."),
         Field::text("mail.password", "Password"),

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use holdfast_core::domain::{FieldError, SettingDefinition, SettingEdit, SettingKind};
+use holdfast_core::fs::text::decode;
 use holdfast_proto::v1;
 
 use super::subjects::{SUBJECTS, Subject, field};
@@ -159,8 +160,10 @@ impl Values {
         let Some(exact) = form.all(key).into_iter().next() else { return Ok(Vec::new()) };
         let value = match definition.kind {
             SettingKind::Secret | SettingKind::File if text.is_empty() => return Ok(Vec::new()),
-            SettingKind::Secret if is_file(key) => String::from_utf8(file_content(key, text)?)
-                .map_err(|_| FieldError::new(key, "must be a PEM file"))?,
+            SettingKind::Secret if is_file(key) => decode(&file_content(key, text)?)
+                .map_err(|error| FieldError::new(key, error.to_string()))?
+                .as_str()
+                .to_owned(),
             SettingKind::Secret => exact,
             // The API cannot name the field of a file that exceeds the size of a message.
             SettingKind::File => SettingEdit::new(key, &STANDARD.encode(file_content(key, text)?))?

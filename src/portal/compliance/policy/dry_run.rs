@@ -38,9 +38,13 @@ impl Portal {
         for warning in &result.warnings {
             page.notice(Tone::Warning, format!("{}.", sentence(warning)));
         }
+        let policy = CompliancePolicy::parse(draft)?;
         page.heading("Rules", None);
+        if let Some(notice) = rules::enforcement_notice(&policy) {
+            page.notice(Tone::Neutral, notice);
+        }
         page.table(rules::differences(current, draft)?);
-        let list = Params::default().with("draft", CompliancePolicy::parse(draft)?);
+        let list = Params::default().with("draft", policy);
         let fits = list.url("/devices").len() <= MAX_LINK_BYTES;
         let rows = STATUSES.into_iter().filter_map(|(status, counted)| {
             let (now, then) = (result.now.of(counted), result.then.of(counted));

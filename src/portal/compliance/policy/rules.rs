@@ -25,6 +25,10 @@ const CIPHERS: &[(&str, &str)] = &[
     ("xts-aes-256", "XTS-AES 256"),
 ];
 
+/// What the rules mean while they are not enforced on Windows.
+pub(super) const WITHOUT_ENFORCEMENT: &str = "Without the rule “Enforce the policy on Windows”, \
+    the Windows agent escrows keys and reports, but encrypts nothing, even where that is required.";
+
 /// The key of the one rule whose value is a list.
 const ACCEPTED: &str = "accept_unexamined";
 
@@ -95,6 +99,28 @@ pub(super) fn describe(rules: &Rules) -> Result<Vec<(&'static str, Cell)>, Field
     let values = form_values(rules)?;
     let set = FIELDS.iter().filter(|field| !values.get(field.name).is_empty());
     Ok(set.map(|field| (field.label, value_label(field, &values))).collect())
+}
+
+/// Returns true if the Windows agent carries out these rules.
+pub(super) fn is_enforced_on_windows(rules: &Rules) -> bool {
+    rules.enforce_on_windows == Some(true)
+}
+
+/// Returns the notice for a policy that is not enforced on all Windows computers.
+pub(super) fn enforcement_notice(policy: &CompliancePolicy) -> Option<String> {
+    if is_enforced_on_windows(&policy.section(None)) {
+        return None;
+    }
+
+    let enforcing =
+        policy.groups().filter(|group| is_enforced_on_windows(&policy.section(Some(group))));
+    let names: Vec<_> = enforcing.map(GroupName::as_str).collect();
+    let exception = match names.as_slice() {
+        [] => String::new(),
+        [name] => format!(", except in the group {name}"),
+        names => format!(", except in the groups {}", names.join(", ")),
+    };
+    Some(format!("Enforcement on Windows is off{exception}. {WITHOUT_ENFORCEMENT}"))
 }
 
 /// Returns the table of the rules that differ between two policy files.

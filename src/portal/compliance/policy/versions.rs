@@ -1,5 +1,6 @@
 //! The stored versions of the policy, and the part of the current one that applies to a device.
 
+use holdfast_client::views::{DeviceState, DeviceView};
 use holdfast_core::domain::{CompliancePolicy, FieldError};
 use holdfast_proto::v1;
 
@@ -18,6 +19,20 @@ pub(crate) struct EffectivePolicy {
     pub(crate) conflict: bool,
     /// Whether the sections of groups outside the user's scope were left out.
     pub(crate) filtered: bool,
+    is_enforced_on_windows: bool,
+}
+
+impl EffectivePolicy {
+    /// Returns the reason why nothing carries out these rules on the device, if that is so.
+    pub(crate) fn enforcement_notice(&self, device: &DeviceView) -> Option<String> {
+        if device.state == DeviceState::Unmanaged {
+            return Some("No agent reports from this computer, so no rule is enforced.".to_owned());
+        }
+
+        let is_windows = device.operating_system.to_lowercase().contains("windows");
+        (is_windows && !self.is_enforced_on_windows)
+            .then(|| format!("Enforcement on Windows is off. {}", rules::WITHOUT_ENFORCEMENT))
+    }
 }
 
 /// Returns the default policy as version 0.
@@ -51,7 +66,35 @@ impl Portal {
         let current = newest(&self.call(person, request).await?.policies);
         let groups = groups.iter().map(|group| group.parse()).collect::<Result<_, FieldError>>()?;
         let own = CompliancePolicy::parse(&current.policy)?.for_groups(&groups);
-        let rules = rules::describe(&own.rules)?;
-        Ok(EffectivePolicy { rules, conflict: own.conflict, filtered: current.filtered })
+        Ok(EffectivePolicy {
+            rules: rules::describe(&own.rules)?,
+            conflict: own.conflict,
+            filtered: current.filtered,
+            is_enforced_on_windows: rules::is_enforced_on_windows(&own.rules),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn device_has_a_notice_only_if_its_rules_are_not_enforced() {
+        for (state, system, is_enforced_on_windows, expected) in [
+            (DeviceState::Active, "Windows 11 Pro", false, Some("Enforcement on Windows is off")),
+            (DeviceState::Active, "Windows 11 Pro", true, None),
+            (DeviceState::Active, "Ubuntu 24.04", false, None),
+            (DeviceState::Unmanaged, "", true, Some("No agent reports from this computer")),
+        ] {
+            let mut device = DeviceView::from(v1::Device::default());
+            device.state = state;
+            device.operating_system = system.to_owned();
+            let policy = EffectivePolicy { is_enforced_on_windows, ..Default::default() };
+
+            let notice = policy.enforcement_notice(&device);
+            let start = notice.as_ref().and_then(|text| text.split(['.', ',']).next());
+            assert_eq!(start, expected);
+        }
     }
 }

@@ -31,18 +31,19 @@ impl Portal {
         if !self.backend.sends_mail()? {
             return Ok(Some(frame.t(NO_MAIL)));
         }
-        let address = self.backend.mail_address(person.caller.actor())?;
-        if address.is_none() {
+
+        let mut people = vec![person.caller.actor().clone()];
+        if frame.may(Operation::ListCredentials) {
+            people.extend(self.backend.deciders().await?);
+        }
+        let addresses = self.backend.mail_addresses(&people).await?;
+        if addresses.first().is_none_or(Vec::is_empty) {
             let notice =
                 frame.t("You get no mail about new requests, because your address is not known.");
             return Ok(Some(notice));
         }
-        let mut unknown = 0_usize;
-        if frame.may(Operation::ListCredentials) {
-            for actor in self.backend.deciders().await? {
-                unknown += usize::from(self.backend.mail_address(&actor)?.is_none());
-            }
-        }
+
+        let unknown = addresses.iter().filter(|own| own.is_empty()).count();
         let people = if unknown == 1 { "person" } else { "people" };
         Ok((unknown > 0).then(|| {
             format!("No mail address is known for {unknown} {people} who can decide requests.")
@@ -51,11 +52,14 @@ impl Portal {
 
     /// Returns a row for each person who decides requests, those without an address first.
     async fn recipient_rows(&self) -> Result<Vec<Row>, Failure> {
+        let deciders = self.backend.deciders().await?;
+        let addresses = self.backend.mail_addresses(&deciders).await?;
+
         let mut rows = Vec::new();
-        for actor in self.backend.deciders().await? {
+        for (actor, own) in deciders.into_iter().zip(addresses) {
             let name = Cell::person(&self.backend.login_name(&actor)?, &actor.to_string());
-            if let Some(address) = self.backend.mail_address(&actor)? {
-                rows.push(Row::new([name, Cell::text(address), Cell::default()]));
+            if !own.is_empty() {
+                rows.push(Row::new([name, Cell::lines(own), Cell::default()]));
                 continue;
             }
             let remedy = match actor {

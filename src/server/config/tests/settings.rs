@@ -85,6 +85,22 @@ fn mail_settings_without_a_server_are_rejected() {
 }
 
 #[test]
+fn administrators_have_at_most_ten_valid_addresses() {
+    let mail = |addresses: &[&str]| {
+        check(&format!(
+            "[mail]\nserver = 'smtp://h'\nfrom = 'a@b'\naddresses.CORP = '{{name}}@b'\n\
+             administrators = {addresses:?}"
+        ))
+    };
+
+    mail(&["ruth@example.org"; 10]).unwrap();
+    for invalid in [&["ruth@example.org"; 11][..], &["ruth"], &["Ruth <ruth@example.org>"]] {
+        let error = mail(invalid).unwrap_err().to_string();
+        assert!(error.contains("mail.administrators"), "{error}");
+    }
+}
+
+#[test]
 fn mail_password_requires_tls() {
     let mail = |server: &str, user: bool| {
         let user = if user { "user = 'holdfast'\npassword_file = 'secret'\n" } else { "" };

@@ -3,22 +3,26 @@
 use std::collections::BTreeSet;
 
 use holdfast_auth::Permit;
-use holdfast_core::domain::{Actor, FieldError, Grantee, Role, SettingGroup, Text, limits};
+use holdfast_core::domain::{
+    Actor, DeviceScope, FieldError, Grantee, RequestId, Role, SettingGroup, Text, limits,
+};
 use holdfast_proto::v1;
 use holdfast_service::ServiceError;
 use holdfast_state::query::{self, CredentialFilter, CredentialStatus, PersonLookup};
 use holdfast_state::{CommandBody, Grant, Person};
 
+use super::grantees::{NamedGrantee, NamedPerson};
 use crate::grpc::api::{Api, handlers};
 use crate::grpc::authorizer::{ChangeRequest, parser};
 use crate::grpc::page::Page;
 use crate::grpc::{decode, encode};
 
 handlers! {
-    GrantRole(GrantRoleRequest);
-    RevokeRole(RevokeRoleRequest) => replacing;
+    GrantRole(GrantRoleRequest) => grant_role;
+    RevokeRole(RevokeRoleRequest) => revoke_role;
     ListGrants(ListGrantsRequest) => grants;
     ListCredentials(ListCredentialsRequest) => credentials;
+    ListNames(ListNamesRequest) => names;
     GetSetupProgress(GetSetupProgressRequest) => setup_progress;
     LinkCredentials(LinkCredentialsRequest);
     IssueServiceToken(IssueServiceTokenRequest);
@@ -30,10 +34,49 @@ handlers! {
 pub(crate) enum CredentialSearch {
     Filter(CredentialFilter),
     /// The whole name of one person.
-    Name(String),
+    Name {
+        text: String,
+        is_for_grant: bool,
+    },
+}
+
+/// A request to grant or revoke a role, whose grantee is not resolved yet.
+#[derive(Debug)]
+pub(crate) struct RoleRequest {
+    id: RequestId,
+    pub(in crate::grpc) grantee: Grantee,
+    pub(in crate::grpc) role: Role,
+    /// The scope of a grant. A revocation is for all devices.
+    pub(in crate::grpc) reach: DeviceScope,
 }
 
 impl Api {
+    async fn grant_role(
+        &self,
+        permit: Permit,
+        RoleRequest { id, grantee, role, reach }: RoleRequest,
+    ) -> Result<v1::GrantRoleResponse, ServiceError> {
+        let NamedGrantee { grantee, name } = self.grantee_to_grant(&permit, grantee, role).await?;
+
+        let body = CommandBody::Grant { grantee, role, reach, name };
+        let done = self.context.change(&permit, id, body).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::GrantRoleResponse { changed: done.changed, position })
+    }
+
+    async fn revoke_role(
+        &self,
+        permit: Permit,
+        RoleRequest { id, grantee, role, .. }: RoleRequest,
+    ) -> Result<v1::RevokeRoleResponse, ServiceError> {
+        let grantee = self.grantee_to_revoke(&permit, grantee, role).await?;
+
+        let body = CommandBody::Revoke { grantee, role };
+        let (done, replaced_changes) = self.context.replacing_change(&permit, id, body).await?;
+        let position = Some(encode::position(done.position));
+        Ok(v1::RevokeRoleResponse { changed: done.changed, position, replaced_changes })
+    }
+
     async fn grants(
         &self,
         permit: Permit,
@@ -47,7 +90,9 @@ impl Api {
         let mut named = Vec::new();
         for grant in found {
             let name = grant.grantee.credential().map(|actor| self.context.login_name(&actor));
-            named.push((grant, name.transpose()?.unwrap_or_default()));
+            let name = name.transpose()?.filter(|name| !name.is_empty());
+            let name = name.unwrap_or_else(|| grant.name.to_string());
+            named.push((grant, name));
         }
         let (grants, next_page_token) = page.cut(
             &named,
@@ -78,21 +123,44 @@ impl Api {
         permit: Permit,
         (page, search): (Page<Actor>, CredentialSearch),
     ) -> Result<v1::ListCredentialsResponse, ServiceError> {
+        let (filter, selected_name) = match search {
+            CredentialSearch::Filter(filter) => (filter, None),
+            CredentialSearch::Name { text, is_for_grant } => {
+                let NamedPerson { lookup, name } =
+                    self.look_up_person(&permit, &text, is_for_grant).await?;
+                match lookup {
+                    PersonLookup::Selected(actor) => {
+                        (CredentialFilter::Only([actor].into()), Some(name))
+                    }
+                    PersonLookup::Candidates(actors) => (CredentialFilter::Only(actors), None),
+                }
+            }
+        };
+
         let (after, limit) = (page.after.clone(), page.limit());
         let read = self.context.read_linearizable(&permit, move |view| {
-            let (filter, selected) = match &search {
-                CredentialSearch::Filter(filter) => (filter.clone(), false),
-                CredentialSearch::Name(name) => match query::look_up_person(view, name)? {
-                    PersonLookup::Selected(one) => (CredentialFilter::Only([one].into()), true),
-                    PersonLookup::Candidates(all) => (CredentialFilter::Only(all), false),
-                },
-            };
-            Ok((query::credentials(view, &filter, after.as_ref(), limit)?, selected))
+            query::credentials(view, &filter, after.as_ref(), limit)
         });
-        let (found, selected) = read.await?;
-        let (credentials, next_page_token) =
-            page.cut(&found, encode_credential, |one| one.identity.clone());
+        let (mut credentials, next_page_token) =
+            page.cut(&read.await?, encode_credential, |one| one.identity.clone());
+
+        let selected = selected_name.is_some();
+        if let Some(name) = selected_name.filter(|name| !name.is_empty())
+            && let Some(credential) = credentials.first_mut()
+        {
+            credential.name = name.to_string();
+        }
         Ok(v1::ListCredentialsResponse { credentials, next_page_token, selected })
+    }
+
+    async fn names(
+        &self,
+        permit: Permit,
+        identities: Vec<String>,
+    ) -> Result<v1::ListNamesResponse, ServiceError> {
+        let names = self.context.names_for(&permit, identities)?.into_iter();
+        let names = names.map(|(identity, name)| v1::IdentityName { identity, name });
+        Ok(v1::ListNamesResponse { names: names.collect() })
     }
 
     async fn setup_progress(
@@ -115,6 +183,8 @@ impl Api {
             certificate: Some(step(progress.certificate)),
             login: Some(step(progress.login)),
             auditor: Some(step(progress.auditor)),
+            help_desk: Some(step(progress.help_desk)),
+            import: Some(step(progress.import)),
             backups: Some(step(progress.backups)),
             has_stored_key: progress.has_stored_key,
             mail: Some(step(progress.mail)),
@@ -125,21 +195,30 @@ impl Api {
     }
 }
 
+parser!(v1::ListNamesRequest, Vec<String>, |request| {
+    if request.identities.len() > limits::MAX_PAGE_ITEMS {
+        let problem = format!("must have at most {} items", limits::MAX_PAGE_ITEMS);
+        return Err(FieldError::new("identities", problem).into());
+    }
+    Ok(request.identities)
+});
+
 parser!(v1::GetSetupProgressRequest, (), |_request| Ok(()));
 
-parser!(v1::GrantRoleRequest, ChangeRequest, |request| {
+parser!(v1::GrantRoleRequest, RoleRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let grantee = decode::id("grantee", &request.grantee)?;
     let role = decode::role("role", request.role)?;
     let reach = decode::scope("groups", &request.groups, role)?;
     Grant::check(&grantee, role, &reach)?;
-    Ok((id, CommandBody::Grant { grantee, role, reach }))
+    Ok(RoleRequest { id, grantee, role, reach })
 });
 
-parser!(v1::RevokeRoleRequest, ChangeRequest, |request| {
+parser!(v1::RevokeRoleRequest, RoleRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let grantee = decode::id("grantee", &request.grantee)?;
-    Ok((id, CommandBody::Revoke { grantee, role: decode::role("role", request.role)? }))
+    let role = decode::role("role", request.role)?;
+    Ok(RoleRequest { id, grantee, role, reach: DeviceScope::ALL })
 });
 
 parser!(v1::ListGrantsRequest, Page<(Grantee, Role)>, |request| {
@@ -156,7 +235,10 @@ parser!(v1::ListCredentialsRequest, (Page<Actor>, CredentialSearch), |request| {
             return Err(FieldError::new("search", "must be empty with without_role").into());
         }
         (true, false) => CredentialFilter::Staff,
-        (false, true) => return Ok((page, CredentialSearch::Name(search))),
+        (false, true) => {
+            let is_for_grant = request.for_grant;
+            return Ok((page, CredentialSearch::Name { text: search, is_for_grant }));
+        }
         (false, false) => CredentialFilter::Containing(search),
     };
     Ok((page, CredentialSearch::Filter(filter)))
@@ -193,7 +275,7 @@ parser!(v1::ListServiceTokensRequest, (), |_request| Ok(()));
 fn encode_grant(grant: &Grant) -> v1::Grant {
     v1::Grant {
         grantee: grant.grantee.to_string(),
-        grantee_name: String::new(),
+        grantee_name: grant.name.to_string(),
         role: encode::role(grant.role).into(),
         granted_by: grant.granted_by.to_string(),
         granted_at_ms: grant.granted_at.as_millis(),
@@ -205,7 +287,11 @@ fn encode_credential(status: &CredentialStatus) -> v1::Credential {
     let name = match (&status.identity, &status.login) {
         (Actor::Operator(name), _) => name.to_string(),
         (_, Some(login)) => login.display_name.to_string(),
-        (_, None) => String::new(),
+        (identity, None) => {
+            let is_own = |grant: &&Grant| grant.grantee.credential().as_ref() == Some(identity);
+            let names = status.grants.iter().filter(is_own).map(|grant| &grant.name);
+            names.max().map(Text::to_string).unwrap_or_default()
+        }
     };
     v1::Credential {
         identity: status.identity.to_string(),

@@ -145,7 +145,7 @@ impl Api {
     async fn run_test(
         &self,
         permit: &Permit,
-        (id, mut change, test): (RequestId, SettingsChange, TestRequest),
+        (id, mut change, mut test): (RequestId, SettingsChange, TestRequest),
     ) -> Result<v1::TestSettingsResponse, ServiceError> {
         let (old, edits) = self.context.prepare_settings(permit, &change, None).await?;
         let new = old.clone().with(&edits);
@@ -157,6 +157,7 @@ impl Api {
             change.secrets.insert(name, opened.map_err(unreadable)?);
         }
         let reader = SettingsReader { settings: &new, secrets: &change.secrets };
+        test.address_mail(&self.context, &new).await?;
         let details = test.audit_details(&new, self.context.node());
         let tester = self
             .tester
@@ -203,7 +204,7 @@ parser!(v1::SetSettingsRequest, (RequestId, SettingsChange, bool), |request| {
 
 parser!(v1::TestSettingsRequest, (RequestId, SettingsChange, TestRequest), |request| {
     let id = decode::request_id(&request.request_id)?;
-    let mut test = TestRequest::new(&request.group, &request.mail_recipient)?;
+    let mut test = TestRequest::new(&request.group)?;
     test.login = LoginInput::parse(&request)?;
     Ok((id, decode_changes(request.changes)?, test))
 });

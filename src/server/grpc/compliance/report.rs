@@ -235,6 +235,7 @@ const fn counts(counts: Counts) -> v1::ComplianceCounts {
         retired: counts.retired,
         unmanaged: counts.unmanaged,
         merged: counts.merged,
+        with_key: counts.with_key,
     }
 }
 
@@ -259,6 +260,7 @@ impl ApiRequest for v1::RunRecoveryAuditRequest {
             end_user: decode::name("end_user", self.end_user)?.to_string(),
             computer: decode::name("computer", self.computer)?.to_string(),
             named: Default::default(),
+            in_words: self.in_words || self.csv,
             merged: Default::default(),
             user_domains: Default::default(),
             successful,

@@ -1,11 +1,16 @@
 //! The calls of `holdfast.v1.DeviceService` about the users of devices.
 
+use std::collections::BTreeSet;
+
 use holdfast_auth::Permit;
-use holdfast_core::domain::{DeviceId, FieldError};
+use holdfast_core::domain::{DeviceId, FieldError, ProtectorId, SearchTerm, User};
 use holdfast_proto::v1;
 use holdfast_service::ServiceError;
-use holdfast_state::query::{self, PrimaryUserChange, UserSummary};
-use holdfast_state::{CommandBody, UserChange, UserRemoval};
+use holdfast_state::query::{
+    self, AssignmentProblem, Computer, ComputerUser, PlannedAssignment, PrimaryUserChange,
+    UserSummary,
+};
+use holdfast_state::{CommandBody, KeyAssignment, UserChange, UserRemoval};
 
 use crate::grpc::api::Api;
 use crate::grpc::authorizer::{ChangeRequest, parser};
@@ -31,6 +36,26 @@ impl Api {
             .ok_or(ServiceError::NoSuchDevice)?;
         Ok(v1::ListDeviceUsersResponse { users: found.iter().map(user).collect() })
     }
+
+    pub(in crate::grpc) async fn plan_key_assignments(
+        &self,
+        permit: Permit,
+        rows: Vec<Result<ComputerUser, FieldError>>,
+    ) -> Result<v1::PlanKeyAssignmentsResponse, ServiceError> {
+        let read = self.context.read_linearizable(&permit, move |view| {
+            let mut planned = Vec::new();
+            for row in rows {
+                planned.push(match row {
+                    Ok(row) => encode_plan(&query::plan_key_assignment(view, &row)?),
+                    Err(error) => {
+                        v1::PlannedKeyAssignment { note: error.to_string(), ..Default::default() }
+                    }
+                });
+            }
+            Ok(planned)
+        });
+        Ok(v1::PlanKeyAssignmentsResponse { rows: read.await? })
+    }
 }
 
 parser!(v1::ListDeviceUsersRequest, DeviceId, |request| {
@@ -41,10 +66,31 @@ parser!(v1::AssignUserRequest, ChangeRequest, |request| {
     let id = decode::request_id(&request.request_id)?;
     let change = UserChange {
         device: decode::id("device_id", &request.device_id)?,
-        user: decode::named_user(request.user.unwrap_or_default())?,
+        user: assignable_user(request.user)?,
+        key: decode::optional_id("key_id", &request.key_id)?,
     };
-    check_assignable(&change)?;
     Ok((id, CommandBody::AssignUser(change)))
+});
+
+// An invalid row is held back like a doubtful one, so that it does not hide the other results.
+parser!(v1::PlanKeyAssignmentsRequest, Vec<Result<ComputerUser, FieldError>>, |request| {
+    KeyAssignment::check_row_count(request.rows.len())?;
+    Ok(request.rows.into_iter().map(computer_user).collect())
+});
+
+parser!(v1::AssignKeysRequest, ChangeRequest, |request| {
+    let id = decode::request_id(&request.request_id)?;
+    KeyAssignment::check_row_count(request.rows.len())?;
+
+    let mut rows = Vec::new();
+    for row in request.rows {
+        rows.push(KeyAssignment {
+            device: decode::id("device_id", &row.device_id)?,
+            user: assignable_user(row.user)?,
+            keys: key_ids(&row.key_ids)?,
+        });
+    }
+    Ok((id, CommandBody::AssignKeys(rows)))
 });
 
 parser!(v1::RemoveUserRequest, ChangeRequest, |request| {
@@ -54,16 +100,55 @@ parser!(v1::RemoveUserRequest, ChangeRequest, |request| {
     Ok((id, CommandBody::RemoveUser(UserRemoval { device, user })))
 });
 
-/// Rejects a name that cannot be an account. A removal accepts it, because a device may report it.
-fn check_assignable(change: &UserChange) -> Result<(), FieldError> {
-    for (field, part) in [("user.domain", change.user.domain()), ("user.name", change.user.name())]
-    {
+fn computer_user(row: v1::ComputerUser) -> Result<ComputerUser, FieldError> {
+    let computer = match row.computer.parse() {
+        Ok(id) => Computer::Id(id),
+        Err(_) => Computer::Name(SearchTerm::new("computer", &row.computer)?),
+    };
+    let keys = if row.key_ids.is_empty() { BTreeSet::new() } else { key_ids(&row.key_ids)? };
+    Ok(ComputerUser { computer, user: assignable_user(row.user)?, keys })
+}
+
+fn key_ids(ids: &[String]) -> Result<BTreeSet<ProtectorId>, FieldError> {
+    KeyAssignment::check_key_count(ids.len())?;
+    ids.iter().map(|id| decode::id("key_ids", id)).collect()
+}
+
+/// Parses a user, and rejects a name that cannot be an account. A removal accepts such a name,
+/// because a device may report it.
+fn assignable_user(user: Option<v1::User>) -> Result<User, FieldError> {
+    let user = decode::named_user(user.unwrap_or_default())?;
+    for (field, part) in [("user.domain", user.domain()), ("user.name", user.name())] {
         if let Some(found) = part.chars().find(|c| NOT_IN_ACCOUNTS.contains(*c)) {
             let what = format!("must not contain `{found}`, which no account has");
             return Err(FieldError::new(field, what));
         }
     }
-    Ok(())
+    Ok(user)
+}
+
+fn encode_plan(plan: &PlannedAssignment) -> v1::PlannedKeyAssignment {
+    let device_id = plan.device.map(|id| id.to_string()).unwrap_or_default();
+    let key_ids: Vec<_> = plan.keys.iter().map(ToString::to_string).collect();
+    let Some(problem) = plan.problem else {
+        let already_assigned = plan.is_assigned;
+        return v1::PlannedKeyAssignment {
+            device_id,
+            key_ids,
+            already_assigned,
+            note: String::new(),
+        };
+    };
+
+    let note = match problem {
+        AssignmentProblem::SeveralVolumes
+        | AssignmentProblem::OtherUser
+        | AssignmentProblem::Retired => {
+            format!("{problem}; its keys: {}", key_ids.join(" "))
+        }
+        _ => problem.to_string(),
+    };
+    v1::PlannedKeyAssignment { device_id, note, ..Default::default() }
 }
 
 /// Encodes an announced change of the primary user.
@@ -82,10 +167,11 @@ fn user(summary: &UserSummary) -> v1::DeviceUser {
         assigned: entry.is_assigned(),
         configured: entry.is_configured,
         primary: entry.is_primary,
-        removed: entry.is_removed,
+        removed: !entry.is_current(),
         last_login_ms: entry.last_login.unwrap_or_default().as_millis(),
         active_days: summary.active_days,
         self_service: summary.has_self_service,
         ambiguous: summary.is_ambiguous,
+        assigned_key_ids: summary.assigned_keys.iter().map(ToString::to_string).collect(),
     }
 }

@@ -2,7 +2,7 @@
 
 use holdfast_core::domain::{FieldError, Text, Timestamp};
 use holdfast_proto::{mirror, v1};
-use holdfast_state::{CommandBody, SyncOutcome, SyncReport, SyncStatus};
+use holdfast_state::{CommandBody, ComputerCounts, SyncOutcome, SyncReport, SyncStatus};
 
 use crate::grpc::authorizer::{ChangeRequest, parser};
 use crate::grpc::{decode, encode};
@@ -19,6 +19,10 @@ parser!(v1::ReportSyncRequest, ChangeRequest, |request| {
         keys: report.keys,
         refused: report.refused,
         certificate_not_after: Timestamp::from_millis(report.certificate_not_after_ms),
+        computers: report.computers.map(|counts| ComputerCounts {
+            with_key: counts.with_key,
+            without_key: counts.without_key,
+        }),
     };
     Ok((id, CommandBody::ReportSync(report)))
 });
@@ -49,6 +53,10 @@ pub(in crate::grpc) fn encode_status(status: &SyncStatus, now: Timestamp) -> v1:
             keys: report.keys,
             refused: report.refused,
             certificate_not_after_ms: report.certificate_not_after.as_millis(),
+            computers: status.computers(now).map(|counts| v1::ComputerCounts {
+                with_key: counts.with_key,
+                without_key: counts.without_key,
+            }),
         }),
         succeeded_at_ms: encode::millis(status.succeeded_at),
         overdue: status.is_overdue(now),

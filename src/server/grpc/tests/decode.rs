@@ -213,8 +213,8 @@ fn grants_and_pages_are_checked() {
         let request_id = ID.to_owned();
         read(v1::RevokeRoleRequest { request_id, grantee: operator.to_owned(), role })
     };
-    let (grantee, role) = ("alice".parse().unwrap(), Role::Auditor);
-    assert_eq!(revoke("alice", 4).unwrap().1, CommandBody::Revoke { grantee, role });
+    let request = revoke("alice", 4).unwrap();
+    assert_eq!((request.grantee, request.role), ("alice".parse().unwrap(), Role::Auditor));
     assert_eq!(field(revoke("alice", 0)), "role");
     assert_eq!(field(revoke("", 1)), "grantee");
     assert_eq!(field(revoke(&"o".repeat(limits::MAX_NAME_BYTES + 1), 1)), "grantee");
@@ -226,8 +226,8 @@ fn grants_and_pages_are_checked() {
 /// The valid grant has the maximum number of groups.
 #[test]
 fn grant_can_be_scoped_to_groups_only_for_device_roles_and_within_limits() {
-    let reach = |request| match read(request) {
-        Ok((_, CommandBody::Grant { reach, .. })) => reach,
+    let reach = |request: v1::GrantRoleRequest| match read(request) {
+        Ok(request) => request.reach,
         other => panic!("{other:?}"),
     };
     assert_eq!(reach(grant()).groups().count(), limits::MAX_GRANT_GROUPS);
@@ -366,6 +366,7 @@ fn oversized_search_result_is_marked_as_truncated() {
         volume_gone: false,
         volume_moved: false,
         volume_unreported: false,
+        replacement_due: false,
         escrowed_at: holdfast_core::domain::Timestamp::from_millis(1),
         disclosed_at: None,
         has_package: false,
@@ -465,6 +466,7 @@ fn an_erasure_request_is_refused_beyond_its_limits() {
 fn user_change_splits_a_qualified_name() {
     let id = || uuid::Uuid::from_u128(7).to_string();
     let valid = v1::AssignUserRequest {
+        key_id: String::new(),
         request_id: id(),
         device_id: id(),
         user: Some(v1::User { domain: String::new(), name: "ivan@corp.example".into() }),

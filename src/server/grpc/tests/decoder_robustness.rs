@@ -99,6 +99,7 @@ fn administration_decoders_survive_arbitrary_bytes() {
     };
     survives(vec![add.encode_to_vec()], is_valid::<v1::AddDeviceToGroupRequest>);
     let assign = v1::AssignUserRequest {
+        key_id: String::new(),
         request_id: add.request_id,
         device_id: add.device_id,
         user: Some(v1::User { domain: "CORP".into(), name: "ivan".into() }),

@@ -352,6 +352,8 @@ fn of_the_cluster() -> Vec<(&'static str, String)> {
         ("Keys re-encrypted in one step", MAX_RESEALED_KEYS.to_string()),
         ("Keys that are imported by one call", MAX_IMPORTED_KEYS.to_string()),
         ("Key ids in one registration", MAX_REGISTERED_KEY_IDS.to_string()),
+        ("Rows in one assignment of imported keys", MAX_ASSIGNMENT_ROWS.to_string()),
+        ("Key ids in such a row", MAX_ASSIGNMENT_ROW_KEYS.to_string()),
         ("Check-ins that a server stores in one step", MAX_CHECK_INS.to_string()),
         (
             "Imported keys of a device that a new one can supersede",

@@ -12,9 +12,11 @@ use holdfast_auth::{
 };
 use holdfast_client::rpc::{self, OutgoingMessage};
 use holdfast_core::domain::{
-    Actor, ApprovalId, ClusterId, DeviceScope, Expiry, Role, SettingGroup, Timestamp, UserDomains,
+    Actor, ApprovalId, AuditRecord, ClusterId, DeviceScope, Expiry, Role, SettingGroup, Timestamp,
+    UserDomains,
 };
 use holdfast_core::tls::PeerCertificates;
+use holdfast_core::wording::Wording;
 use holdfast_portal::{Backend, Refund};
 use holdfast_service::{Context, ReportService, Sealing, ServiceError, Usage, WaitingExemptions};
 use http::HeaderMap;
@@ -23,7 +25,7 @@ use tonic::{Result, Status, Streaming};
 
 use crate::Server;
 use crate::grpc::{BearerAuthLayer, CallGuard, Observed, approvals_from, on_behalf_of};
-use crate::mailer::AddressBook;
+use crate::mailer::{AddressBook, CurrentDirectory};
 
 /// This server, as far as the portal may use it.
 pub(super) struct LocalBackend {
@@ -34,6 +36,7 @@ pub(super) struct LocalBackend {
     sealing: Arc<Sealing>,
     reports: Arc<ReportService>,
     waiting_exemptions: WaitingExemptions,
+    directory: CurrentDirectory,
 }
 
 impl LocalBackend {
@@ -41,6 +44,7 @@ impl LocalBackend {
         server: &Server,
         api: Observed<CallGuard<Routes>>,
         bearer: BearerAuthLayer,
+        directory: CurrentDirectory,
     ) -> Self {
         Self {
             api,
@@ -50,6 +54,7 @@ impl LocalBackend {
             sealing: Arc::clone(&server.sealing),
             reports: Arc::clone(&server.reports),
             waiting_exemptions: WaitingExemptions::default(),
+            directory,
         }
     }
 
@@ -220,6 +225,10 @@ impl Backend for LocalBackend {
         self.convert(self.context.display_name(actor, at))
     }
 
+    fn wording(&self, record: &AuditRecord) -> Result<Wording> {
+        self.convert(self.context.wording(record))
+    }
+
     fn login_name(&self, actor: &Actor) -> Result<String> {
         self.convert(self.context.login_name(actor))
     }
@@ -242,9 +251,12 @@ impl Backend for LocalBackend {
             .has_group(SettingGroup::Mail))
     }
 
-    fn mail_address(&self, actor: &Actor) -> Result<Option<String>> {
+    async fn mail_addresses(&self, people: &[Actor]) -> Result<Vec<Vec<String>>> {
         let settings = self.convert(self.context.settings_of(SettingGroup::Mail))?;
-        let book = AddressBook::new(&settings.table("mail.addresses"));
-        Ok(self.convert(book.of_person(&self.context, actor))?.map(|address| address.to_string()))
+        let book = AddressBook::read(&settings, Some(self.directory.clone()));
+        let book = self.convert(book.map_err(|error| crate::config::field_error(error).into()))?;
+
+        let addresses = self.convert(book.of_staff(&self.context, people).await)?;
+        Ok(addresses.iter().map(|own| own.iter().map(ToString::to_string).collect()).collect())
     }
 }

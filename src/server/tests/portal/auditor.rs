@@ -43,8 +43,11 @@ async fn auditor_sees_what_changed_and_downloads_an_export_that_verifies() {
     let lines: Vec<Vec<_>> = csv.lines().map(|line| line.split("\",\"").collect()).collect();
     let row: BTreeMap<_, _> = lines[0].iter().copied().zip(lines[1].iter().copied()).collect();
     assert_eq!([row.len(), lines[1].len()], [lines[0].len(); 2]);
-    assert_eq!(row["actor"], format!("oidc/{}#root", portal.provider.shown.issuer));
-    assert_eq!([row["old_requester_per_hour"], row["requester_per_hour"]], ["200", "7"]);
+    assert_eq!((row.len(), row["Action"]), (14, "Change disclosure limits"));
+    assert!(row["Who"].contains(&format!("oidc/{}#root", portal.provider.shown.issuer)));
+    assert!(row["Details"].contains("Keys per person and hour: from 200 to 7"), "{csv}");
+    let requests = ada.get("/audit?format=fields").await.body;
+    assert_eq!(requests.lines().next(), csv.lines().next());
 
     let checkpoint = Checkpoint::from_line(ada.get("/audit/checkpoint").await.body.as_bytes());
     let export = ada.get("/audit/export").await;

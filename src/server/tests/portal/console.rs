@@ -87,6 +87,38 @@ async fn user_is_assigned_and_removed() {
 }
 
 #[tokio::test]
+async fn imported_key_is_assigned_on_the_device_page_and_shown_to_its_user() {
+    let portal = Portal::start().await;
+    let bench = &portal.running.bench;
+    let device = holdfast_core::domain::DeviceId::of_name("pc-1");
+    let id = holdfast_core::domain::ProtectorId::from_bytes([7; 16]);
+    let secret = luks2_key();
+    let keys = vec![sealed_import(bench, device, id, &secret)];
+    let permit = may_import(bench).await;
+    bench.escrow.import(&permit, keys, holdfast_service::ImportMode::Fill).await.unwrap();
+
+    let (device, id) = (device.to_string(), id.to_string());
+    let mut maria = portal.logged_in("maria", &[]).await;
+    assert!(!maria.get("/me").await.body.contains(&id));
+
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    let page = root.get(&format!("/devices/{device}")).await;
+    assert!(!page.shows("/actions/key-assign?").body.contains("/actions/user-add"));
+    let values = [("device", device.as_str()), ("key_id", &id), ("user", "CORP\\maria")];
+    let done = root.act("key-assign", &values).await;
+    root.get(done.location()).await.shows("key 07070707, self-service");
+
+    let path = format!("/me/keys/{id}");
+    let page = maria.get("/me").await;
+    let (token, request_id) = (page.shows(&path).field("token"), page.field("request_id"));
+    let form = [("token", token.as_str()), ("request_id", &request_id), ("reason", "LOST_PIN")];
+    let shown = maria.post(&path, &form).await;
+    for group in secret.split_inclusive('-') {
+        shown.shows(&format!(">{group}</span>"));
+    }
+}
+
+#[tokio::test]
 async fn approver_of_a_setting_sees_every_value_and_no_page_shows_a_secret() {
     let portal = Portal::start_with_two_people().await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
@@ -145,7 +177,7 @@ async fn second_editor_of_the_policy_or_the_limits_overwrites_nothing_and_keeps_
 }
 
 #[tokio::test]
-async fn pages_name_a_person_instead_of_the_providers_subject() {
+async fn pages_name_a_person_with_the_providers_subject_beside() {
     let portal = Portal::start().await;
     let mut ann = portal.browser();
     let claims = serde_json::json!({ "name": "Ann Lee", "preferred_username": "ann" });
@@ -154,7 +186,7 @@ async fn pages_name_a_person_instead_of_the_providers_subject() {
     ann.get("/home").await;
     let denied = ann.act("deny", &[("subject", "operator/ivan"), ("reason", "Left")]).await;
     assert_eq!(denied.status, 303, "{}", denied.body);
-    ann.get("/people").await.shows("By Ann Lee (ann): Left");
+    ann.get("/people").await.shows("By Ann Lee (ann) [luGmzX]: Left");
 }
 
 #[tokio::test]

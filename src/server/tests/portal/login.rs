@@ -34,13 +34,38 @@ async fn replayed_or_foreign_login_callback_creates_no_session() {
     assert!(page.status == 401 && !eve.cookies.contains_key("__Host-session"), "{}", page.body);
     let _own = portal.begin_login(&mut eve, "eve", &[]).await;
     let page = eve.get(&answer).await;
-    assert!(page.status == 403 && page.body.contains("another state"), "{}", page.body);
+    assert!(page.status == 401 && page.body.contains("another state"), "{}", page.body);
+    assert!(!eve.cookies.contains_key("__Host-session"));
     assert_eq!(hugo.get(&answer).await.location(), "/approvals");
     assert_eq!(hugo.get(&answer).await.location(), "/", "a browser may load it twice");
     // A guest has no account in a configured domain, and no role.
     let answer = portal.begin_login(&mut eve, "eve#EXT#", &["strangers"]).await;
     let page = eve.get(&answer).await;
     assert!(page.status == 403 && page.body.contains("OIDC_NO_ROLE"), "{}", page.body);
+}
+
+#[tokio::test]
+async fn abandoned_login_is_offered_again_without_an_error() {
+    let portal = Portal::start().await;
+    let mut hugo = portal.browser();
+    let abandoned = portal.begin_login(&mut hugo, "hugo", DESK).await;
+    portal.running.bench.clock.forward(Duration::from_secs(60));
+    let next_visit = hugo.get("/login?to=%2Fapprovals").await;
+    portal.begin_login(&mut hugo, "hugo", DESK).await;
+    let older_tab = hugo.get(&abandoned).await;
+
+    // A restart of the browser keeps its tabs, but not its cookies.
+    let restored_tab = portal.browser().get(&abandoned).await;
+    let password_form = http::Request::post("/login/password")
+        .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
+        .header("sec-fetch-site", "same-origin");
+    let fields = "token=old&name=hugo&password=secret".to_owned();
+    let restored_form = portal.browser().send(password_form, fields).await;
+
+    for page in [next_visit, older_tab, restored_tab, restored_form] {
+        page.shows("<h1>Log in again</h1>").shows("href=\"/login?to=");
+        assert!(!page.body.contains("Error code"), "{}", page.body);
+    }
 }
 
 #[tokio::test]

@@ -32,6 +32,38 @@ impl Portal {
 }
 
 #[tokio::test]
+async fn name_is_beside_the_identity_and_the_help_desk_cannot_enumerate_users() {
+    let portal = Portal::start_with("self_service.claims = {}", |_| ()).await;
+    let mut root = portal.logged_in("root", ADMINISTRATOR).await;
+    portal.log_in_as("nina", &["staff"]).await;
+    portal.log_in_as("otto", &["staff"]).await;
+    root.act("grant", &[("grantee", "s-6e696e61"), ("role", "help-desk")]).await;
+    let issuer = &portal.provider.shown.issuer;
+    let login = |account: &str| format!("oidc/{issuer}#s-{}", hex::encode(account));
+
+    let mut ada = portal.logged_in("ada", &["auditor"]).await;
+    ada.get("/audit/log").await.shows("role help desk of nina [s-6e696e61]");
+    let csv = ada.get("/audit/log?action=grant&format=csv").await;
+    csv.shows(&format!("role help desk of nina <{}>", login("nina")));
+
+    let running = &portal.running;
+    running.bench.grant(61, "hugo", Role::HelpDesk).await;
+    let names = async |caller: &str, identities: Vec<String>| {
+        let channel = running.connect(&running.operators, &operator(caller)).await;
+        let mut client = v1::admin_service_client::AdminServiceClient::new(channel);
+        let names = client.list_names(v1::ListNamesRequest { identities }).await?.into_inner();
+        Ok::<Vec<_>, tonic::Status>(names.names.into_iter().map(|entry| entry.name).collect())
+    };
+    let logins = ["nina", "otto", "unknown"].map(login).to_vec();
+    assert_eq!(names("alice", logins.clone()).await.unwrap(), ["nina", "otto"]);
+    assert_eq!(names("hugo", logins).await.unwrap(), ["nina"]);
+
+    assert_eq!(names("hugo", vec!["node/1".to_owned(); 1000]).await.unwrap().len(), 1);
+    let too_many = names("hugo", vec!["node/1".to_owned(); 1001]).await.unwrap_err();
+    assert_eq!(too_many.code(), tonic::Code::InvalidArgument);
+}
+
+#[tokio::test]
 async fn person_who_logs_in_is_granted_a_role_listed_and_denied_by_id() {
     let portal = Portal::start_with("self_service.claims = {}", |_| ()).await;
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;

@@ -43,6 +43,23 @@ async fn form_changes_one_section_and_the_device_and_the_history_show_the_result
 }
 
 #[tokio::test]
+async fn policy_states_where_enforcement_on_windows_is_off() {
+    let portal = Portal::start().await;
+    let mut root = portal.logged_in("root", &["administrator"]).await;
+    portal.running.bench.create_groups(["lab"]).await;
+    root.get("/policies").await.shows("Enforcement on Windows is off. ");
+
+    let pilot = [("replaces", "0"), ("group", "lab"), ("enforce_on_windows", "true")];
+    let draft = root.dry_run(&pilot).await;
+    root.submit(draft.shows("is off, except in the group lab."), EDITOR).await;
+    root.get("/policies").await.shows("is off, except in the group lab.");
+
+    let draft = root.dry_run(&[("replaces", "1"), ("enforce_on_windows", "true")]).await;
+    root.submit(&draft, EDITOR).await;
+    assert!(!root.get("/policies").await.shows("Version 2 is").body.contains("Windows is off"));
+}
+
+#[tokio::test]
 async fn draft_that_is_too_long_for_a_link_still_has_a_dry_run() {
     let portal = Portal::start().await;
     let mut root = portal.logged_in("root", &["administrator"]).await;

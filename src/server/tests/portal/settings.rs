@@ -138,11 +138,18 @@ async fn test_names_the_failed_step_and_uses_no_secret_of_another_connection() {
     let mut root = portal.logged_in("root", ADMINISTRATOR).await;
     root.save("login", &[("portal.client_secret", "stored")]).await;
     let (server, taken) = crate::tests::mail::mail_server().await;
+    let mut unaddressed = mail(&server);
+    unaddressed.retain(|(key, _)| *key != "mail.addresses");
+    unaddressed.extend([("mail.addresses", "OTHER = {name}@other.example"), ("test", "mail")]);
+    root.save("mail", &unaddressed).await.shows("no administrator has a known address");
     for (to, result) in [
         ("al@example.org", "succeeded"),
-        ("eve@example.org", "test mail”: the mail server refused with the code 550."),
+        (
+            "eve@example.org",
+            "test mail to eve@example.org”: the mail server refused with the code 550.",
+        ),
     ] {
-        let form = [mail(&server), vec![("test", "mail"), ("mail_recipient", to)]].concat();
+        let form = [mail(&server), vec![("test", "mail"), ("mail.administrators", to)]].concat();
         root.save("mail", &form).await.shows(result);
         assert_eq!(portal.audited_tests().pop().unwrap(), [server.as_str(), "a@example.org", to]);
     }
@@ -169,7 +176,7 @@ async fn test_repeats_no_response() {
         ("backup.secret_access_key", "secret"),
         ("test", "backup"),
     ];
-    let mail = [mail(&smtp), vec![("test", "mail")]].concat();
+    let mail = [mail(&smtp), vec![("test", "mail"), ("mail.administrators", "a@b")]].concat();
     for (subject, form, response) in [
         ("backups", &bucket, "HTTP/1.1 400 canary\r\ncontent-length: 6\r\n\r\ncanary"),
         ("mail", &mail, "SSH-2.0-canary\r\n"),

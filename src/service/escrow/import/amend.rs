@@ -18,6 +18,8 @@ const MAX_ENTRY_AMENDMENTS: usize = 50;
 pub enum ImportMode {
     /// Nothing is changed.
     DryRun,
+    /// Only the keys that need no comparison are stored, which a sealed server can do.
+    NewOnly,
     /// New keys are stored, and stored keys get the values that they lack.
     Fill,
     /// As with `Fill`, and the import's values also replace stored ones.

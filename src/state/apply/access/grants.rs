@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Right, Role,
+    Actor, AuditDetails, AuditOutcome, Detail, DeviceScope, Grantee, Right, Role, Text,
 };
 
 use crate::apply::audit::fields::{self, AuditFields};
@@ -27,18 +27,20 @@ impl Batch<'_> {
         grantee: &Grantee,
         role: Role,
         scope: &DeviceScope,
+        name: &Text,
     ) -> RuleResult<Accepted> {
         if let Some(accepted) = self.replay_or_authorize(context, Right::ChangeGrants)? {
             return Ok(accepted);
         }
         let known = self.grants_of_person(grantee, role)?;
         let changed = known.is_empty() || known.iter().any(|one| one.reach != *scope);
-        if changed {
-            for own in
-                known.iter().map(|one| &one.grantee).chain(known.is_empty().then_some(grantee))
-            {
-                self.put_grant(context, own, role, scope)?;
-            }
+        if known.is_empty() {
+            self.put_grant(context, grantee, role, scope, Some(name))?;
+        }
+        for old in known.iter().filter(|_| changed) {
+            let is_renamed = old.grantee == *grantee && !name.is_empty();
+            let name = if is_renamed { name } else { &old.name };
+            self.put_grant(context, &old.grantee, role, scope, Some(name))?;
         }
         self.finish_grants(context, changed, &known, scope)
     }
@@ -78,7 +80,7 @@ impl Batch<'_> {
             return self.finish_change(context, changed);
         };
         let fields = |old: &Grant| {
-            let details = fields::grant(&old.grantee, old.role);
+            let details = fields::named_grant(&old.grantee, old.role, &old.name);
             AuditFields::from(with_old_scope(
                 details.with_all(Detail::Groups, scope.groups()),
                 &old.reach,
@@ -102,11 +104,13 @@ impl Batch<'_> {
         grantee: &Grantee,
         role: Role,
         scope: &DeviceScope,
+        name: Option<&Text>,
     ) -> Result<(), StoreError> {
         let grant = Grant {
             grantee: grantee.clone(),
             role,
             reach: scope.clone(),
+            name: name.cloned().unwrap_or_default(),
             granted_by: context.command.actor.clone(),
             granted_at: self.meta.time,
         };

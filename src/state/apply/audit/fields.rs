@@ -74,10 +74,17 @@ pub(in crate::apply) fn period(milliseconds: u64) -> AuditDetails {
 }
 
 pub(in crate::apply) fn grant(grantee: &Grantee, role: Role) -> AuditDetails {
+    named_grant(grantee, role, &Text::default())
+}
+
+/// Returns the details of a grant, with the directory's name of a group. A person's name is left
+/// out, because an erasure would not find it there.
+pub(in crate::apply) fn named_grant(grantee: &Grantee, role: Role, name: &Text) -> AuditDetails {
     let details = match grantee {
         Grantee::Operator(name) => AuditDetails::of(Detail::Grantee, name),
         Grantee::Login(_) | Grantee::Service(_) => AuditDetails::of(Detail::GranteeLogin, grantee),
-        Grantee::Group(group) => AuditDetails::of(Detail::GranteeGroup, group),
+        Grantee::Group(group) => AuditDetails::of(Detail::GranteeGroup, group)
+            .with_all(Detail::GranteeGroupName, (!name.is_empty()).then_some(name)),
     };
     details.with(Detail::Role, role)
 }
@@ -237,7 +244,12 @@ pub(in crate::apply) fn token(issue: &IssueToken) -> AuditFields {
 }
 
 pub(in crate::apply) fn user_change(change: &UserChange) -> AuditFields {
-    AuditFields { user: Some(change.user.clone()), ..change.device.into() }
+    AuditFields {
+        user: Some(change.user.clone()),
+        protector: change.key,
+        version: change.key.map_or(KeyVersion::NONE, |_| KeyVersion::IMPORTED),
+        ..change.device.into()
+    }
 }
 
 pub(in crate::apply) fn user_removal(removal: &UserRemoval) -> AuditFields {

@@ -208,7 +208,7 @@ impl Batch<'_> {
                 .with_flag(Detail::RootKey, true);
             self.record(context, AuditAction::UserLink, AuditOutcome::Ok, details.into());
         }
-        self.put_grant(context, &grantee, Role::Administrator, &DeviceScope::ALL)?;
+        self.put_grant(context, &grantee, Role::Administrator, &DeviceScope::ALL, None)?;
         self.finish_change(context, true)
     }
 }

@@ -189,6 +189,7 @@ impl Batch<'_> {
                     | Allow { .. }
                     | EditSettings(_)
                     | AssignUser(_)
+                    | AssignKeys(_)
                     | IssueServiceToken { .. }
                     | SetDisclosurePolicy(_)
             ) && self.auditing.needs_two;

@@ -10,8 +10,9 @@ use crate::apply::audit::fields::{AuditFields, event};
 use crate::apply::{Batch, Context, RuleResult};
 use crate::bounds::{MAX_OBSERVED_DOMAINS, NETBIOS_NAME_BYTES};
 use crate::query::{
-    claims_from, device_restrictions, groups_without_self_service, heirs, held_keys, merge_family,
-    observed_domains_from, removed_users_from, setting_from, user_domains_from, users_and_removals,
+    claims_from, device_restrictions, groups_without_self_service, heirs, held_keys,
+    imported_key_of, merge_family, observed_domains_from, removed_users_from, setting_from,
+    user_domains_from, users_and_removals,
 };
 use crate::records::{Device, DeviceUsers, Extent, RemovedUser, RemovedUsers, ReportInput, keys};
 use crate::{
@@ -20,7 +21,8 @@ use crate::{
 };
 
 impl Batch<'_> {
-    /// Assigns a user to a device, which gives that user its keys through self-service.
+    /// Assigns a user to a device, which gives that user its escrowed keys through self-service,
+    /// or assigns one imported key of the device to a user.
     pub(in crate::apply) fn assign_user(
         &mut self,
         context: &Context<'_>,
@@ -34,6 +36,14 @@ impl Batch<'_> {
         if change.user.domain().is_empty() && domains.is_bare_name_ambiguous() {
             return Err(Rejection::AmbiguousUser.into());
         }
+
+        if let Some(id) = change.key {
+            let key = imported_key_of(&self.txn, change.device, id)?;
+            let key = key.ok_or(Rejection::UnknownImportedKey)?;
+            let changed = self.assign_key(context, &key, &change.user)?;
+            return self.finish_change(context, changed);
+        }
+
         let (mut claims, _) = users_and_removals(&self.txn, change.device)?;
         let changed = claims.users.assign(&change.user, context.position.index);
         if claims.users.assignments() > limits::MAX_DEVICE_USERS {
@@ -76,7 +86,7 @@ impl Batch<'_> {
             let entries = users_and_removals(&self.txn, *id)?.0.users.entries;
             changed |= entries
                 .iter()
-                .any(|one| !one.is_removed && domains.may_be_same_person(user, &one.user));
+                .any(|one| one.is_current() && domains.may_be_same_person(user, &one.user));
         }
         let (claims, applying) = users_and_removals(&self.txn, device.id)?;
         let knows_users =

@@ -304,6 +304,7 @@ impl Batch<'_> {
 
     /// Moves an imported key to another device. It is not encrypted again.
     fn move_import(&mut self, key: KeyRecord, to: DeviceId) -> RuleResult<()> {
+        self.unassign_key(&key)?;
         let target = self.device(to)?.ok_or(Rejection::UnknownDevice)?;
         self.txn.remove(Table::Imports, &keys::import(key.device, key.at.protector))?;
         self.txn.put(Table::Imports, &keys::import(to, key.at.protector), Default::default())?;

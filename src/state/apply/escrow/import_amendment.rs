@@ -140,6 +140,10 @@ impl Batch<'_> {
         self.retain_key(context, new.device, AuditCode::KeyImported)?;
         self.void_proposed_claim_ends(context, target.id, AuditCode::KeyImported)?;
 
+        if target.id != key.device {
+            self.unassign_key(key)?;
+        }
+
         let entry = |device| keys::import(device, new.protector);
         self.txn.remove(Table::Imports, &entry(key.device))?;
         self.txn.put(Table::Imports, &entry(target.id), Default::default())?;

@@ -1,7 +1,7 @@
 //! Self-service recovery: users obtain the key of their own locked device without the help desk.
 //! The node that received the request has verified which accounts belong to the user.
 
-use holdfast_core::domain::{Actor, KeyVersion};
+use holdfast_core::domain::Actor;
 
 use crate::apply::audit::fields::AuditFields;
 use crate::apply::{Batch, Context, RuleResult};
@@ -28,18 +28,21 @@ impl Batch<'_> {
             Some(request) => Some(self.previously_disclosed_keys(&request)?),
             None => None,
         };
-        let version = repeated.as_ref().map_or(KeyVersion::NONE, |(at, _)| at.version);
-        let key = key_record(&self.txn, own.protector, version)?.ok_or(Rejection::UnknownKey)?;
-        let (device, is_repeated) = (self.device_of(&key)?, repeated.is_some());
-        let others = match repeated {
-            Some((_, others)) => others,
-            None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
-        };
         let user = SelfServiceUser {
             accounts: &own.accounts,
             excluded_groups: &own.without,
             domains: &trusted_user_domains_from(&self.txn, &own.domains)?,
             now: self.meta.time,
+        };
+        let key = match &repeated {
+            Some((at, _)) => key_record(&self.txn, own.protector, at.version)?,
+            None => user.requested_key(&self.txn, own.protector)?,
+        };
+        let key = key.ok_or(Rejection::UnknownKey)?;
+        let (device, is_repeated) = (self.device_of(&key)?, repeated.is_some());
+        let others = match repeated {
+            Some((_, others)) => others,
+            None => BootLayout::of(&key, &device).other_keys(&self.txn)?,
         };
         let mut keys = Vec::new();
         for (key, account) in user.obtainable(&self.txn, &key, &others)? {

@@ -149,6 +149,9 @@ impl Batch<'_> {
             if let CommandBody::AmendImports { keys, .. } = &change.command.body {
                 users.extend(keys.iter().map(|key| key.user.as_ref()));
             }
+            if let CommandBody::AssignKeys(rows) = &change.command.body {
+                users.extend(rows.iter().map(|row| Some(&row.user)));
+            }
             let is_named = |user| all.iter().any(|one| person.is_named_by(user, one, &domains));
             if users.into_iter().any(is_named) {
                 self.void_change(context, &change, AuditCode::UserErased)?;

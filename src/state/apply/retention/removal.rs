@@ -63,7 +63,8 @@ impl Batch<'_> {
         let left = |deleted: &BTreeSet<KeyRef>| limits::MAX_DELETED_RECORDS - deleted.len();
         for protector in imports_from(&self.txn, device.id, None, left(deleted))? {
             let at = KeyRef { protector, version: KeyVersion::IMPORTED };
-            self.delete_key(context, at)?;
+            let key = self.delete_key(context, at)?;
+            self.unassign_key(&key)?;
             self.txn.remove(Table::Imports, &keys::import(device.id, protector))?;
             deleted.insert(at);
         }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use holdfast_core::domain::{
-    Actor, Grantee, Grants, LoginClaims, OperatorName, ProviderGroup, Role,
+    Actor, Grantee, Grants, LoginClaims, OperatorName, ProviderGroup, Role, Text,
 };
 
 use super::denials::denied_by;
@@ -36,6 +36,18 @@ pub(crate) fn granted_from(
 ) -> Result<Grants, StoreError> {
     let grants = applicable_grants(source, actor, claims)?;
     Ok(grants.into_iter().map(|grant| (grant.role, grant.reach)).collect())
+}
+
+/// Returns the display name with which a login was last used, or else the name under which it was
+/// granted a role. The name is empty for any other actor.
+pub fn login_name(store: &impl Store, actor: &Actor) -> Result<Text, StoreError> {
+    if let Some(login) = known_login_from(store, actor)? {
+        return Ok(login.display_name);
+    }
+
+    let grants = applicable_grants(store, actor, &LoginClaims::default())?.into_iter();
+    let own = grants.filter(|grant| grant.grantee.credential().as_ref() == Some(actor));
+    Ok(own.map(|grant| grant.name).max().unwrap_or_default())
 }
 
 /// Returns the grants from which a caller has their roles.

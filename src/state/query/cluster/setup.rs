@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{Actor, Role, SettingGroup, Timestamp};
+use holdfast_core::domain::{Actor, Grantee, Role, SettingGroup, Timestamp};
 
 use super::backups::backups_from;
 use crate::query::access::credentials::{CredentialFilter, credentials};
 use crate::query::access::denials::denied_by;
 use crate::query::access::grants::grants_from;
 use crate::query::access::people::{can_authenticate, has_two_people};
-use crate::query::{SCAN_RECORDS, key_successor, settings_from};
+use crate::query::{SCAN_RECORDS, key_successor, settings_from, syncs_from};
 use crate::{Grant, StateMeta, Store, StoreError, Table};
 
 /// The progress of one step of the set-up.
@@ -30,6 +30,11 @@ pub struct SetupProgress {
     pub login: SetupStep,
     /// Done once an auditor has logged in.
     pub auditor: SetupStep,
+    /// Done once a member of the help desk has logged in with the provider that is configured now.
+    /// Certificates do not count, because the set-up grants the role to one for its test.
+    pub help_desk: SetupStep,
+    /// Configured once a sync service has reported, and done once an imported key is stored.
+    pub import: SetupStep,
     /// Done while backups are scheduled and one is stored.
     pub backups: SetupStep,
     /// Done once the mail server that is configured now has accepted a test mail.
@@ -63,6 +68,10 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
 
     let grants = grants_from(store, &[])?;
     let has_auditor = |grants: &[Grant]| grants.iter().any(|grant| grant.role == Role::Auditor);
+    let is_help_desk = |grant: &Grant| {
+        matches!(grant.role, Role::HelpDesk | Role::AdvancedHelpDesk)
+            && matches!(grant.grantee, Grantee::Login(_) | Grantee::Group(_))
+    };
     let is_scheduled = settings.get("backup.to").is_some();
     Ok(SetupProgress {
         certificate: SetupStep {
@@ -76,6 +85,14 @@ pub fn setup_progress(store: &impl Store, location: u64) -> Result<SetupProgress
         auditor: SetupStep {
             is_configured: has_auditor(&grants),
             is_done: active.iter().any(|one| has_auditor(&one.grants)),
+        },
+        help_desk: SetupStep {
+            is_configured: grants.iter().any(is_help_desk),
+            is_done: active.iter().any(|person| person.grants.iter().any(is_help_desk)),
+        },
+        import: SetupStep {
+            is_configured: !syncs_from(store)?.is_empty(),
+            is_done: !store.scan(Table::Imports, &[], &[], 1)?.is_empty(),
         },
         backups: SetupStep {
             is_configured: is_scheduled,

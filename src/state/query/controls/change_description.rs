@@ -7,23 +7,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use holdfast_core::domain::limits::MAX_RELATED_DEVICES;
 use holdfast_core::domain::{
     Actor, DAY_MS, DenialSubject, DeviceId, DeviceScope, DisclosurePolicy, Grantee, GroupName,
-    KeyVersion, Mode, Right, Role, SettingEdit, SettingGroup,
+    KeyVersion, Mode, OidcSubject, Right, Role, SettingEdit, SettingGroup,
 };
+use holdfast_core::wording::{self, Form};
 
 use super::mode::{RestrictionKind, restriction_kinds};
 use super::{is_reported, policy_from};
 use crate::query::access::credentials::{CredentialFilter, credentials, has_login};
 use crate::query::access::grants::{grants_from, last_known_grants};
 use crate::query::access::people::{credentials_from, is_linked_from, known_login_from};
+use crate::query::devices::key_assignments::assignment_doubt;
 use crate::query::devices::links::malformed_key;
 use crate::query::{
     ImportField, SCAN_RECORDS, all_keys_of, claimed_keys, decode_records, device_from,
-    differences_from, groups_from, is_unlock_group, key_record, key_scope, key_successor,
-    service_tokens, tokens_from, users_and_removals, volume_holders, with_merged,
+    differences_from, groups_from, imports_from, is_unlock_group, key_record, key_scope,
+    key_successor, service_tokens, tokens_from, users_and_removals, volume_holders, with_merged,
 };
 use crate::records::{DeviceClaims, KeyRecord, PendingChange, moves_imports};
 use crate::{
-    ClockStatus, CommandBody, ImportAmendment, StateMeta, Store, StoreError, Table, Transition,
+    ClockStatus, CommandBody, ImportAmendment, KeyAssignment, StateMeta, Store, StoreError, Table,
+    Transition, UserChange,
 };
 
 /// Maximum number of assigned users that the review of the switch names.
@@ -63,8 +66,8 @@ impl<S: Store> Writer<'_, S> {
     #[expect(clippy::wildcard_enum_match_arm, reason = "most commands never wait")]
     fn title(&mut self, body: &CommandBody) -> Result<Option<String>, StoreError> {
         Ok(Some(match body {
-            CommandBody::Grant { grantee, role, reach } => {
-                let name = self.grantee(grantee)?;
+            CommandBody::Grant { grantee, role, reach, name } => {
+                let name = self.grantee(grantee, name.as_str())?;
                 let gain = match (grantee, role) {
                     (Grantee::Service(_), Role::AdvancedHelpDesk) => gain(Role::HelpDesk),
                     _ => gain(*role),
@@ -264,6 +267,19 @@ impl<S: Store> Writer<'_, S> {
                 let name = name.as_deref().unwrap_or("any device, now or later,");
                 format!("End the restrictions that {name} has from drive {:.8}", volume.to_string())
             }
+            CommandBody::AssignKeys(rows) => {
+                self.notes.push(SKIPPED_ROWS.to_owned());
+                rows.iter().try_for_each(|row| self.note_key_assignment(row))?;
+                format!("Assign the imported keys of {} devices to users", rows.len())
+            }
+            CommandBody::AssignUser(UserChange { device, user, key: Some(key) }) => {
+                self.notes.push(format!("{user} gains this key through self-service."));
+                let row =
+                    KeyAssignment { device: *device, user: user.clone(), keys: [*key].into() };
+                let doubt = assignment_doubt(self.store, &row)?;
+                self.notes.extend(doubt.map(|doubt| format!("Check the key: {doubt}.")));
+                format!("Assign the imported key {key} of {} to {user}", self.device(*device)?)
+            }
             CommandBody::AssignUser(change) => {
                 if !is_reported(self.store, change)? {
                     self.notes.push("The device has not reported this user.".to_owned());
@@ -278,6 +294,20 @@ impl<S: Store> Writer<'_, S> {
             }
             _ => return Ok(None),
         }))
+    }
+
+    /// Notes who gains which keys by a row. It omits the search for the keys' holders, because
+    /// thousands of rows may be pending, and every list of the changes describes them all.
+    fn note_key_assignment(&mut self, row: &KeyAssignment) -> Result<(), StoreError> {
+        let stored = imports_from(self.store, row.device, None, row.keys.len() + 1)?;
+        let has_other_keys = stored.iter().any(|id| !row.keys.contains(id));
+        let remark = if has_other_keys { " The record has other imported keys too." } else { "" };
+
+        let KeyAssignment { device, user, keys } = row;
+        let name = device_from(self.store, *device)?.map(|one| one.host_name).unwrap_or_default();
+        let keys = Vec::from_iter(keys.iter().map(ToString::to_string)).join(", ");
+        self.notes.push(format!("{user} gains the key {keys} of {name} (ID {device}).{remark}"));
+        Ok(())
     }
 
     /// Notes what a deletion includes. Among many long-retired devices, the approver must notice a
@@ -341,7 +371,7 @@ impl<S: Store> Writer<'_, S> {
         for grant in grants_from(self.store, &[])? {
             let name = match grant.grantee.credential() {
                 Some(credential) => self.credential(&credential)?,
-                None => self.grantee(&grant.grantee)?,
+                None => self.grantee(&grant.grantee, grant.name.as_str())?,
             };
             self.notes.push(format!("Role of {name}: {}", scoped(grant.role, &grant.reach)));
         }
@@ -383,7 +413,9 @@ impl<S: Store> Writer<'_, S> {
             for ((key, _), _) in stored.filter(|(_, claims)| claims.users.assignments() > 0) {
                 let id = DeviceId::from_slice(key).map_err(malformed_key(table))?;
                 let users = users_and_removals(self.store, id)?.0.users.entries;
-                for one in users.iter().filter(|one| one.is_assigned()) {
+                for one in
+                    users.iter().filter(|one| one.is_assigned() || !one.assigned_keys.is_empty())
+                {
                     let name = one.user.to_string().to_lowercase();
                     let (Reverse(count), _) = assigned.entry(name).or_insert((Reverse(0), id));
                     *count += 1;
@@ -474,16 +506,31 @@ impl<S: Store> Writer<'_, S> {
         for grant in grants_from(self.store, &[])? {
             let discloses = Right::DiscloseKeys.roles().contains(&grant.role);
             if discloses && grant.reach.is_limited() && grant.reach.covers(groups) {
-                let name = self.grantee(&grant.grantee)?;
+                let name = self.grantee(&grant.grantee, grant.name.as_str())?;
                 self.notes.push(format!("That includes {name}."));
             }
         }
         Ok(())
     }
 
-    fn grantee(&mut self, grantee: &Grantee) -> Result<String, StoreError> {
+    /// Returns whether a login was never used and has no link, so that only its SID is known.
+    fn is_new_login(&self, login: &OidcSubject) -> Result<bool, StoreError> {
+        let actor = Actor::Oidc(login.clone());
+        Ok(known_login_from(self.store, &actor)?.is_none()
+            && credentials_from(self.store, &actor)?.len() == 1)
+    }
+
+    /// Describes a grantee. `name` is its name in Active Directory, and may be empty.
+    fn grantee(&mut self, grantee: &Grantee, name: &str) -> Result<String, StoreError> {
         match grantee {
-            Grantee::Group(group) => Ok(format!("the members of {group}")),
+            Grantee::Group(group) if name.is_empty() => Ok(format!("the members of {group}")),
+            Grantee::Group(group) => {
+                let group = wording::named(name, &group.to_string(), Form::Exact);
+                Ok(format!("the members of {group}"))
+            }
+            Grantee::Login(login) if !name.is_empty() && self.is_new_login(login)? => {
+                Ok(wording::named(name, &grantee.to_string(), Form::Exact))
+            }
             person @ (Grantee::Operator(_) | Grantee::Login(_) | Grantee::Service(_)) => {
                 self.people(&person.credential().into_iter().collect(), SAME_PERSON)
             }
@@ -560,6 +607,9 @@ impl<S: Store> Writer<'_, S> {
         })
     }
 }
+
+const SKIPPED_ROWS: &str = "A row is skipped if its user has been removed, its key has moved or \
+                            its device has enrolled by the time of the approval.";
 
 /// The label of a credential that is linked to one that a change names.
 const SAME_PERSON: &str = "The same person";

@@ -6,10 +6,11 @@ use holdfast_core::domain::{
 };
 
 use crate::query::controls::restrictions::device_restrictions;
+use crate::query::recovery::self_service::is_withheld;
 use crate::query::{
-    SCAN_RECORDS, Source, claims_from, corruption_error, device_from, device_groups_from,
-    key_holders, key_record, key_successor, keys, keys_with_id, read_record, removed_users_from,
-    setting_from, users_and_removals,
+    SCAN_RECORDS, Source, assigned_users, claims_from, corruption_error, device_from,
+    device_groups_from, imported_key_of, key_holders, key_record, key_successor, keys,
+    keys_with_id, read_record, removed_users_from, setting_from, users_and_removals,
 };
 use crate::records::{
     Approval, Device, DeviceClaims, DeviceUser, ExemptionRecord, KeyRecord, ObservedDomains,
@@ -59,8 +60,11 @@ pub struct UserSummary {
     pub entry: DeviceUser,
     /// The number of the user's active days in the sliding window.
     pub active_days: u32,
-    /// Whether `self_service.users` selects the user, and no restriction of the device, such as a
-    /// lost mark, blocks self-service. A single key may still be withheld.
+    /// The imported keys that are assigned to the user.
+    pub assigned_keys: Vec<ProtectorId>,
+    /// Whether the user can obtain one of those, or else `self_service.users` selects the user on a
+    /// device that escrows keys and has no restriction, such as a lost mark. A single key may still
+    /// be withheld.
     pub has_self_service: bool,
     /// Whether the name has no domain and gives no self-service until `user.domains` is set.
     pub is_ambiguous: bool,
@@ -90,17 +94,34 @@ pub fn device_users(
             users.entries.push(DeviceUser { is_removed: true, ..DeviceUser::new(removal.user) });
         }
     }
+
+    // The users of a device get only the keys that its agent escrows.
+    let has_agent = record.last_contact != Timestamp::default();
     let entitled: Vec<_> = users.with_self_service(who, now).collect();
-    let user = |entry: &DeviceUser| {
+
+    let mut summaries = Vec::new();
+    for entry in &users.entries {
+        let mut gets_keys = has_agent && !is_blocked && entitled.contains(&entry);
+        let mut assigned_keys = Vec::new();
+        for assigned in &entry.assigned_keys {
+            if let Some(key) = imported_key_of(store, device, assigned.protector)?
+                && assigned_users(store, &key)?.contains(&entry.user)
+            {
+                assigned_keys.push(assigned.protector);
+                gets_keys |= !is_withheld(store, &key, excluded_groups)?;
+            }
+        }
+
         let is_ambiguous = entry.user.domain().is_empty() && trusted.is_bare_name_ambiguous();
-        UserSummary {
+        summaries.push(UserSummary {
             entry: entry.clone(),
             active_days: entry.active_days.count(today),
-            has_self_service: !is_blocked && !is_ambiguous && entitled.contains(&entry),
+            assigned_keys,
+            has_self_service: gets_keys && !is_ambiguous && !entry.user.is_display_name(),
             is_ambiguous,
-        }
-    };
-    Ok(Some(users.entries.iter().map(user).collect()))
+        });
+    }
+    Ok(Some(summaries))
 }
 
 /// An announced change of a device's primary user.

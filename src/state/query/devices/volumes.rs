@@ -74,6 +74,7 @@ pub(crate) struct KeyCondition {
     pub(crate) volume_gone: bool,
     pub(crate) volume_moved: bool,
     pub(crate) volume_unreported: bool,
+    pub(crate) replacement_due: bool,
 }
 
 /// Returns the status of a key of `device`, and what else its volume shows about the key.
@@ -89,16 +90,19 @@ pub(crate) fn condition_of(
         volume.key == Some(key.at) && (volume.rotation_due || key.disclosed_at.is_some())
     };
     let mut status = key.status(device, volume);
+    let mut is_reported_gone = status == KeyStatus::NotOnVolume;
     // After a repair, the disk reports under the record into which an administrator merged this one.
     let reported_at = |volume: &Volume| volume.compliance.as_ref().map(|(_, at)| *at);
     for target in merge_targets_from(source, device)? {
         if let Some(moved) = target.volume(key.volume)
             && reported_at(moved) > volume.and_then(reported_at)
             && moved.lists(key.at.protector) == Some(false)
-            && status.is_current()
             && key.is_reportable()
         {
-            status = moved.key.map_or(KeyStatus::NotOnVolume, |_| KeyStatus::Superseded);
+            is_reported_gone = true;
+            if status.is_current() {
+                status = moved.key.map_or(KeyStatus::NotOnVolume, |_| KeyStatus::Superseded);
+            }
         }
     }
     Ok(KeyCondition {
@@ -107,6 +111,7 @@ pub(crate) fn condition_of(
         volume_gone: volume.is_some_and(|volume| volume.gone),
         volume_moved: volume.is_some_and(|volume| volume.moved_to.is_some()),
         volume_unreported: key.sealed_for.is_some() && volume.is_none(),
+        replacement_due: key.is_replacement_due(status, device, is_reported_gone),
     })
 }
 

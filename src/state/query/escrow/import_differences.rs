@@ -91,7 +91,8 @@ pub(crate) fn differences_from(
     if new.package.is_some() && !key.has_package {
         found.push(difference(ImportField::Package, None, "a key package".to_owned()));
     }
-    if let Some(id) = new.real_id.filter(|_| !key.is_replaced) {
+    // The copy under the real id is the same password, so it replaces no disclosed key.
+    if let Some(id) = new.real_id.filter(|_| !key.is_replaced && key.first_disclosed_at.is_none()) {
         found.push(difference(ImportField::Id, None, id.to_string()));
     }
     Ok(found)

@@ -84,26 +84,30 @@ pub fn keys_of_device(
     Ok(device.volumes.iter().filter_map(|volume| volume.key).chain(imported).collect())
 }
 
-/// The ids of keys that were neither imported nor deleted deliberately.
+/// The ids under which no imported key is stored.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct MissingImports {
-    /// The ids under which no key is stored.
+    /// The ids under which no key is stored, and none was deleted.
     pub unknown: Vec<ProtectorId>,
     /// The ids under which a device has escrowed a key, which may differ from the source's.
     pub escrowed: Vec<ProtectorId>,
+    /// The ids of keys that were deleted deliberately. A continuous import must not read them,
+    /// because every full comparison would otherwise undo their deletion.
+    pub deleted: Vec<ProtectorId>,
 }
 
-/// Returns those of `ids` that a continuous import still has to read. A deleted key is not among
-/// them, because every full comparison would otherwise undo its deletion.
+/// Returns those of `ids` under which no imported key is stored.
 pub fn missing_imports(
     store: &impl Store,
     ids: &[ProtectorId],
 ) -> Result<MissingImports, StoreError> {
     let mut missing = MissingImports::default();
     for &id in ids {
-        if key_record(store, id, KeyVersion::IMPORTED)?.is_some()
-            || deleted_key_from(store, id)?.is_some()
-        {
+        if key_record(store, id, KeyVersion::IMPORTED)?.is_some() {
+            continue;
+        }
+        if deleted_key_from(store, id)?.is_some() {
+            missing.deleted.push(id);
             continue;
         }
         match key_record(store, id, KeyVersion::NONE)? {

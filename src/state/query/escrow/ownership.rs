@@ -150,6 +150,7 @@ pub(crate) fn summary_of(
         volume_gone: condition.volume_gone,
         volume_moved: condition.volume_moved,
         volume_unreported: condition.volume_unreported,
+        replacement_due: condition.replacement_due,
         escrowed_at: key.escrowed_at,
         disclosed_at: key.disclosed_at,
         has_package: key.has_package,

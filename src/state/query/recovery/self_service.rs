@@ -2,15 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use holdfast_core::domain::{GroupName, Text, Timestamp, User, UserDomains};
+use holdfast_core::domain::{
+    GroupName, KeyVersion, ProtectorId, Text, Timestamp, User, UserDomains,
+};
 
 use crate::query::devices::links::Related;
 use crate::query::escrow::ownership::{claimants, is_device_denied, users_under};
 use crate::query::{
-    BootLayout, DeviceCache, SCAN_RECORDS, Source, device_from, key_record, referenced_key,
-    restrictions, setting_from, summary_of, trusted_user_domains_from, users_and_removals,
+    BootLayout, DeviceCache, SCAN_RECORDS, Source, assigned_users, claims_from, device_from,
+    imported_key_of, key_record, referenced_key, restrictions, setting_from, summary_of,
+    trusted_user_domains_from, users_and_removals,
 };
-use crate::records::{Claim, DeviceUsers, KeyRecord, KeyRef};
+use crate::records::{Claim, Device, DeviceUsers, KeyRecord, KeyRef};
 use crate::{KeySummary, StateMeta, Store, StoreError};
 
 /// Maximum number of devices whose keys self-service lists for one user account.
@@ -40,7 +43,12 @@ pub fn self_service_keys(
                 break;
             }
             let (claims, _) = users_and_removals(store, device)?;
-            if entitled_account(store, &claims.users, u64::MAX, only, &domains, now)?.is_some() {
+            let has_assigned_key = claims.users.entries.iter().any(|entry| {
+                !entry.assigned_keys.is_empty() && is_account_of(account, &entry.user, &domains)
+            });
+            if has_assigned_key
+                || entitled_account(store, &claims.users, u64::MAX, only, &domains, now)?.is_some()
+            {
                 devices.insert(device);
                 count += 1;
             }
@@ -71,6 +79,10 @@ pub fn self_service_keys(
                     found.push(summary_of(store, &key, &device)?);
                 }
             }
+        }
+
+        for key in user.assigned_keys(store, &device)?.iter().take(MAX_KEYS) {
+            found.push(summary_of(store, key, &device)?);
         }
     }
     Ok(found)
@@ -105,25 +117,65 @@ impl<'a> SelfServiceUser<'a> {
             }
         }
         for (key, _) in &found {
-            if self.is_withheld(source, key)? {
+            if is_withheld(source, key, self.excluded_groups)? {
                 return Ok(Vec::new());
             }
         }
         Ok(found)
     }
 
-    /// Returns the account that entitles the person to a key: one that has self-service on the
-    /// device which escrowed the key, under the removals of all its holders.
-    ///
-    /// Returns `None` for an imported key, because only a
-    /// device's own claims connect such a key to a user.
+    /// Returns the imported keys of a device that the person may obtain, the newest first.
+    fn assigned_keys(
+        &self,
+        source: &impl Source,
+        device: &Device,
+    ) -> Result<Vec<KeyRecord>, StoreError> {
+        let entries = claims_from(source, device.id)?.users.entries;
+        let assigned = entries.iter().flat_map(|entry| &entry.assigned_keys);
+        let ids: BTreeSet<ProtectorId> = assigned.map(|key| key.protector).collect();
+
+        let mut keys = Vec::new();
+        for id in ids {
+            let Some(key) = imported_key_of(source, device.id, id)? else { continue };
+            let others = BootLayout::of(&key, device).other_keys(source)?;
+            if !self.obtainable(source, &key, &others)?.is_empty() {
+                keys.push(key);
+            }
+        }
+        keys.sort_by_key(|key| std::cmp::Reverse(key.escrowed_at));
+        Ok(keys)
+    }
+
+    /// Returns the key that the person means by an id. That is the newest version, unless the
+    /// person has the imported one, which a device must not hide by escrowing under the same id.
+    pub(crate) fn requested_key(
+        &self,
+        source: &impl Source,
+        id: ProtectorId,
+    ) -> Result<Option<KeyRecord>, StoreError> {
+        let Some(newest) = key_record(source, id, KeyVersion::NONE)? else { return Ok(None) };
+        if let Some(imported) = key_record(source, id, KeyVersion::IMPORTED)?
+            && self.account(source, &imported)?.is_some()
+            && (newest.device != imported.device || self.account(source, &newest)?.is_none())
+        {
+            return Ok(Some(imported));
+        }
+        Ok(Some(newest))
+    }
+
+    /// Returns the account that entitles the person to a key, under the removals of all its
+    /// holders: one to which the key is assigned if it was imported, and otherwise one that has
+    /// self-service on the device which escrowed it.
     fn account(
         &self,
         source: &impl Source,
         key: &KeyRecord,
     ) -> Result<Option<&'a User>, StoreError> {
         if key.is_imported() {
-            return Ok(None);
+            let users = assigned_users(source, key)?;
+            return Ok(self.accounts.iter().find(|account| {
+                users.iter().any(|user| is_account_of(account, user, self.domains))
+            }));
         }
         let (claims, _) = users_under(source, key.device, &Related::of_key(source, key)?)?;
         entitled_account(
@@ -135,14 +187,23 @@ impl<'a> SelfServiceUser<'a> {
             self.now,
         )
     }
+}
 
-    /// Returns true if the key's device is denied or shared, or the key is under a hold, under
-    /// dual control or in an excluded group.
-    fn is_withheld(&self, source: &impl Source, key: &KeyRecord) -> Result<bool, StoreError> {
-        Ok(restrictions(source, key)?.blocks_self_service(source, self.excluded_groups)?
-            || is_device_denied(source, key)?
-            || source.device(key.device)?.is_some_and(|device| device.is_shared))
-    }
+/// Returns true if the key's device is denied or shared, or the key is under a hold, under dual
+/// control or in an excluded group.
+pub(in crate::query) fn is_withheld(
+    source: &impl Source,
+    key: &KeyRecord,
+    excluded_groups: &[GroupName],
+) -> Result<bool, StoreError> {
+    Ok(restrictions(source, key)?.blocks_self_service(source, excluded_groups)?
+        || is_device_denied(source, key)?
+        || source.device(key.device)?.is_some_and(|device| device.is_shared))
+}
+
+/// Returns true if the account of a login is this user of a device.
+fn is_account_of(account: &User, user: &User, domains: &UserDomains) -> bool {
+    !user.is_display_name() && domains.is_same_person(account, user)
 }
 
 /// Returns the first of the accounts that `self_service.users` selects on a device, for a
@@ -158,9 +219,7 @@ fn entitled_account<'a>(
     let who = setting_from(source, "self_service.users")?;
     Ok(accounts.iter().find(|account| {
         users.with_self_service(who, now).any(|entry| {
-            !entry.user.is_display_name()
-                && key_index > entry.keys_after_index
-                && domains.is_same_person(account, &entry.user)
+            key_index > entry.keys_after_index && is_account_of(account, &entry.user, domains)
         })
     }))
 }

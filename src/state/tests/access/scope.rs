@@ -163,7 +163,7 @@ fn new_grant_replaces_the_scope_of_the_same_role() {
     assert_eq!(changed(&mut rig, other), Ok(Accepted::Done { changed: true }));
     assert_eq!(
         rig.last_audit().details.to_string(),
-        "role help-desk of bea for devices of berlin, munich, previously for devices of berlin"
+        "role help desk of bea for devices of berlin, munich, previously for devices of berlin"
     );
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(reach(&["berlin", "munich"])));
     assert!(disclosed(&mut rig, BEA, 3, Some("eve")).is_ok());
@@ -171,7 +171,7 @@ fn new_grant_replaces_the_scope_of_the_same_role() {
     assert_eq!(changed(&mut rig, all), Ok(Accepted::Done { changed: true }));
     assert_eq!(
         rig.last_audit().details.to_string(),
-        "role help-desk of bea, previously for devices of berlin, munich"
+        "role help desk of bea, previously for devices of berlin, munich"
     );
     assert_eq!(granted(&rig).scope(Right::FindKeys), Some(DeviceScope::ALL));
     rig.accept(operator(ROOT), revoke(BEA, Role::HelpDesk));
@@ -192,6 +192,7 @@ fn the_longest_grant_is_audited_with_all_its_groups() {
 #[test]
 fn scoped_grant_of_a_non_device_role_is_unreadable() {
     let (grantee, reach) = (BEA.parse().unwrap(), reach(&["berlin"]));
-    let grant = CommandBody::Grant { grantee, role: Role::Auditor, reach };
+    let grant =
+        CommandBody::Grant { grantee, role: Role::Auditor, reach, name: Default::default() };
     Rig::ready().assert_undecodable(operator(ROOT), grant);
 }

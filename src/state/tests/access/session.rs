@@ -134,7 +134,7 @@ fn session_has_the_latest_roles_and_only_role_changes_are_audited() {
     let record = rig.last_audit();
     assert_eq!(
         (record.action, record.details.to_string().as_str()),
-        (AuditAction::Login, "as help-desk")
+        (AuditAction::Login, "as help desk")
     );
     rig.now += 1000;
     let number = session.number;

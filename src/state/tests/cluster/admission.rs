@@ -26,7 +26,7 @@ fn an_admission_is_recorded_and_denies_the_certificate_until_it_is_allowed() {
     assert_eq!(rig.accept(operator(ROOT), admit(4)), Accepted::Recorded);
     let record = rig.last_audit();
     assert_eq!((record.action, record.outcome), (AuditAction::NodeAdmit, AuditOutcome::Ok));
-    let detail = format!("node 4 at keys4, certificate {}", fingerprint(4));
+    let detail = format!("server 4 at keys4, certificate {}", fingerprint(4));
     assert_eq!(record.details.to_string(), detail);
     assert!(is_denied(&rig));
     let subject = DenialSubject::Certificate(fingerprint(4));

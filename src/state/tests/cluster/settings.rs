@@ -48,7 +48,7 @@ fn login_change_waits_for_a_second_administrator_and_is_audited_completely() {
     let records = query::audit_records(rig.store(), 1, u64::MAX, 100).unwrap();
     let proposed = records.iter().filter(|record| record.action == AuditAction::ChangePropose);
     let details: Vec<_> = proposed.skip(1).map(|record| record.details.to_string()).collect();
-    let summary = "change 2: setting-change, settings oidc.group_claim, self_service.claims";
+    let summary = "change 2: Change setting, settings oidc.group_claim, self_service.claims";
     let expected = format!(
         "{summary}|change 2, oidc.group_claim from \"groups\" to \"{long}\"|\
          change 2, self_service.claims.mine from \"\" to \"account\"|{summary}"

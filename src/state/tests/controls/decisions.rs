@@ -13,7 +13,12 @@ fn key_request_is_decided_by_approvers_in_scope_other_than_the_requester() {
             (site.parse().unwrap(), DeviceScope::of([site.parse().unwrap()]).unwrap());
         rig.accept(
             operator(ROOT),
-            CommandBody::Grant { grantee, role: Role::AdvancedHelpDesk, reach },
+            CommandBody::Grant {
+                grantee,
+                role: Role::AdvancedHelpDesk,
+                reach,
+                name: Default::default(),
+            },
         );
     }
     rig.accept(operator(ROOT), grant("gone", Role::AdvancedHelpDesk));

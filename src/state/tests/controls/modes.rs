@@ -33,7 +33,7 @@ fn pending(rig: &Rig) -> usize {
 }
 
 fn assign(d: u8, account: &str) -> CommandBody {
-    CommandBody::AssignUser(UserChange { device: device(d), user: user(account) })
+    CommandBody::AssignUser(UserChange { device: device(d), user: user(account), key: None })
 }
 
 fn delete(d: u8) -> CommandBody {

@@ -13,7 +13,7 @@ use crate::tests::retention::erasure::{erase, step};
 use crate::*;
 
 fn change(account: &str) -> UserChange {
-    UserChange { device: device(1), user: account.parse().unwrap() }
+    UserChange { device: device(1), user: account.parse().unwrap(), key: None }
 }
 
 pub(in crate::tests) fn assign(account: &str) -> CommandBody {

@@ -284,6 +284,7 @@ fn sync_report(source: &str, outcome: SyncOutcome) -> CommandBody {
         keys: 7,
         refused: 1,
         certificate_not_after: at(9),
+        computers: Some(ComputerCounts { with_key: 5, without_key: 2 }),
     })
 }
 
@@ -332,6 +333,10 @@ fn sync_status_keeps_the_last_success_and_is_limited() {
     let after = |ms| Timestamp::from_millis(success.as_millis() + ms);
     assert!(!status.is_overdue(after(SYNC_OVERDUE_MS - 1)));
     assert!(status.is_overdue(after(SYNC_OVERDUE_MS)));
+
+    let counts = ComputerCounts { with_key: 5, without_key: 2 };
+    assert_eq!(status.computers(after(SYNC_OVERDUE_MS - 1)), Some(counts));
+    assert_eq!(status.computers(after(SYNC_OVERDUE_MS)), None);
 
     rig.refuse(operator(HUGO), sync_report("dc", SyncOutcome::Succeeded));
     rig.refuse(operator(MIA), CommandBody::ForgetSync(name("dc")));

@@ -194,3 +194,18 @@ fn moved_key_keeps_its_restrictions_and_its_evidence_also_under_its_real_id() {
     rig.enact(mark("pc-1", Transition::MarkFound));
     rig.disclose(2, 0);
 }
+
+#[test]
+fn learning_the_real_id_of_a_disclosed_key_does_not_replace_it() {
+    let mut rig = rig_with(vec![key_of("pc-1", 1), key_of("pc-2", 2)]);
+    rig.disclose(1, 0);
+
+    for (host, p) in [("pc-1", 1), ("pc-2", 2)] {
+        let amendment = key_of(host, p).amendment(protector(p), DeviceId::of_name(host));
+        let keys = vec![ImportAmendment { real_id: Some(protector(p + 4)), ..amendment }];
+        rig.accept(operator(MIA), CommandBody::AmendImports { keys, correct: false });
+    }
+
+    assert!(stored(&rig, 1).summary.replacement_due);
+    assert_eq!(stored(&rig, 2).summary.status, KeyStatus::Superseded);
+}

@@ -21,7 +21,7 @@ fn audit_record_names_the_receiving_and_the_sending_node() {
     assert_eq!(rig.accept(node(2), unseal_by_peer(0, 2, 1)), PERMITTED);
     let record = rig.last_audit();
     assert_eq!((record.action, record.actor), (AuditAction::Unseal, Some(node(2))));
-    assert_eq!(record.details.to_string(), "node 2 with the root key from node 1");
+    assert_eq!(record.details.to_string(), "server 2 with the root key from server 1");
     assert_eq!(rig.machine.meta().sealed, sealed);
 }
 

@@ -143,7 +143,7 @@ fn a_retry_has_the_same_answer_and_leaves_no_second_record() {
     let record = rig.last_audit();
     assert_eq!(
         (record.action, record.details.to_string()),
-        (AuditAction::Reseal, "1 keys, epoch 2".into())
+        (AuditAction::Reseal, "1 key, epoch 2".into())
     );
 }
 

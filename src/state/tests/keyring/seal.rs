@@ -98,9 +98,9 @@ fn audit_records_name_the_seal_reason_and_the_unseal_shares() {
     let record = rig.last_audit();
     assert_eq!(record.action, AuditAction::Unseal);
     assert_eq!(record.actor, Some(operator(ODO)));
-    assert_eq!(record.details.to_string(), "node 2 by shares 1, 3, 5");
+    assert_eq!(record.details.to_string(), "server 2 by shares 1, 3, 5");
     rig.accept(operator(ROOT), unseal(1));
-    assert_eq!(rig.last_audit().details.to_string(), "nodes may read the root key again");
+    assert_eq!(rig.last_audit().details.to_string(), "servers may read the root key again");
 }
 
 #[test]

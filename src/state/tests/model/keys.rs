@@ -283,6 +283,7 @@ impl Model {
             volume_gone: device.gone.contains(&key.escrow.volume),
             volume_moved: device.moved.contains(&key.escrow.volume),
             volume_unreported: false,
+            replacement_due: false,
             escrowed_at: Timestamp::from_millis(key.escrowed_at),
             disclosed_at: key.disclosed_at.map(Timestamp::from_millis),
             has_package: key.escrow.package.is_some(),

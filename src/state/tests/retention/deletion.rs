@@ -109,6 +109,8 @@ fn a_deleted_key_is_neither_a_fault_nor_unknown() {
     let found = |scope| query::deleted_keys(rig.store(), protector(6).as_bytes(), scope).unwrap();
     let berlin = DeviceScope::of([group_name("berlin")]).unwrap();
     assert_eq!((found(&DeviceScope::ALL).len(), found(&berlin).len()), (1, 0));
+    let missing = query::missing_imports(rig.store(), &[protector(6)]).unwrap();
+    assert_eq!((missing.deleted, missing.unknown), (vec![protector(6)], Vec::new()));
     let overtaken = query::covers_key(rig.store(), &berlin, stale.unwrap().unwrap().at);
     assert!(matches!(overtaken, Err(StoreError::Deleted)), "{overtaken:?}");
 }

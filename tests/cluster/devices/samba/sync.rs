@@ -4,6 +4,7 @@ use holdfast_client::KeyQuery;
 use holdfast_core::domain::{DeviceId, Role};
 use holdfast_core::faults::FaultKind;
 use holdfast_devtools::local_cluster::wait_for;
+use holdfast_proto::v1::ComputerCounts;
 use holdfast_proto::v1::SyncOutcome::{self, Denied, Succeeded};
 
 use super::*;
@@ -47,6 +48,82 @@ async fn wait_for_outcome(harness: &Harness, outcome: SyncOutcome, words: &str) 
     .unwrap();
 }
 
+/// Adds computers whose keys must not all count, and returns their organisational unit. Of the
+/// active Windows computers, only the two clones have a key that can be stored.
+fn add_fleet(samba: &Samba) -> String {
+    let unit = format!("OU=Fleet,{BASE}");
+    let dn = |name: &str| format!("CN={name},{unit}");
+    let mut ldif = format!("dn: {unit}\nobjectClass: organizationalUnit\n\n");
+
+    for name in ["CLONE-A", "CLONE-B", "RIVAL-A", "RIVAL-B", "INVALID"] {
+        ldif += &computer(&unit, name);
+    }
+    ldif += &(key(&dn("CLONE-A"), 3) + &key(&dn("CLONE-B"), 3));
+    ldif += &(key(&dn("RIVAL-A"), 4) + &key(&dn("RIVAL-B"), 4).replace(&password(4), &password(5)));
+    ldif += &key(&dn("INVALID"), 6).replace(&password(6), "no password");
+
+    let enabled = "userAccountControl: 4096";
+    for (number, (name, attributes)) in [
+        ("PC-1", format!("{enabled}\noperatingSystem: Windows 11 Pro")),
+        ("@SUM(1)", enabled.to_owned()),
+        ("DISABLED", "userAccountControl: 4098".to_owned()),
+        ("LINUX", format!("{enabled}\noperatingSystem: pc-linux-gnu")),
+        ("STALE", enabled.to_owned()),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let account = format!("sAMAccountName: OTHER-{number}$");
+        write!(ldif, "dn: {}\nobjectClass: computer\n{account}\n{attributes}\n\n", dn(name))
+            .unwrap();
+    }
+    samba.add(&ldif);
+
+    // The directory sets the time of creation itself, and accepts another one only as a change.
+    let change = "changetype: modify\nreplace: whenCreated\nwhenCreated: 20200101000000.0Z";
+    let path = samba.path("stale.ldif");
+    write_file(&path, format!("dn: {}\n{change}\n", dn("STALE")).as_bytes());
+    samba.ldb("ldbmodify", &[path.to_str().unwrap()]);
+    unit
+}
+
+/// Checks the numbers of computers in the API, the status, the metrics and the CSV file.
+async fn expect_computers(
+    harness: &Harness,
+    samba: &Samba,
+    with_key: u64,
+    missing: &[&str],
+    exit_code: i32,
+) {
+    let without_key = missing.len() as u64;
+    let status = harness.client(&harness.administrator).status(false).await.unwrap();
+    let counts: Vec<_> =
+        status.syncs.into_iter().map(|sync| sync.report.unwrap().computers).collect();
+    assert_eq!(counts, [Some(ComputerCounts { with_key, without_key }); 2]);
+
+    let status = harness.run(&harness.administrator, &["cluster", "status"]).await.stdout();
+    let line =
+        format!("{}: {with_key} with a key in Holdfast, {without_key} without", samba.address);
+    assert!(status.contains(&line), "{status}");
+
+    let labels = format!("{{source=\"{}\",sync=\"one\"}}", samba.address);
+    for (name, value) in [("with_key", with_key), ("without_key", without_key)] {
+        let series = format!("holdfast_sync_computers_{name}{labels}");
+        harness.wait_for_metric(2, &series, value as f64).await;
+    }
+
+    let url = format!("ldaps://{}", samba.address);
+    let pin = format!("--pin={}", Fingerprint::of(&samba.certificate("cert.pem")));
+    let password = harness.cluster.dir().join("one.password");
+    let password = format!("--password-file={}", password.display());
+    let list = ["key", "sync", &url, "--list-missing", "--user=sync@corp.example", &pin, &password];
+    let identity = harness.cluster.operator(&operator("one")).unwrap();
+    let csv = harness.run(&identity, &list).await.assert_code(exit_code).stdout();
+    let names: Vec<_> = csv.lines().skip(1).filter_map(|line| line.split('"').nth(1)).collect();
+    assert_eq!(names, missing, "{csv}");
+    assert!(csv.contains(r#""PC-1","Windows 11 Pro","",0,"CN=PC-1,OU=Fleet,"#), "{csv}");
+}
+
 /// Runs on the empty domain, and restores its database afterwards.
 pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &mut Samba) {
     let (private, empty) = (samba.path("private"), samba.path("empty"));
@@ -56,15 +133,18 @@ pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &
     samba.tool(&["user", "create", "sync", PASSWORD]);
     let found = samba.ldb("ldbsearch", &["sAMAccountName=sync", "objectSid"]);
     let sid = found.lines().find_map(|line| line.strip_prefix("objectSid: ")).unwrap();
-    let grant = |samba: &Samba, entry: &str| {
+    let grant = |samba: &Samba, dn: &str, entry: &str| {
         let sddl = format!("--sddl=({entry};;{KEY_CLASS};{sid})");
-        samba.tool(&["dsacl", "set", "--action=allow", &format!("--objectdn={pc}"), &sddl]);
+        samba.tool(&["dsacl", "set", "--action=allow", &format!("--objectdn={dn}"), &sddl]);
     };
-    grant(samba, "OA;CIIO;RPCR");
+    grant(samba, &pc, "OA;CIIO;RPCR");
+    grant(samba, &add_fleet(samba), "OA;CIIO;RPCR");
     samba.start();
     let mut harness = Harness::start().await;
     let services = [start(&harness, samba, "one").await, start(&harness, samba, "two").await];
     wait_for_outcome(&harness, Succeeded, "").await;
+    let missing = ["\t@SUM(1)", "INVALID", "PC-1", "RIVAL-A", "RIVAL-B"];
+    expect_computers(&harness, samba, 3, &missing, 0).await;
 
     samba.kill();
     harness.cluster.kill_node(1).await.unwrap();
@@ -81,8 +161,10 @@ pub(super) async fn two_services_survive_outages_and_report_lost_rights(samba: &
     .unwrap();
 
     // No key is added, so only the check of a known key can notice this.
-    grant(samba, "OD;CIIO;CR");
-    wait_for_outcome(&harness, Denied, "may not read 2 of 2 recovery keys").await;
+    grant(samba, &pc, "OD;CIIO;CR");
+    wait_for_outcome(&harness, Denied, "may not read 2 of 7 recovery keys").await;
+    let missing = ["\t@SUM(1)", "INVALID", "PC-1", "PC-1", "RIVAL-A", "RIVAL-B"];
+    expect_computers(&harness, samba, 2, &missing, 7).await;
     let status = harness.run(&harness.administrator, &["cluster", "status"]).await.assert_code(7);
     assert!(status.stdout().contains("by one: last success 20"), "{}", status.stdout());
     assert!(status.stderr().contains(&format!("{} by two", samba.address)), "{}", status.stderr());

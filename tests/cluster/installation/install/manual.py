@@ -219,7 +219,7 @@ def create_cluster(disk):
     assert len(steps) <= MAX_INSTALL_COMMANDS
     browser = Chromium(WORK, "", None)
     follow_link(browser, follow(commands("install/servers.md", "Create the cluster", "Open the console")))
-    browser.expect("Complete the installation", "0 of 7 steps done")
+    browser.expect("Complete the installation", "0 of 9 steps done")
     return browser
 
 

@@ -1,0 +1,223 @@
+//! Finds people and groups in the directory, for grants and for the delivery of mail.
+
+use std::collections::BTreeSet;
+
+use holdfast_core::domain::{OidcSubject, Text, User, UserDomains, display_name};
+use ldap3::ldap_escape;
+
+use super::DirectoryRules;
+use super::account::{IS_PERSON, sid_text};
+use super::connection::{Connection, Entry};
+
+/// Selects the groups that can appear in a login, and so excludes distribution groups.
+const IS_SECURITY_GROUP: &str = "(|(sAMAccountType=268435456)(sAMAccountType=536870912))";
+/// Maximum number of names in one search, which stays below a controller's limit of 1000 results.
+const NAMES_PER_SEARCH: usize = 200;
+const ATTRIBUTES: &[&str] =
+    &["objectSid", "sAMAccountName", "userPrincipalName", "displayName", "mail"];
+
+/// The kind of object that a lookup finds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PrincipalKind {
+    Person,
+    SecurityGroup,
+}
+
+/// How a person or a group is named in a lookup.
+#[derive(Debug, Clone, Copy)]
+pub enum PrincipalName<'a> {
+    /// What an administrator has typed: `name`, `DOMAIN\name`, `name@dns.domain`, a user principal
+    /// name or a SID.
+    Typed(&'a str),
+    /// An account that a device has reported, with the rule that compares its domain.
+    Reported(&'a User, &'a UserDomains),
+}
+
+/// A person or a security group of the domain.
+#[derive(Debug, Clone)]
+pub struct Principal {
+    pub sid: OidcSubject,
+    /// The value of `sAMAccountName`.
+    pub account_name: String,
+    /// The name for people to read.
+    pub display_name: Text,
+    /// The value of `mail`. Several people may have the same one, so it is only for delivery.
+    pub mail: Option<String>,
+}
+
+/// An attribute and the value that it must have.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Condition {
+    Sid(String),
+    AccountName(String),
+    UserPrincipalName(String),
+}
+
+impl Condition {
+    fn filter(&self) -> String {
+        match self {
+            Self::Sid(sid) => format!("(objectSid={})", ldap_escape(sid)),
+            Self::AccountName(name) => format!("(sAMAccountName={})", ldap_escape(name)),
+            Self::UserPrincipalName(name) => format!("(userPrincipalName={})", ldap_escape(name)),
+        }
+    }
+
+    fn matches(&self, entry: &Entry) -> bool {
+        let has = |attribute, name: &str| {
+            entry.text(attribute).is_some_and(|own| own.to_lowercase() == name.to_lowercase())
+        };
+        match self {
+            Self::Sid(sid) => entry.all("objectSid").find_map(sid_text).as_ref() == Some(sid),
+            Self::AccountName(name) => has("sAMAccountName", name),
+            Self::UserPrincipalName(name) => has("userPrincipalName", name),
+        }
+    }
+}
+
+/// Returns the object of each name, or `None` unless exactly one has it.
+pub(super) async fn read(
+    connection: &mut Connection,
+    rules: &DirectoryRules,
+    kind: PrincipalKind,
+    names: &[PrincipalName<'_>],
+) -> Result<Vec<Option<Principal>>, String> {
+    let contexts = ["defaultNamingContext", "configurationNamingContext"];
+    let root = connection.read("", &contexts).await?;
+    let [Some(base), Some(configuration)] = contexts.map(|context| root.text(context)) else {
+        return Err("it is not a domain controller".to_owned());
+    };
+
+    let mut own_domains = domain_names(connection, base, configuration).await?;
+    own_domains.extend(rules.account_domains.iter().cloned());
+    let wanted: Vec<_> = names.iter().map(|name| conditions(*name, kind, &own_domains)).collect();
+
+    let class = match kind {
+        PrincipalKind::Person => IS_PERSON,
+        PrincipalKind::SecurityGroup => IS_SECURITY_GROUP,
+    };
+    let distinct: BTreeSet<_> = wanted.iter().flatten().collect();
+    let mut entries = Vec::new();
+    for chunk in Vec::from_iter(distinct).chunks(NAMES_PER_SEARCH) {
+        let any: String = chunk.iter().map(|condition| condition.filter()).collect();
+        entries.extend(connection.search(base, &format!("(&{class}(|{any}))"), ATTRIBUTES).await?);
+    }
+    entries.sort_by(|first, second| first.dn.cmp(&second.dn));
+    entries.dedup_by(|first, second| first.dn == second.dn);
+
+    Ok(wanted.iter().map(|conditions| select(&entries, conditions)).collect())
+}
+
+/// Returns the NetBIOS name and the DNS name of the domain.
+async fn domain_names(
+    connection: &mut Connection,
+    base: &str,
+    configuration: &str,
+) -> Result<Vec<String>, String> {
+    let partitions = format!("CN=Partitions,{configuration}");
+    let filter = format!("(nCName={})", ldap_escape(base));
+    let attributes = ["nETBIOSName", "dnsRoot"];
+    let references = connection.search(&partitions, &filter, &attributes).await?;
+
+    let names = references.iter().flat_map(|entry| attributes.map(|name| entry.text(name)));
+    Ok(names.flatten().map(str::to_owned).collect())
+}
+
+/// Returns the conditions that may find a name, in the order in which they are tried. A name of
+/// another domain or of a local account must not find its namesake in this domain.
+fn conditions(
+    name: PrincipalName<'_>,
+    kind: PrincipalKind,
+    own_domains: &[String],
+) -> Vec<Condition> {
+    let is_own = |domain: &str| own_domains.iter().any(|own| own.eq_ignore_ascii_case(domain));
+    let account = |name: &str| Condition::AccountName(name.to_owned());
+
+    let text = match name {
+        PrincipalName::Typed(text) => text.trim(),
+        PrincipalName::Reported(user, domains) => {
+            let mut spellings = own_domains.iter().flat_map(|own| User::new(own, user.name()));
+            return if spellings.any(|spelling| domains.is_same_person(&spelling, user)) {
+                vec![account(user.name())]
+            } else if user.domain().contains('.') {
+                vec![Condition::UserPrincipalName(format!("{}@{}", user.name(), user.domain()))]
+            } else {
+                Vec::new()
+            };
+        }
+    };
+
+    if let Ok(sid) = OidcSubject::of_directory(&text.to_uppercase()) {
+        return vec![Condition::Sid(sid.subject().to_owned())];
+    }
+    let mut conditions = Vec::new();
+    match (text.split_once('\\'), text.rsplit_once('@')) {
+        (Some((domain, name)), _) => conditions.extend(is_own(domain).then(|| account(name))),
+        (None, Some((name, domain))) => {
+            conditions.push(match kind {
+                PrincipalKind::Person => Condition::UserPrincipalName(text.to_owned()),
+                PrincipalKind::SecurityGroup => account(text),
+            });
+            conditions.extend(is_own(domain).then(|| account(name)));
+        }
+        (None, None) => conditions.push(account(text)),
+    }
+    // A controller rejects a filter with an empty value.
+    conditions.retain(|condition| *condition != account(""));
+    conditions
+}
+
+/// Returns the only entry that meets the first condition that any entry meets.
+fn select(entries: &[Entry], conditions: &[Condition]) -> Option<Principal> {
+    let is_met = |condition: &&Condition| entries.iter().any(|entry| condition.matches(entry));
+    let condition = conditions.iter().find(is_met)?;
+    let matching: Vec<_> = entries.iter().filter(|entry| condition.matches(entry)).collect();
+    let [entry] = matching.as_slice() else { return None };
+
+    let sid = entry.all("objectSid").find_map(sid_text)?;
+    let account_name = entry.text("sAMAccountName")?;
+    Some(Principal {
+        sid: OidcSubject::of_directory(&sid).ok()?,
+        account_name: account_name.to_owned(),
+        display_name: display_name(entry.text("displayName").unwrap_or_default(), account_name),
+        mail: entry.text("mail").map(str::to_owned),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn filters(name: PrincipalName<'_>) -> String {
+        let own_domains = ["CORP".to_owned(), "corp.example".to_owned()];
+        let conditions = conditions(name, PrincipalKind::Person, &own_domains);
+        conditions.iter().map(Condition::filter).collect()
+    }
+
+    #[test]
+    fn typed_name_is_escaped_and_finds_no_namesake_of_another_domain() {
+        for (text, expected) in [
+            ("corp\\rita", "(sAMAccountName=rita)"),
+            ("OTHER\\rita", ""),
+            ("CORP\\", ""),
+            ("rita@other.example", "(userPrincipalName=rita@other.example)"),
+            ("rita@corp.example", "(userPrincipalName=rita@corp.example)(sAMAccountName=rita)"),
+            ("s-1-5-21-7", "(objectSid=S-1-5-21-7)"),
+            ("*)(cn=*", "(sAMAccountName=\\2a\\29\\28cn=\\2a)"),
+        ] {
+            assert_eq!(filters(PrincipalName::Typed(text)), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn reported_name_is_never_a_sid_or_a_local_account() {
+        let domains = "corp.example=CORP".parse().unwrap();
+        for (text, expected) in [
+            ("rita", "(sAMAccountName=rita)"),
+            ("CORP\\S-1-5-21-7", "(sAMAccountName=S-1-5-21-7)"),
+            ("LAPTOP-7\\rita", ""),
+        ] {
+            let user = text.parse().unwrap();
+            assert_eq!(filters(PrincipalName::Reported(&user, &domains)), expected, "{text}");
+        }
+    }
+}

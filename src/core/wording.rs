@@ -1,0 +1,113 @@
+//! The English in which mail, pages, terminals and CSV files name people, servers and events.
+//!
+//! Formats for programs have the recorded values instead. This text is never stored or parsed.
+
+mod codes;
+mod event;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use crate::domain::Actor;
+use crate::net::host_of;
+
+pub use codes::{action, reason, reason_title, refusal, role, sentence};
+pub use event::{Summary, identities};
+
+/// The length of the identities and ids in a text.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Form {
+    /// Complete, as commands accept them. For terminals, files and the mail to administrators.
+    #[default]
+    Exact,
+    /// Shortened. For pages and the mail to users.
+    Short,
+}
+
+/// A renderer of identities and audit records, with the names that are known.
+#[derive(Debug, Clone, Default)]
+pub struct Wording {
+    pub form: Form,
+    /// The names by recorded value: the display name of a login, the address of a
+    /// server, or the label of a setting or an RPC. A value without a name is shown as it is.
+    pub names: BTreeMap<String, String>,
+}
+
+impl Wording {
+    /// Creates a renderer of complete identities.
+    pub const fn exact(names: BTreeMap<String, String>) -> Self {
+        Self { form: Form::Exact, names }
+    }
+
+    /// Describes a recorded identity, such as `ad/SID` or `node/3`.
+    pub fn identity(&self, identity: &str) -> String {
+        let name = self.name(identity).unwrap_or_default();
+        match (identity.parse(), self.form) {
+            (Ok(Actor::Node(id)), _) => format!("server {}", server(id.get(), name)),
+            (Ok(Actor::Agent(id)), Form::Short) => format!("device {:.8}", id.to_string()),
+            (Ok(Actor::Service(account)), Form::Short) => format!("service account {account}"),
+            _ => named(name, identity, self.form),
+        }
+    }
+
+    fn name(&self, value: &str) -> Option<&str> {
+        self.names.get(value).map(String::as_str)
+    }
+}
+
+/// Returns true if a server may know a name for the identity.
+pub fn may_have_name(identity: &str) -> bool {
+    matches!(identity.parse(), Ok(Actor::Oidc(_) | Actor::Node(_)))
+}
+
+/// Returns a person's name with their identity beside it, or only the identity if the name is empty.
+pub fn named(name: &str, identity: &str, form: Form) -> String {
+    // People may be able to choose their name, so it must not imitate the identity that follows.
+    let name = name.replace(['<', '['], "(").replace(['>', ']'], ")");
+    match form {
+        Form::Exact if name.is_empty() => identity.to_owned(),
+        Form::Exact => format!("{name} <{identity}>"),
+        Form::Short => match (name.is_empty(), id_beside(&name, identity)) {
+            (true, _) => short_identity(identity).to_owned(),
+            (false, None) => name,
+            (false, Some(id)) => format!("{name} [{id}]"),
+        },
+    }
+}
+
+/// Returns the short identity to show beside a name, or `None` if the name ends with it already.
+pub fn id_beside<'a>(name: &str, identity: &'a str) -> Option<&'a str> {
+    let id = short_identity(identity);
+    (name != id && !name.ends_with(&format!("({id})"))).then_some(id)
+}
+
+/// Returns the name in a certificate, the SID or the provider's ID of a person, without its prefix.
+pub fn short_identity(identity: &str) -> &str {
+    match identity.strip_prefix("oidc/").and_then(|rest| rest.split_once('#')) {
+        Some((_, subject)) => subject,
+        None => {
+            identity.strip_prefix("operator/").or(identity.strip_prefix("ad/")).unwrap_or(identity)
+        }
+    }
+}
+
+/// Returns the id of a server with the host of its address, as in `3 (keys3.example.org)`.
+/// `address` is empty for a server that is not a member.
+pub fn server(id: u64, address: &str) -> String {
+    match host_of(address) {
+        "" => id.to_string(),
+        host => format!("{id} ({host})"),
+    }
+}
+
+/// Formats a time in UTC with a pattern of `strftime`.
+pub fn formatted_time(ms: u64, pattern: &str) -> String {
+    let time = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    time.map_or_else(|| ms.to_string(), |time| time.strftime(pattern).to_string())
+}
+
+/// Formats an exact time, as in `29 Dec 2026, 08:00:00 UTC`.
+pub fn time(ms: u64) -> String {
+    formatted_time(ms, "%-d %b %Y, %T UTC")
+}

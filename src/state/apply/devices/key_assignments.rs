@@ -1,0 +1,85 @@
+//! The assignment of imported keys to users, and its end when a key leaves its record.
+
+use holdfast_core::domain::{AuditAction, AuditOutcome, Right, User, limits};
+
+use crate::apply::audit::fields::user_change;
+use crate::apply::{Batch, Context, RuleResult};
+use crate::query::{
+    assigned_users, assignment_problem, claims_from, imported_key_of, users_and_removals,
+};
+use crate::records::KeyRecord;
+use crate::{Accepted, KeyAssignment, Rejection, StoreError, UserChange};
+
+impl Batch<'_> {
+    /// Assigns the imported keys of many devices, and audits each key. A row that cannot be applied
+    /// is skipped, so that one change since the proposal does not void the other rows.
+    pub(in crate::apply) fn assign_keys(
+        &mut self,
+        context: &Context<'_>,
+        rows: &[KeyAssignment],
+    ) -> RuleResult<Accepted> {
+        if let Some(accepted) = self.replay_or_authorize(context, Right::ManageDevices)? {
+            return Ok(accepted);
+        }
+
+        // Only the command's own record is marked as sensitive, because each mark causes a mail.
+        let needs_two = std::mem::take(&mut self.auditing.needs_two);
+        let mut changed = false;
+        for row in rows {
+            if assignment_problem(&self.txn, row)?.is_some() {
+                continue;
+            }
+            for id in &row.keys {
+                let key = imported_key_of(&self.txn, row.device, *id)?;
+                if self.assign_key(
+                    context,
+                    &key.ok_or(Rejection::UnknownImportedKey)?,
+                    &row.user,
+                )? {
+                    let change =
+                        UserChange { device: row.device, user: row.user.clone(), key: Some(*id) };
+                    let fields = user_change(&change);
+                    self.record(context, AuditAction::UserAssign, AuditOutcome::Ok, fields);
+                    changed = true;
+                }
+            }
+        }
+
+        self.auditing.needs_two = needs_two;
+        self.finish_change(context, changed)
+    }
+
+    /// Assigns an imported key to a user. Returns false if the user has the key already.
+    pub(super) fn assign_key(
+        &mut self,
+        context: &Context<'_>,
+        key: &KeyRecord,
+        user: &User,
+    ) -> RuleResult<bool> {
+        if assigned_users(&self.txn, key)?.iter().any(|assigned| assigned.is_same(user)) {
+            return Ok(false);
+        }
+
+        let (mut claims, _) = users_and_removals(&self.txn, key.device)?;
+        claims.users.assign_key(user, key.at.protector, context.position.index);
+        if claims.users.assignments() > limits::MAX_DEVICE_USERS {
+            return Err(Rejection::TooManyUserDecisions(limits::MAX_DEVICE_USERS).into());
+        }
+
+        self.put_claims(key.device, &claims)?;
+        self.refresh_shown_users(key.device)?;
+        Ok(true)
+    }
+
+    /// Ends the assignments of an imported key that is leaving its record. They stay ended if the
+    /// key returns.
+    pub(in crate::apply) fn unassign_key(&mut self, key: &KeyRecord) -> Result<(), StoreError> {
+        let mut claims = claims_from(&self.txn, key.device)?;
+        if claims.users.with_key(key.at.protector).next().is_none() {
+            return Ok(());
+        }
+
+        claims.users.unassign_key(key.at.protector);
+        self.put_claims(key.device, &claims)
+    }
+}
