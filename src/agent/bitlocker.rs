@@ -101,19 +101,23 @@ impl<W: EncryptableVolumes> BitLocker<W> {
             || volume_error(path, "query the volume", BitLockerError::TimedOut(deadline));
         let name = "the BitLocker provider of WMI";
         dependencies::check(name).map_err(|_| timed_out())?;
+
         let hung = |_| {
             dependencies::timed_out(name, deadline);
             timed_out()
         };
+
         let call_lock =
             timeout(deadline, Arc::clone(&self.call_lock).lock_owned()).await.map_err(hung)?;
+
         let windows = Arc::clone(&self.windows);
-        let asked = tokio::task::spawn_blocking(move || {
+        let task = tokio::task::spawn_blocking(move || {
             let answer = operation(&windows);
             drop(call_lock);
             answer
         });
-        match timeout(deadline, asked).await.map_err(hung)? {
+
+        match timeout(deadline, task).await.map_err(hung)? {
             Ok(answer) => answer,
             Err(error) => Err(VolumeError::io("query Windows", std::io::Error::other(error))),
         }
@@ -142,6 +146,7 @@ fn is_required(volume: &Volume, rules: &Rules) -> bool {
         | (VolumeState::Plain { blocker: Some(EncryptionBlocker::NoDriveLetter) }, _) => false,
         _ => true,
     };
+
     is_eligible && rules.encryption(volume.kind) == Some(Requirement::Required)
 }
 
@@ -153,8 +158,10 @@ fn encrypted_by_windows<T>(path: &Path) -> Result<T, VolumeError> {
 impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
     const ENFORCES_POLICY: bool = true;
 
-    fn required_volumes(&self, found: &[Volume], rules: &Rules) -> Vec<PathBuf> {
-        let mut required: Vec<_> = found.iter().filter(|one| is_required(one, rules)).collect();
+    fn required_volumes(&self, volumes: &[Volume], rules: &Rules) -> Vec<PathBuf> {
+        let mut required: Vec<_> =
+            volumes.iter().filter(|volume| is_required(volume, rules)).collect();
+
         // The key that unlocks a data volume is stored on the operating system volume.
         required.sort_by_key(|volume| volume.kind != VolumeKind::OperatingSystem);
         required.into_iter().map(|volume| volume.path.clone()).collect()
@@ -195,9 +202,9 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         &self,
         path: &Path,
         id: ProtectorId,
-        own: EscrowedKey,
+        own_key: EscrowedKey,
     ) -> Result<(), VolumeError> {
-        self.with_drive(path, move |drive| drive.remove_foreign(id, &own)).await
+        self.with_drive(path, move |drive| drive.remove_foreign(id, &own_key)).await
     }
 
     async fn set_pin(
@@ -216,15 +223,17 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
     }
 
     async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
-        let all = Path::new("BitLocker");
-        self.run_blocking(all, |windows| {
+        let all_volumes = Path::new("BitLocker");
+        self.run_blocking(all_volumes, |windows| {
             let instances = windows.instances();
             let instances = instances
                 .map_err(|fault| volume_error(Path::new("BitLocker"), "list the volumes", fault))?;
             let drives = instances.into_iter().map(|instance| Drive::new(windows, instance));
             let drives: Vec<_> = drives.collect();
+
             let mut volumes: Vec<_> = drives.iter().map(Drive::describe_or_unknown).collect();
             exposure::examine(&drives, &mut volumes);
+
             Ok(volumes)
         })
         .await
@@ -249,6 +258,7 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         if kind != ProtectorKind::BitLockerRecoveryPassword {
             return Err(VolumeError::WrongKind);
         }
+
         let taken = taken.to_vec();
         self.with_drive(path, move |drive| drive.new_key(version, &taken)).await
     }
@@ -286,7 +296,8 @@ impl<W: EncryptableVolumes> VolumeProvider for BitLocker<W> {
         verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        let (verification, key) = (*verification, key.clone());
+        let verification = *verification;
+        let key = key.clone();
         self.with_drive(path, move |drive| drive.remove(old, &verification, &key)).await
     }
 

@@ -63,6 +63,7 @@ impl Sources {
             Some(file) => read_file(file)?,
             None => read_file(platform::CONFIG.as_ref()).unwrap_or_default(),
         };
+
         Ok(self.flags.socket.or(layer.socket).unwrap_or_else(|| platform::SOCKET.into()))
     }
 
@@ -71,13 +72,15 @@ impl Sources {
     pub fn load(self) -> Result<Config, ConfigError> {
         // If existence cannot be checked, assume that the file exists: reading it then reports the
         // error.
-        let is_there = |path: &PathBuf| path.try_exists().unwrap_or(true);
-        let usual = || Some(PathBuf::from(platform::CONFIG)).filter(is_there);
+        let exists = |path: &PathBuf| path.try_exists().unwrap_or(true);
+        let default_file = || Some(PathBuf::from(platform::CONFIG)).filter(exists);
+
         // A file that is named explicitly describes another agent than the machine's own.
         let policy =
             if self.config.is_none() { platform::policy_settings()? } else { Layer::default() };
-        let file = self.config.or_else(usual);
+        let file = self.config.or_else(default_file);
         let layer = file.as_deref().map(read_file).transpose()?.unwrap_or_default();
+
         Ok(Config { file, ..Config::from_layer(self.flags.over(policy).over(layer))? })
     }
 }
@@ -193,22 +196,28 @@ impl Config {
         if servers.is_empty() {
             return Err(invalid_setting("servers", "is missing"));
         }
+
         let proxy = match ProxySettings::from_env() {
             None => platform::system_proxy(&servers)?,
             given => given,
         };
+
         let node_ca = readable("node_ca", layer.node_ca)?;
         Authority::from_pem_file("node", &node_ca)
             .map_err(|error| invalid_setting("node_ca", error.to_string()))?;
+
         let state_dir = layer.state_dir.unwrap_or_else(|| platform::STATE_DIR.into());
         let socket = layer.socket.unwrap_or_else(|| platform::SOCKET.into());
+
         let users = layer.users.unwrap_or_default();
         check_users(&users)?;
+
         let host_name = layer.host_name;
         if let Some(name) = &host_name {
             Text::host_name("host_name", name.clone())
                 .map_err(|error| invalid_setting("host_name", error.what))?;
         }
+
         Ok(Self {
             file: None,
             servers,
@@ -269,8 +278,8 @@ impl Config {
     /// for the configured addresses, whose settings apply if the list has become unreadable.
     fn proxy_for(&self, addresses: &[Address]) -> Option<ProxySettings> {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        let of_system = || platform::system_proxy(&addresses).ok().flatten();
-        ProxySettings::from_env().or_else(of_system).or_else(|| self.proxy.clone())
+        let from_system = || platform::system_proxy(&addresses).ok().flatten();
+        ProxySettings::from_env().or_else(from_system).or_else(|| self.proxy.clone())
     }
 
     /// Returns the configured users of this device.
@@ -308,10 +317,12 @@ fn check_users(users: &[String]) -> Result<(), ConfigError> {
             format!("names more than {}", limits::MAX_DEVICE_USERS),
         ));
     }
+
     for user in users {
         user.parse::<User>()
             .map_err(|error| invalid_setting("users", format!("{user:?}: {}", error.what)))?;
     }
+
     Ok(())
 }
 
@@ -323,6 +334,7 @@ pub(crate) fn volumes(paths: Vec<PathBuf>) -> Result<Vec<PathBuf>, ConfigError> 
             format!("names more than {}", limits::MAX_DEVICE_VOLUMES),
         ));
     }
+
     match paths.iter().find(|path| !platform::names_volume(path)) {
         Some(path) => Err(invalid_setting(
             "volumes",
@@ -340,8 +352,10 @@ fn keys(layer: KeysLayer) -> Result<KeysConfig, ConfigError> {
     let seal_with = seal_with.map_err(|_: ValueError| {
         invalid_setting("keys.seal_with", "must be auto, tpm2, host or never")
     })?;
+
     let days = layer.rotate_after_days;
     let days = days.map(|days| between("keys.rotate_after_days", Some(days), 0, 1..=3650));
+
     Ok(KeysConfig {
         verify_interval_s: between(
             "keys.verify_interval_s",
@@ -369,5 +383,6 @@ fn log(layer: LogLayer) -> Result<LogConfig, ConfigError> {
     let level = layer.level.unwrap_or_else(|| "info".to_owned());
     telemetry::check_filter(&level)
         .map_err(|error| invalid_setting("log.level", error.to_string()))?;
+
     Ok(LogConfig { format: layer.format.unwrap_or_default(), level })
 }

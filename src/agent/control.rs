@@ -61,13 +61,19 @@ pub(super) async fn serve(
         let stream = match listener.accept().await {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!(%error, event = "agent.control_accept_failed", "failed to accept a connection on the control socket");
+                tracing::warn!(
+                    %error,
+                    event = "agent.control_accept_failed",
+                    "failed to accept a connection on the control socket"
+                );
                 // Usually caused by too many open files, which an immediate retry does not fix.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }
         };
-        let (status, tasks) = (Arc::clone(&status), tasks.clone());
+
+        let status = Arc::clone(&status);
+        let tasks = tasks.clone();
         tokio::spawn(async move {
             if let Err(error) = answer(stream, &status, &tasks).await {
                 tracing::debug!(%error, "a command closed its connection early");
@@ -85,50 +91,55 @@ async fn answer(
     if !platform::is_authorised(&stream) {
         return Ok(());
     }
-    let asked = timeout(REQUEST_READ_TIMEOUT, async {
-        let order = read_frame(&mut stream, MAX_REQUEST_BYTES).await?;
+
+    let reading = timeout(REQUEST_READ_TIMEOUT, async {
+        let request = read_frame(&mut stream, MAX_REQUEST_BYTES).await?;
         let secret = read_frame(&mut stream, MAX_UNLOCK_SECRET_BYTES).await?;
-        Ok::<_, io::Error>((order, secret))
+        Ok::<_, io::Error>((request, secret))
     });
-    let (order, secret) = asked.await.map_err(|_| io::ErrorKind::TimedOut)??;
-    let done = match serde_json::from_slice(&order) {
+    let (request, secret) = reading.await.map_err(|_| io::ErrorKind::TimedOut)??;
+
+    let outcome = match serde_json::from_slice(&request) {
         Ok(ControlRequest::Status) => Ok(()),
-        Ok(order) => forward_request(order, secret, tasks).await,
+        Ok(request) => forward_request(request, secret, tasks).await,
         Err(error) => {
             Err(CliError::usage(format!("the agent does not support this request: {error}")))
         }
     };
-    let refusal = done.err().map(|error| (error.exit() as u8, error.to_string()));
-    let answer = ControlResponse { refusal, status: status.lock().clone() };
-    let text = serde_json::to_vec(&answer).map_err(io::Error::other)?;
+
+    let refusal = outcome.err().map(|error| (error.exit() as u8, error.to_string()));
+    let response = ControlResponse { refusal, status: status.lock().clone() };
+    let text = serde_json::to_vec(&response).map_err(io::Error::other)?;
     write_frame(&mut stream, &text).await
 }
 
 async fn forward_request(
-    order: ControlRequest,
+    request: ControlRequest,
     secret: Zeroizing<Vec<u8>>,
     tasks: &mpsc::Sender<ControlTask>,
 ) -> Result<(), CliError> {
-    let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
+    let shutting_down = || CliError::new(Exit::Unavailable, "the agent is shutting down");
     let secret = if secret.is_empty() { None } else { Some(secret_of(secret)?) };
-    let (answer, answered) = oneshot::channel();
-    let soon = order == ControlRequest::Reconcile;
-    let tpm2 = matches!(order, ControlRequest::Protect { tpm2: true, .. });
-    let given = UnlockInput { secret, tpm2 };
+    let (reply, outcome) = oneshot::channel();
+    let returns_at_once = request == ControlRequest::Reconcile;
+    let tpm2 = matches!(request, ControlRequest::Protect { tpm2: true, .. });
+    let input = UnlockInput { secret, tpm2 };
+
     // Waiting for the queue would let commands occupy all connections while a round is blocked, and
     // leave none for the status.
-    match tasks.try_send(ControlTask { request: order, input: given, reply: answer }) {
+    match tasks.try_send(ControlTask { request, input, reply }) {
         Ok(()) => {}
-        Err(mpsc::error::TrySendError::Closed(_)) => return Err(ending()),
+        Err(mpsc::error::TrySendError::Closed(_)) => return Err(shutting_down()),
         Err(mpsc::error::TrySendError::Full(_)) => {
-            let what = "the agent is busy with earlier commands: see holdfast-agent status";
-            return Err(CliError::new(Exit::Unavailable, what));
+            let message = "the agent is busy with earlier commands: see holdfast-agent status";
+            return Err(CliError::new(Exit::Unavailable, message));
         }
     }
-    if soon {
+
+    if returns_at_once {
         return Ok(());
     }
-    answered.await.unwrap_or_else(|_| Err(ending()))
+    outcome.await.unwrap_or_else(|_| Err(shutting_down()))
 }
 
 /// Wraps bytes supplied by a user as a passphrase.
@@ -141,7 +152,7 @@ pub(super) fn secret_of(mut bytes: Zeroizing<Vec<u8>>) -> Result<UnlockSecret, C
 /// Returns `None` if no agent is running; the secret has then not been used.
 pub(super) async fn send_request(
     socket: &Path,
-    order: &ControlRequest,
+    request: &ControlRequest,
     secret: Option<&UnlockSecret>,
 ) -> Result<Option<(Result<(), CliError>, Status)>, CliError> {
     let mut stream = match platform::connect(socket).await {
@@ -150,38 +161,47 @@ pub(super) async fn send_request(
             return match error.kind() {
                 io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => Ok(None),
                 io::ErrorKind::PermissionDenied => {
-                    let who = platform::PRIVILEGED_USER;
-                    let what = format!("{}: {error}; run this command as {who}", socket.display());
-                    Err(CliError::new(Exit::Denied, what))
+                    let user = platform::PRIVILEGED_USER;
+                    let message =
+                        format!("{}: {error}; run this command as {user}", socket.display());
+                    Err(CliError::new(Exit::Denied, message))
                 }
                 _ => Err(CliError::failed(format!("{}: {error}", socket.display()))),
             };
         }
     };
-    let order = serde_json::to_vec(order).map_err(|error| CliError::failed(error.to_string()))?;
-    let talk = async {
-        write_frame(&mut stream, &order).await?;
+
+    let request =
+        serde_json::to_vec(request).map_err(|error| CliError::failed(error.to_string()))?;
+    let exchange = async {
+        write_frame(&mut stream, &request).await?;
         write_frame(&mut stream, secret.map_or(&[], UnlockSecret::expose_secret)).await?;
         let answer = read_frame(&mut stream, MAX_RESPONSE_BYTES).await?;
         serde_json::from_slice::<ControlResponse>(&answer).map_err(io::Error::other)
     };
-    let answer = talk.await.map_err(|error| {
-        let what = format!("the running agent does not answer ({error}): is this command running as the agent's user?");
-        CliError::new(Exit::Unavailable, what)
+    let answer = exchange.await.map_err(|error| {
+        let message = format!(
+            "the running agent does not answer ({error}): is this command running as the agent's \
+             user?"
+        );
+        CliError::new(Exit::Unavailable, message)
     })?;
-    let refusal = answer.refusal.map(|(exit, what)| CliError::new(Exit::from_code(exit), what));
+
+    let refusal =
+        answer.refusal.map(|(exit, message)| CliError::new(Exit::from_code(exit), message));
     Ok(Some((refusal.map_or(Ok(()), Err), answer.status)))
 }
 
 pub(super) async fn read_frame(
     stream: &mut (impl AsyncReadExt + Unpin),
-    most: usize,
+    max_bytes: usize,
 ) -> io::Result<Zeroizing<Vec<u8>>> {
     let length = usize::try_from(stream.read_u32().await?).unwrap_or(usize::MAX);
-    if length > most {
-        let what = format!("a frame of {length} bytes, at most {most} are allowed");
-        return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+    if length > max_bytes {
+        let message = format!("a frame of {length} bytes, at most {max_bytes} are allowed");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
+
     let mut bytes = Zeroizing::new(vec![0; length]);
     stream.read_exact(&mut bytes).await?;
     Ok(bytes)
@@ -229,22 +249,27 @@ mod tests {
         let (path, mut inbox) = start_server(dir.path()).await;
         let mode = std::fs::metadata(&path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode, 0o600);
+
         let secret = secret_of(Zeroizing::new(b"correct horse".to_vec())).unwrap();
         let protect =
             ControlRequest::Protect { path: "/dev/vdb".into(), tpm2: false, take_over: false };
-        let asked = tokio::spawn({
-            let (path, protect) = (path.clone(), protect.clone());
+        let protecting = tokio::spawn({
+            let path = path.clone();
+            let protect = protect.clone();
             async move { send_request(&path, &protect, Some(&secret)).await }
         });
+
         let task = inbox.recv().await.unwrap();
         assert_eq!(task.request, protect);
         assert_eq!(task.input.secret.unwrap().expose_secret(), b"correct horse");
-        let (done, status) =
+
+        let (outcome, status) =
             send_request(&path, &ControlRequest::Status, None).await.unwrap().unwrap();
-        assert!(done.is_ok() && status.host_name == "fd-0007");
+        assert!(outcome.is_ok() && status.host_name == "fd-0007");
+
         task.reply.send(Err(CliError::new(Exit::Conflict, "it is mounted"))).unwrap();
-        let (done, _) = asked.await.unwrap().unwrap().unwrap();
-        let refused = done.unwrap_err();
+        let (outcome, _) = protecting.await.unwrap().unwrap().unwrap();
+        let refused = outcome.unwrap_err();
         assert_eq!(
             (refused.exit(), refused.to_string().as_str()),
             (Exit::Conflict, "it is mounted")
@@ -256,8 +281,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.sock");
         assert!(send_request(&path, &ControlRequest::Status, None).await.unwrap().is_none());
+
         let listener = listen(&path).await.unwrap();
         assert_eq!(listen(&path).await.unwrap_err().exit(), Exit::Conflict);
+
         drop(listener);
         assert!(send_request(&path, &ControlRequest::Status, None).await.unwrap().is_none());
         listen(&path).await.unwrap();
@@ -267,12 +294,15 @@ mod tests {
     async fn invalid_request_gets_an_error_or_a_closed_connection() {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut inbox) = start_server(dir.path()).await;
+
         let mut stream = connect(&path).await.unwrap();
         write_frame(&mut stream, br#"{"order":"decrypt"}"#).await.unwrap();
         write_frame(&mut stream, b"").await.unwrap();
+
         let answer = read_frame(&mut stream, MAX_RESPONSE_BYTES).await.unwrap();
         let answer: ControlResponse = serde_json::from_slice(&answer).unwrap();
         assert_eq!(answer.refusal.unwrap().0, Exit::Usage as u8);
+
         let mut stream = connect(&path).await.unwrap();
         stream.write_u32(u32::MAX).await.unwrap();
         assert_eq!(stream.read(&mut [0]).await.unwrap_or(0), 0, "nothing is read into memory");

@@ -45,7 +45,8 @@ const PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(15);
 const LOCAL_RETRY_DELAY: Duration = Duration::from_secs(15 * 60);
 
 /// The reason reported while the first call is delayed by the startup jitter.
-const STARTUP_DELAY_REASON: &str = "the agent has just started, and delays its first call to the servers, so that machines that boot together do not all call at once";
+const STARTUP_DELAY_REASON: &str = "the agent has just started, and delays its first call to the \
+     servers, so that machines that boot together do not all call at once";
 
 /// Creates a runtime with a single thread: the agent mostly sleeps, and should have a small
 /// footprint.
@@ -58,22 +59,29 @@ pub(super) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
 pub(super) async fn run(config: Config) -> CommandResult {
     let mut stop = ShutdownSignal::new()?;
     let status: SharedStatus = Arc::new(Mutex::new(Status::default()));
+
     let listener = platform::listen(&config.socket).await?;
-    let (orders, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
-    let control = tokio::spawn(control::serve(listener, Arc::clone(&status), orders));
+    let (tasks, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
+    let control = tokio::spawn(control::serve(listener, Arc::clone(&status), tasks));
+
     let user_socket = prompt::socket_path(&config.socket);
     let listener = platform::listen_for_users(&user_socket).await?;
     let prompts = SharedPrompts::default();
     let (requests, user_inbox) = mpsc::channel(prompt::server::MAX_CONNECTIONS);
     let users = UserChannel::new(user_inbox, Arc::clone(&prompts));
     let prompting = tokio::spawn(prompt::server::serve(listener, prompts, requests));
+
     let heartbeat = tokio::spawn(run_id::keep_alive());
     notify("READY=1");
+
     // The work future may be dropped at any point: every step can be interrupted, and cryptsetup is
     // terminated with its caller.
-    let (own_config, own_status) = (config.clone(), Arc::clone(&status));
+    let worker_config = config.clone();
+    let worker_status = Arc::clone(&status);
     let mut worker =
-        Worker::start(move || async move { work(&own_config, own_status, inbox, users).await })?;
+        Worker::start(
+            move || async move { work(&worker_config, worker_status, inbox, users).await },
+        )?;
     let ended = tokio::select! {
         ended = worker.supervise(&status) => ended,
         () = stop.wait() => {
@@ -83,6 +91,7 @@ pub(super) async fn run(config: Config) -> CommandResult {
             Ok(Exit::Ok)
         }
     };
+
     control.abort();
     prompting.abort();
     heartbeat.abort();
@@ -113,6 +122,7 @@ async fn work(
             // service has already been ruled out when the socket was bound.
             Err(error) => error.to_string(),
         };
+
         if status.lock().fault(Component::State, Some(error.clone()), SystemClock.now()) {
             tracing::error!(
                 error,
@@ -120,6 +130,7 @@ async fn work(
                 "the agent can't work; retrying every minute"
             );
         }
+
         users.withdraw();
         refuse_for(REOPEN_DELAY, &mut inbox, &mut users, &error).await;
     }
@@ -137,11 +148,13 @@ async fn run_rounds(
     agent.defer_calls(schedule.deferral_reason());
     let outcome = agent.round(false).await.map_err(|error| error.to_string());
     schedule.finish_round(false, &outcome);
+
     // A report needs no disk, so a disk that breaks the spool after each start must not prevent it.
     while !agent.is_broken() || Instant::now() >= schedule.report_at {
         users.publish(agent, schedule);
         schedule.report_interval = agent.report_interval();
         agent.set_next_round(schedule.next.saturating_duration_since(Instant::now()));
+
         let task = tokio::select! {
             Some(task) = inbox.recv() => Some(task),
             Some(task) = users.inbox.recv() => {
@@ -157,6 +170,7 @@ async fn run_rounds(
             }
             () = tokio::time::sleep_until(schedule.next) => None,
         };
+
         let report = schedule.begin(task.is_some());
         agent.defer_calls(schedule.deferral_reason());
         match task {
@@ -165,15 +179,15 @@ async fn run_rounds(
                 schedule.report_interval = agent.report_interval();
                 schedule.finish_round(report, &outcome);
             }
-            Some(ControlTask { request: order, input: given, reply: answer }) => {
-                let report = order.sends_report();
-                let outcome = agent.execute(order, given).await.transpose();
+            Some(ControlTask { request, input, reply }) => {
+                let report = request.sends_report();
+                let outcome = agent.execute(request, input).await.transpose();
                 if let Some(outcome) = &outcome {
                     // A request that failed may not have sent its report.
                     schedule.finish_round(report && outcome.is_ok(), outcome);
                 }
                 // The client may have stopped waiting for the response.
-                drop(answer.send(outcome.transpose().map(drop)));
+                drop(reply.send(outcome.transpose().map(drop)));
             }
         }
     }
@@ -184,13 +198,15 @@ async fn refuse_for(
     pause: Duration,
     inbox: &mut mpsc::Receiver<ControlTask>,
     users: &mut UserChannel,
-    why: &str,
+    reason: &str,
 ) {
     let refuse = async {
         loop {
             tokio::select! {
-                Some(task) = inbox.recv() => drop(task.reply.send(Err(CliError::failed(why)))),
-                Some(task) = users.inbox.recv() => drop(task.reply.send(Err(CliError::failed(why)))),
+                Some(task) = inbox.recv() => drop(task.reply.send(Err(CliError::failed(reason)))),
+                Some(task) = users.inbox.recv() => {
+                    drop(task.reply.send(Err(CliError::failed(reason))));
+                }
                 else => break,
             }
         }
@@ -211,9 +227,14 @@ struct Schedule {
     may_call: bool,
     /// True if the current round may call the servers.
     calling: bool,
-    /// When the backoff after a failed call ends, and the reason for it; `None` if there is no
-    /// backoff.
-    backoff_until: Option<(Instant, String)>,
+    /// The backoff after a failed call; `None` if there is none.
+    deferral: Option<Deferral>,
+}
+
+/// A period after a failed call during which the servers are not called again.
+struct Deferral {
+    until: Instant,
+    reason: String,
 }
 
 impl Schedule {
@@ -224,17 +245,19 @@ impl Schedule {
         let is_new = pending_setup_path(&config.state_dir).exists();
         let jitter = Duration::from_secs(if is_new { 0 } else { config.report.jitter_s });
         let first = Instant::now() + jitter.mul_f64(rand::rng().random_range(0.0..=1.0));
-        let every = Duration::from_secs(config.report.every_s);
+        let report_interval = Duration::from_secs(config.report.every_s);
         let may_call = jitter.is_zero();
-        let (backoff, calling) = (CALL_BACKOFF, may_call);
+        let backoff = CALL_BACKOFF;
+        let calling = may_call;
+
         Self {
-            report_interval: every,
+            report_interval,
             report_at: first,
             next: first,
             backoff,
             may_call,
             calling,
-            backoff_until: None,
+            deferral: None,
         }
     }
 
@@ -242,19 +265,23 @@ impl Schedule {
     ///
     /// A purely local round, such as a poll of the encryption progress, does not call the servers
     /// during a backoff.
-    fn begin(&mut self, ordered: bool) -> bool {
+    fn begin(&mut self, is_requested: bool) -> bool {
         let now = Instant::now();
         let report = now >= self.report_at;
-        self.may_call |= report || ordered;
-        let is_time = self.backoff_until.as_ref().is_none_or(|(until, _)| now >= *until);
-        self.calling = self.may_call && (report || ordered || is_time);
+        self.may_call |= report || is_requested;
+        let has_backoff_ended = self.deferral.as_ref().is_none_or(|deferral| now >= deferral.until);
+        self.calling = self.may_call && (report || is_requested || has_backoff_ended);
+
         report
     }
 
     /// Returns why the current round may not call the servers; `None` if it may.
     fn deferral_reason(&self) -> Option<&str> {
-        let why = self.backoff_until.as_ref().map_or(STARTUP_DELAY_REASON, |(_, why)| why);
-        (!self.calling).then_some(why)
+        let reason = self
+            .deferral
+            .as_ref()
+            .map_or(STARTUP_DELAY_REASON, |deferral| deferral.reason.as_str());
+        (!self.calling).then_some(reason)
     }
 
     /// Schedules the next round. While a delivery is pending, the servers are retried with
@@ -264,17 +291,19 @@ impl Schedule {
         if reported {
             self.report_at = now + self.report_interval;
         }
+
         let soon = match outcome {
             Ok(outcome) if outcome.encrypting => Some(now + PROGRESS_POLL_INTERVAL),
             Ok(outcome) if outcome.failed => Some(now + LOCAL_RETRY_DELAY),
             Ok(_) => None,
             Err(_) => Some(now + LOCAL_RETRY_DELAY),
         };
+
         // A round that called no server has learned nothing about their availability.
         if self.calling || reported {
             let delivery_error =
                 outcome.as_ref().ok().and_then(|outcome| outcome.delivery_error.as_ref());
-            self.backoff_until = delivery_error.map(|delivery_error| {
+            self.deferral = delivery_error.map(|delivery_error| {
                 let pause = self
                     .backoff
                     .next_with_full_jitter(delivery_error.retry_after, &mut rand::rng());
@@ -283,27 +312,28 @@ impl Schedule {
                     why = delivery_error.message,
                     "backoff until the next call"
                 );
-                (now + pause, backoff_reason(delivery_error))
+                Deferral { until: now + pause, reason: backoff_reason(delivery_error) }
             });
-            if self.backoff_until.is_none() {
+            if self.deferral.is_none() {
                 self.backoff.reset();
             }
         }
+
         let next = self
-            .backoff_until
+            .deferral
             .as_ref()
-            .map_or(self.report_at, |(until, _)| self.report_at.min(*until));
+            .map_or(self.report_at, |deferral| self.report_at.min(deferral.until));
         self.next = soon.map_or(next, |soon| soon.min(next));
     }
 }
 
 /// Returns the reason for the backoff, shown for a volume that needs the servers in the meantime.
 fn backoff_reason(delivery_error: &DeliveryError) -> String {
-    let what = &delivery_error.message;
+    let message = &delivery_error.message;
     if delivery_error.partial {
-        format!("the next call to the servers waits (backoff), since they did not accept {what}")
+        format!("the next call to the servers waits (backoff), since they did not accept {message}")
     } else {
-        what.clone()
+        message.clone()
     }
 }
 
@@ -330,21 +360,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn first_call_is_spread_over_the_jitter_and_later_calls_are_regular() {
         let (_dir, config) = config();
-        let (now, mut early, mut late) = (Instant::now(), 0, 0);
+        let now = Instant::now();
+        let mut early = 0;
+        let mut late = 0;
         for _ in 0..200 {
             let mut schedule = Schedule::new(&config);
             assert!(!schedule.may_call && schedule.next <= now + REPORT_INTERVAL);
             let first = schedule.next - now;
-            (early, late) = (
-                early + u32::from(first < REPORT_INTERVAL / 4),
-                late + u32::from(first > REPORT_INTERVAL * 3 / 4),
-            );
+            early += u32::from(first < REPORT_INTERVAL / 4);
+            late += u32::from(first > REPORT_INTERVAL * 3 / 4);
+
             // A pending delivery does not bring the first call forward.
             schedule.finish_round(false, &outcome(Some(None)));
             assert_eq!(schedule.next - now, first);
             schedule.finish_round(true, &outcome(None));
             assert_eq!(schedule.next - now, REPORT_INTERVAL);
         }
+
         assert!(early > 20 && late > 20, "{early} {late}");
     }
 
@@ -362,6 +394,7 @@ mod tests {
         config.report.jitter_s = 0;
         let mut schedule = Schedule::new(&config);
         schedule.finish_round(true, &outcome(None));
+
         let begun = Instant::now();
         let mut rounds = 0;
         while begun.elapsed() < Duration::from_secs(5000) {
@@ -369,7 +402,9 @@ mod tests {
             tokio::time::sleep_until(schedule.next).await;
             rounds += 1;
         }
+
         assert!((8..=60).contains(&rounds), "{rounds} rounds in 5000 s");
+
         schedule.finish_round(true, &outcome(Some(Some(Duration::from_secs(600)))));
         assert!(schedule.next - Instant::now() >= Duration::from_secs(600));
         assert!(schedule.next <= schedule.report_at);
@@ -381,9 +416,13 @@ mod tests {
         config.report.jitter_s = 0;
         let mut schedule = Schedule::new(&config);
         schedule.finish_round(true, &outcome(None));
+
         let encrypting =
             outcome(Some(None)).map(|outcome| RoundOutcome { encrypting: true, ..outcome });
-        let (begun, mut rounds, mut calls) = (Instant::now(), 0, 0);
+
+        let begun = Instant::now();
+        let mut rounds = 0;
+        let mut calls = 0;
         while begun.elapsed() < Duration::from_secs(5000) {
             let report = schedule.begin(false);
             rounds += 1;
@@ -391,7 +430,9 @@ mod tests {
             schedule.finish_round(report, &encrypting);
             tokio::time::sleep_until(schedule.next).await;
         }
+
         assert!(rounds >= 300 && (8..=60).contains(&calls), "{calls} calls in {rounds} rounds");
+
         schedule.begin(true);
         assert_eq!(schedule.deferral_reason(), None, "what is ordered is done at once");
     }
@@ -401,6 +442,7 @@ mod tests {
         let (_dir, mut config) = config();
         config.report.jitter_s = 0;
         let mut schedule = Schedule::new(&config);
+
         schedule.finish_round(true, &Err("the disk is full"));
         assert_eq!(schedule.next - Instant::now(), LOCAL_RETRY_DELAY);
     }
@@ -412,8 +454,10 @@ mod tests {
         let status = SharedStatus::default();
         let (_orders, inbox) = mpsc::channel(1);
         let users = UserChannel::new(mpsc::channel(1).1, SharedPrompts::default());
+
         let service = work(&config, Arc::clone(&status), inbox, users);
         assert!(tokio::time::timeout(REOPEN_DELAY * 3, service).await.is_err());
+
         let fault = status.lock().faults.first().cloned().unwrap();
         assert!(fault.what.contains("another agent is running"), "{fault:?}");
     }

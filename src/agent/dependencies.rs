@@ -20,9 +20,16 @@ use parking_lot::Mutex;
 /// Timeout for a small read or write. It allows for a disk that has to spin up.
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The calls that have timed out, by the name of their dependency. Threads and child processes
-/// outlive a round and even an agent, so this list belongs to the process.
-static BLOCKED_CALLS: Mutex<Vec<(String, Weak<()>)>> = Mutex::new(Vec::new());
+/// The calls that have timed out. Threads and child processes outlive a round and even an agent, so
+/// this list belongs to the process.
+static BLOCKED_CALLS: Mutex<Vec<BlockedCall>> = Mutex::new(Vec::new());
+
+/// A call that has timed out, and may still be blocked.
+struct BlockedCall {
+    dependency: String,
+    /// The call's [`CallInProgress`], which is dropped when the call ends.
+    marker: Weak<()>,
+}
 
 tokio::task_local! {
     static ROUND: Round;
@@ -51,8 +58,9 @@ pub(crate) fn in_round<F: Future>(
 
 /// Returns the description of the current round's failures; `None` if there are none.
 pub(crate) fn failures() -> Option<String> {
-    let all = ROUND.try_with(|round| round.failures.borrow().values().cloned().collect());
-    all.ok().filter(|all: &Vec<String>| !all.is_empty()).map(|all| all.join("; "))
+    let descriptions: Vec<String> =
+        ROUND.try_with(|round| round.failures.borrow().values().cloned().collect()).ok()?;
+    (!descriptions.is_empty()).then(|| descriptions.join("; "))
 }
 
 /// Records that a dependency has failed in the current round. Outside a round, the error that the
@@ -60,9 +68,10 @@ pub(crate) fn failures() -> Option<String> {
 pub(crate) fn record_failure(name: &str, description: &str) {
     ROUND
         .try_with(|round| {
-            let known = round.failures.borrow_mut().insert(name.to_owned(), description.to_owned());
-            if let (None, Some(all)) = (known, failures()) {
-                (round.on_failure)(all);
+            let previous =
+                round.failures.borrow_mut().insert(name.to_owned(), description.to_owned());
+            if let (None, Some(descriptions)) = (previous, failures()) {
+                (round.on_failure)(descriptions);
             }
         })
         .ok();
@@ -78,10 +87,11 @@ pub(crate) fn check(name: &str) -> io::Result<()> {
     if let Ok(Some(description)) = in_this_round {
         return Err(io::Error::new(io::ErrorKind::TimedOut, description));
     }
+
     let is_blocked = {
         let mut blocked = BLOCKED_CALLS.lock();
-        blocked.retain(|(_, call)| call.strong_count() > 0);
-        blocked.iter().any(|(blocked, _)| blocked == name)
+        blocked.retain(|call| call.marker.strong_count() > 0);
+        blocked.iter().any(|call| call.dependency == name)
     };
     if is_blocked {
         Err(timeout_error(name, "has not responded to an earlier call"))
@@ -95,8 +105,8 @@ pub(crate) fn timed_out(name: &str, timeout: Duration) -> io::Error {
     timeout_error(name, &format!("did not respond within {timeout:?}"))
 }
 
-fn timeout_error(name: &str, what: &str) -> io::Error {
-    let description = format!("{name} {what}");
+fn timeout_error(name: &str, problem: &str) -> io::Error {
+    let description = format!("{name} {problem}");
     record_failure(name, &description);
     io::Error::new(io::ErrorKind::TimedOut, description)
 }
@@ -104,7 +114,8 @@ fn timeout_error(name: &str, what: &str) -> io::Error {
 impl CallInProgress {
     /// Makes [`check`] refuse the dependency until all clones of this marker are dropped.
     pub(crate) fn mark_blocked(&self, name: &str) {
-        BLOCKED_CALLS.lock().push((name.to_owned(), Arc::downgrade(&self.0)));
+        let call = BlockedCall { dependency: name.to_owned(), marker: Arc::downgrade(&self.0) };
+        BLOCKED_CALLS.lock().push(call);
     }
 }
 
@@ -119,12 +130,14 @@ pub(crate) async fn call<T: Send + 'static>(
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     check(name)?;
+
     let in_progress = CallInProgress::default();
     let marker = in_progress.clone();
     let thread = tokio::task::spawn_blocking(move || {
         let _marker = marker;
         call()
     });
+
     let Ok(finished) = tokio::time::timeout(timeout, thread).await else {
         in_progress.mark_blocked(name);
         return Err(timed_out(name, timeout));
@@ -140,13 +153,16 @@ pub(crate) fn call_sync<T: Send + 'static>(
     call: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     check(name)?;
+
     let in_progress = CallInProgress::default();
-    let (marker, (sender, result)) = (in_progress.clone(), mpsc::channel());
+    let marker = in_progress.clone();
+    let (sender, result) = mpsc::channel();
     std::thread::Builder::new().spawn(move || {
         let _marker = marker;
         // The caller stops waiting after its timeout.
         drop(sender.send(call()));
     })?;
+
     match result.recv_timeout(timeout) {
         Ok(result) => result,
         Err(mpsc::RecvTimeoutError::Timeout) => {
@@ -167,6 +183,7 @@ pub(crate) fn access<T: Send + 'static>(
     if path.starts_with("/dev") {
         return access(path);
     }
+
     let owned = path.to_owned();
     call_sync(&path.to_string_lossy(), IO_TIMEOUT, move || access(&owned))
 }
@@ -185,9 +202,11 @@ mod tests {
             let hung =
                 if is_sync { call_sync(name, SHORT, hang) } else { call(name, SHORT, hang).await };
             assert_eq!(hung.unwrap_err().kind(), io::ErrorKind::TimedOut);
+
             let refused = call(name, IO_TIMEOUT, || Ok(())).await.unwrap_err();
             assert_eq!(refused.to_string(), format!("{name} has not responded to an earlier call"));
             call("another disk", IO_TIMEOUT, || Ok(())).await.unwrap();
+
             drop(release);
             let begun = std::time::Instant::now();
             while check(name).is_err() {
@@ -205,9 +224,11 @@ mod tests {
             assert!(check("slow disk").is_err() && check("fast disk").is_ok());
             failures()
         };
-        let failed = in_round(move |all| sender.send(all).unwrap(), round).await.unwrap();
+
+        let failed = in_round(move |failures| sender.send(failures).unwrap(), round).await.unwrap();
         assert_eq!(failed, "slow disk did not respond within 20ms");
         assert_eq!(shown.try_iter().collect::<Vec<_>>(), [failed]);
+
         assert!(in_round(drop, async { check("slow disk").is_ok() && failures().is_none() }).await);
     }
 }

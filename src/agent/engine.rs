@@ -52,13 +52,13 @@ pub(super) use request::ControlRequest;
 pub(super) type SharedStatus = Arc<Mutex<Status>>;
 
 /// Records or clears a fault of one component, and logs when the fault appears or clears.
-pub(super) fn set_fault(status: &SharedStatus, of: Component, what: Option<String>) {
-    let changed = status.lock().fault(of, what.clone(), SystemClock.now());
-    match (changed, what) {
-        (true, Some(what)) => {
-            tracing::warn!(of = of.as_str(), what, event = "agent.fault", "fault")
+pub(super) fn set_fault(status: &SharedStatus, component: Component, problem: Option<String>) {
+    let changed = status.lock().fault(component, problem.clone(), SystemClock.now());
+    match (changed, problem) {
+        (true, Some(problem)) => {
+            tracing::warn!(of = component.as_str(), what = problem, event = "agent.fault", "fault")
         }
-        (true, None) => tracing::info!(of = of.as_str(), "recovered"),
+        (true, None) => tracing::info!(of = component.as_str(), "recovered"),
         (false, _) => {}
     }
 }
@@ -151,17 +151,19 @@ impl Agent {
     pub(super) fn open(config: &Config, status: SharedStatus) -> Result<Self, EngineError> {
         // Load the saved status first, so that it is available while the machine is slow to
         // identify itself, and when the disk is not writable.
-        if let Some(mut known) = Status::read(&config.state_dir) {
+        if let Some(mut saved) = Status::read(&config.state_dir) {
             // Detect the notice again, so that it is logged even if a command found it first.
-            known.notice = None;
-            *status.lock() = known;
+            saved.notice = None;
+            *status.lock() = saved;
         }
+
         let machine_info = platform::machine().map_err(EngineError::Machine)?;
         let machine = Machine::identify(config, &machine_info);
         let profile = DeviceProfile::of(config, machine.device(), &machine_info);
-        let state = |error: std::io::Error| EngineError::State(error.to_string());
+
+        let state_error = |error: std::io::Error| EngineError::State(error.to_string());
         let created = state_fs::change(&config.state_dir, create_private_dir);
-        state_fs::unless_unwritable(created).map_err(state)?;
+        state_fs::unless_unwritable(created).map_err(state_error)?;
         let spool =
             Spool::open(StateFs, &config.state_dir.join(spool::DIRECTORY), machine.device());
         let spool = spool.map_err(|error| match error {
@@ -170,7 +172,8 @@ impl Agent {
         })?;
         let volume_store =
             VolumeStateStore::open(StateFs, &config.state_dir.join(store::DIRECTORY))
-                .map_err(state)?;
+                .map_err(state_error)?;
+
         let link = ServerLink::new(config.clone());
         let parts = ReconcilerParts {
             provider: platform::provider(config),
@@ -196,6 +199,7 @@ impl Agent {
             link,
             status,
         };
+
         agent.publish_enrolment();
         Ok(agent)
     }
@@ -215,41 +219,49 @@ impl Agent {
     /// Discovers all volumes, including the one that a user named, and the paths of the managed
     /// volumes.
     async fn discover(&self, named: Option<&Volume>) -> DiscoveredVolumes {
-        let found = self.finder.discover().await;
-        self.fault(Component::Volumes, found.as_ref().err().map(ToString::to_string));
-        let mut found = found.unwrap_or_default();
-        found.extend(named.filter(|named| found.iter().all(|one| one.path != named.path)).cloned());
+        let discovered = self.finder.discover().await;
+        self.fault(Component::Volumes, discovered.as_ref().err().map(ToString::to_string));
+        let mut volumes = discovered.unwrap_or_default();
+        if let Some(named) = named
+            && volumes.iter().all(|volume| volume.path != named.path)
+        {
+            volumes.push(named.clone());
+        }
+
         self.fault(Component::ManagedVolumes, self.managed.fault());
         let paths = self.managed.paths(
-            &self.wanted_volumes(&found),
-            &found,
+            &self.wanted_volumes(&volumes),
+            &volumes,
             self.reconciler.volume_store(),
         );
         for path in &paths {
             // Discovery does not find volumes in files.
-            if !found.iter().any(|volume| volume.path == *path)
+            if !volumes.iter().any(|volume| volume.path == *path)
                 && let Ok(volume) = self.finder.inspect(path).await
             {
-                found.push(volume);
+                volumes.push(volume);
             }
         }
+
         let record_of = |id| self.reconciler.volume_store().get(id);
-        for volume in &mut found {
+        for volume in &mut volumes {
             let history = volume.id.and_then(record_of).map(|record| record.tpm.clone());
             history.unwrap_or_default().examine(volume);
         }
+
         let duplicate_volumes =
-            duplicates::remove_duplicates(&mut found, record_of, platform::file_of);
+            duplicates::remove_duplicates(&mut volumes, record_of, platform::file_of);
         self.fault(Component::DuplicateVolumes, duplicates::fault(&duplicate_volumes));
+
         DiscoveredVolumes {
-            volumes: found,
+            volumes,
             paths: duplicates::without_duplicates(paths, &duplicate_volumes),
             duplicate_volumes,
         }
     }
 
-    fn fault(&self, of: Component, what: Option<String>) {
-        set_fault(&self.status, of, what);
+    fn fault(&self, component: Component, problem: Option<String>) {
+        set_fault(&self.status, component, problem);
     }
 
     /// Records the notice for administrators about this machine, and logs it when it changes.
@@ -257,11 +269,16 @@ impl Agent {
         let notice = match platform::notice().await {
             Ok(notice) => notice,
             Err(error) => {
-                return tracing::warn!(%error, event = "agent.machine_policy_unreadable", "this machine's policies can't be read");
+                return tracing::warn!(
+                    %error,
+                    event = "agent.machine_policy_unreadable",
+                    "this machine's policies can't be read"
+                );
             }
         };
-        let before = std::mem::replace(&mut self.status.lock().notice, notice.clone());
-        if let Some(notice) = notice.filter(|notice| before.as_ref() != Some(notice)) {
+
+        let previous = std::mem::replace(&mut self.status.lock().notice, notice.clone());
+        if let Some(notice) = notice.filter(|notice| previous.as_ref() != Some(notice)) {
             tracing::warn!(event = "agent.mbam_policy_present", "{notice}");
         }
     }
@@ -275,41 +292,49 @@ impl Agent {
         let report = report || self.bindings.needs_report();
         let (mut certificate, mut unanswered) = self.ensure_certificate().await;
         self.publish_certificate(certificate.as_ref());
+
         let requested = self.link.needs_new_certificate();
-        let mut done = self.reconcile(report).await;
+        let mut reconciled = self.reconcile(report).await;
         // The response to the report requested a new certificate.
         if !requested
             && self.link.needs_new_certificate()
-            && done.as_ref().is_ok_and(|(of, _)| !is_encrypting(of))
+            && reconciled.as_ref().is_ok_and(|(reports, _)| !is_encrypting(reports))
         {
             let before = self.machine.device();
             (certificate, unanswered) = self.ensure_certificate().await;
             self.publish_certificate(certificate.as_ref());
             if self.machine.device() != before {
-                done = self.reconcile(report).await;
+                reconciled = self.reconcile(report).await;
             }
         }
-        if Box::pin(self.reconcile_bindings(done.as_ref().ok())).await {
+
+        if Box::pin(self.reconcile_bindings(reconciled.as_ref().ok())).await {
             // The status lists a binding among the volume's unlock methods.
-            done = Box::pin(self.reconcile(false)).await;
+            reconciled = Box::pin(self.reconcile(false)).await;
         }
+
         let unsent = self.send_unlock_changes().await.err();
-        let (pause, outage) = (self.link.requested_delay(), self.link.outage());
+        let pause = self.link.requested_delay();
+        let outage = self.link.outage();
         self.link.disconnect();
-        self.fault(Component::State, done.as_ref().err().map(ToString::to_string));
-        let (reports, found) = done?;
+
+        self.fault(Component::State, reconciled.as_ref().err().map(ToString::to_string));
+        let (reports, volumes) = reconciled?;
+
         self.update_delivery_fault(self.reconciler.delivery_error().or(unsent.as_ref()));
         self.update_report_fault(self.reconciler.last_report_outcome());
         self.update_spool_fault();
         if report {
             self.update_notice().await;
         }
-        self.update_prompts(&reports, &found).await;
-        self.update_status(&reports, &found);
+
+        self.update_prompts(&reports, &volumes).await;
+        self.update_status(&reports, &volumes);
         self.fault(Component::Dependencies, dependencies::failures());
         let is_saved = self.save_status();
         let events = self.events.observe(&self.status.lock(), report, outage.as_deref());
         events.iter().for_each(platform::record_event);
+
         Ok(RoundOutcome {
             delivery_error: match (unanswered, certificate) {
                 (None, Some(_)) => self.delivery_error(&reports, pause).or(unsent),
@@ -343,11 +368,13 @@ impl Agent {
         self.reconciler.encryption_finished().await;
     }
 
-    fn update_status(&self, reports: &[VolumeReport], found: &[Volume]) {
+    fn update_status(&self, reports: &[VolumeReport], volumes: &[Volume]) {
         // The control socket needs the status, so no file is accessed while the status is locked.
-        let (now, spool) = (SystemClock.now(), spool_status(self.reconciler.spool()));
+        let now = SystemClock.now();
+        let spool = spool_status(self.reconciler.spool());
         let owner_of = |volume| Some((volume, self.reconciler.other_owner(volume)?));
-        let of_others: Vec<_> = found.iter().filter_map(owner_of).collect();
+        let other_owners: Vec<_> = volumes.iter().filter_map(owner_of).collect();
+
         let mut status = self.status.lock();
         if let Some(at) = self.link.answered_at() {
             status.served_at_ms = Some(at.as_millis());
@@ -359,10 +386,12 @@ impl Agent {
         }
         status.spool = spool;
         status.logins_note = self.logins.note();
-        let changed = status.update_volumes(reports, found, now);
-        of_others.into_iter().for_each(|(volume, owner)| status.set_other_owner(volume, owner));
+
+        let changed = status.update_volumes(reports, volumes, now);
+        other_owners.into_iter().for_each(|(volume, owner)| status.set_other_owner(volume, owner));
         status.add_prompts(&self.prompts);
         drop(status);
+
         changed.iter().for_each(log_change);
     }
 
@@ -373,9 +402,13 @@ impl Agent {
         // A status that has been saved disproves both faults.
         status
             .faults
-            .retain(|it| !matches!(it.of, Component::StateDirectory | Component::Watchdog));
+            .retain(|fault| !matches!(fault.of, Component::StateDirectory | Component::Watchdog));
+
         let fault = status.write(&self.config.state_dir).err().map(|error| {
-            format!("it can't be written ({error}). Reports continue, but until it is writable no key is escrowed or rotated, no encryption starts, and the certificate is not renewed")
+            format!(
+                "it can't be written ({error}). Reports continue, but until it is writable no key \
+                 is escrowed or rotated, no encryption starts, and the certificate is not renewed"
+            )
         });
         let is_saved = fault.is_none();
         self.fault(Component::StateDirectory, fault);
@@ -384,15 +417,17 @@ impl Agent {
 
     /// Sets or clears the reason why the servers may not be called. While it is set, rounds do only
     /// local work.
-    pub(super) fn defer_calls(&self, why: Option<&str>) {
-        self.link.defer_calls(why);
+    pub(super) fn defer_calls(&self, reason: Option<&str>) {
+        self.link.defer_calls(reason);
     }
 
     /// Returns the report interval: the configured value, capped by the cluster's policy.
     pub(super) fn report_interval(&self) -> Duration {
-        let own = Duration::from_secs(self.config.report.every_s);
+        let configured = Duration::from_secs(self.config.report.every_s);
         let requested = self.link.rules().report_minutes;
-        requested.map_or(own, |minutes| own.min(Duration::from_secs(60 * u64::from(minutes))))
+        requested.map_or(configured, |minutes| {
+            configured.min(Duration::from_secs(60 * u64::from(minutes)))
+        })
     }
 
     /// Records the time of the next round in the status.
@@ -412,6 +447,7 @@ fn spool_status(spool: &Spool) -> SpoolStatus {
     // Skip damaged files that have been removed since.
     let damaged = spool.damaged().iter().filter(|file| file.path.exists());
     let damaged = damaged.map(|file| format!("{}: {}", file.path.display(), file.damage));
+
     let key = |entry: &SpooledEscrow, refused| SpooledKey {
         volume_id: entry.sealed.volume(),
         version: entry.sealed.version().get(),
@@ -419,6 +455,7 @@ fn spool_status(spool: &Spool) -> SpoolStatus {
         refused,
     };
     let refused = spool.refused().map(|entry| key(entry, true));
+
     SpoolStatus {
         keys: refused.chain(spool.waiting().map(|entry| key(entry, false))).collect(),
         report: spool.report().is_some(),

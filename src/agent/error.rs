@@ -13,7 +13,11 @@ use super::volume::{EncryptionBlocker, Refusal, Unsupported};
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
     /// cryptsetup cannot be started, usually because it is not installed.
-    #[error("{} can't be started: {source}; install the package cryptsetup-bin, or name the program in the configuration", path.display())]
+    #[error(
+        "{} can't be started: {source}; install the package cryptsetup-bin, or name the program \
+         in the configuration",
+        path.display()
+    )]
     ToolMissing {
         /// Path of the cryptsetup program that could not be started.
         path: PathBuf,
@@ -21,7 +25,10 @@ pub enum VolumeError {
         source: std::io::Error,
     },
     /// The installed cryptsetup is too old.
-    #[error("{} is version {found}; {needed} or newer is needed: upgrade the package cryptsetup-bin", path.display())]
+    #[error(
+        "{} is version {found}; {needed} or newer is needed: upgrade the package cryptsetup-bin",
+        path.display()
+    )]
     ToolTooOld {
         /// Path of the outdated cryptsetup program.
         path: PathBuf,
@@ -32,7 +39,10 @@ pub enum VolumeError {
     },
     /// cryptsetup timed out and was killed, or was asked to terminate if it must not be killed. The
     /// operation may have completed anyway.
-    #[error("cryptsetup did not {what} within {} s and was stopped: is the disk failing?", after.as_secs_f32())]
+    #[error(
+        "cryptsetup did not {what} within {} s and was stopped: is the disk failing?",
+        after.as_secs_f32()
+    )]
     ToolTimedOut {
         /// The operation that timed out, worded to follow "cryptsetup did not".
         what: &'static str,
@@ -42,7 +52,8 @@ pub enum VolumeError {
     /// An encryption that an earlier agent started has stalled. This agent does not know the
     /// process id, so it cannot stop the process.
     #[error(
-        "the cryptsetup process that an earlier agent started to encrypt the volume has reported no progress for more than {} s, and is still running: is the disk failing?",
+        "the cryptsetup process that an earlier agent started to encrypt the volume has reported \
+         no progress for more than {} s, and is still running: is the disk failing?",
         after.as_secs_f32()
     )]
     EarlierEncryptionStalled {
@@ -68,7 +79,11 @@ pub enum VolumeError {
         said: String,
     },
     /// snapd, which manages the key slots of Ubuntu's TPM-backed encryption, failed or refused.
-    #[error("snapd manages the keys of {}, and can't change them: {why}; snapd 2.74 or newer must be running", path.display())]
+    #[error(
+        "snapd manages the keys of {}, and can't change them: {why}; snapd 2.74 or newer must be \
+         running",
+        path.display()
+    )]
     Snapd {
         /// Path of the volume.
         path: PathBuf,
@@ -82,10 +97,16 @@ pub enum VolumeError {
         what: &'static str,
     },
     /// The passphrase, key file or key unlocks no key slot of the volume.
-    #[error("the secret given does not open {}: check it (if it is right, its key slot is damaged)", path.display())]
+    #[error(
+        "the secret given does not open {}: check it (if it is right, its key slot is damaged)",
+        path.display()
+    )]
     WrongSecret { path: PathBuf },
     /// A recovery key does not unlock the key slot that it was added to.
-    #[error("the recovery key {id} does not open its slot of {}: a new one has to be escrowed", path.display())]
+    #[error(
+        "the recovery key {id} does not open its slot of {}: a new one has to be escrowed",
+        path.display()
+    )]
     VerificationFailed { id: ProtectorId, path: PathBuf },
     /// The volume does not exist, or access to it is denied.
     #[error("{} does not exist, or can't be opened", path.display())]
@@ -94,13 +115,21 @@ pub enum VolumeError {
     #[error("{} is in use by another program: try again when that has finished", path.display())]
     Busy { path: PathBuf },
     /// cryptsetup was killed while it was encrypting an unlocked volume.
-    #[error("the encryption of {} was interrupted while it was unlocked (or another program continues it): it resumes after a restart of the machine", path.display())]
+    #[error(
+        "the encryption of {} was interrupted while it was unlocked (or another program continues \
+         it): it resumes after a restart of the machine",
+        path.display()
+    )]
     EncryptionInterrupted { path: PathBuf },
     /// The volume is of a kind that can't be protected.
     #[error("{}: {why}", path.display())]
     Unsupported { path: PathBuf, why: Unsupported },
     /// The volume's LUKS2 header or BitLocker metadata is damaged.
-    #[error("the header of {} is damaged: restore it from a backup (cryptsetup luksHeaderRestore) before anything else", path.display())]
+    #[error(
+        "the header of {} is damaged: restore it from a backup (cryptsetup luksHeaderRestore) \
+         before anything else",
+        path.display()
+    )]
     Damaged { path: PathBuf },
     /// The volume can't be encrypted in place in its current condition.
     #[error("{}: {blocker}", path.display())]
@@ -113,10 +142,18 @@ pub enum VolumeError {
         is: &'static str,
     },
     /// All key slots are used, or the key slot area has no space for another one.
-    #[error("no key slot of {} is free: remove one that is no longer needed (cryptsetup luksKillSlot)", path.display())]
+    #[error(
+        "no key slot of {} is free: remove one that is no longer needed (cryptsetup luksKillSlot)",
+        path.display()
+    )]
     NoFreeSlot { path: PathBuf },
     /// The header's metadata area has no space for another key.
-    #[error("the header of {} has {left} bytes left for the metadata of keys, and another key needs {needed}: remove a key that is no longer needed (cryptsetup luksKillSlot), and only then its token (cryptsetup token remove)", path.display())]
+    #[error(
+        "the header of {} has {left} bytes left for the metadata of keys, and another key needs \
+         {needed}: remove a key that is no longer needed (cryptsetup luksKillSlot), and only then \
+         its token (cryptsetup token remove)",
+        path.display()
+    )]
     HeaderFull {
         path: PathBuf,
         /// Free bytes in the JSON metadata area of the LUKS2 header.
@@ -125,7 +162,11 @@ pub enum VolumeError {
         needed: u64,
     },
     /// All LUKS2 tokens are in use.
-    #[error("{} has as many tokens as fit: remove a key that is no longer needed (cryptsetup luksKillSlot), and only then its token (cryptsetup token remove)", path.display())]
+    #[error(
+        "{} has as many tokens as fit: remove a key that is no longer needed (cryptsetup \
+         luksKillSlot), and only then its token (cryptsetup token remove)",
+        path.display()
+    )]
     NoFreeToken { path: PathBuf },
     /// The volume has no key with this id that the agent added.
     #[error("{} has no recovery key {id} of this agent", path.display())]
@@ -141,14 +182,23 @@ pub enum VolumeError {
         why: &'static str,
     },
     /// The interrupted encryption recorded for this path belongs to a different volume.
-    #[error("the encryption begun on {} can't be finished, since another volume is there now: attach the right one, or remove {} if it is lost", path.display(), directory.display())]
+    #[error(
+        "the encryption begun on {} can't be finished, since another volume is there now: attach \
+         the right one, or remove {} if it is lost",
+        path.display(),
+        directory.display()
+    )]
     StaleAttempt {
         path: PathBuf,
         /// The directory with the saved state of the interrupted encryption.
         directory: PathBuf,
     },
     /// The path now refers to a different volume than the one that was to be protected.
-    #[error("{path} holds another volume than the one that the agent was told to protect, and was not changed: to protect this one as well, run holdfast-agent protect {path}", path = path.display())]
+    #[error(
+        "{path} holds another volume than the one that the agent was told to protect, and was not \
+         changed: to protect this one as well, run holdfast-agent protect {path}",
+        path = path.display()
+    )]
     Replaced { path: PathBuf },
     /// The TPM can't be set up to unlock the volume.
     #[error("the TPM can't be set up to unlock {}: {why}", path.display())]
@@ -201,6 +251,6 @@ impl VolumeError {
     }
 }
 
-fn colon(said: &str) -> String {
-    if said.is_empty() { String::new() } else { format!(": {said}") }
+fn colon(stderr: &str) -> String {
+    if stderr.is_empty() { String::new() } else { format!(": {stderr}") }
 }

@@ -65,8 +65,11 @@ impl FleetDevice {
         let device = Machine::default().device();
         create_private_dir(&state_dir)?;
         let config = Config { state_dir, ..fleet.clone() };
+
         let profile = DeviceProfile::of(&config, device, &platform::machine()?);
-        let (link, volume) = (ServerLink::new(config.clone()), SimulatedVolume::new());
+        let link = ServerLink::new(config.clone());
+        let volume = SimulatedVolume::new();
+
         let parts = ReconcilerParts {
             provider: volume.clone(),
             servers: link.clone(),
@@ -75,6 +78,7 @@ impl FleetDevice {
             volume_store: VolumeStateStore::open(StdFs, &config.state_dir.join("volumes"))?,
             clock: Arc::new(SystemClock),
         };
+
         let reconciler =
             Reconciler::new(profile.device.clone(), ReconcilerOptions::default(), parts);
         Ok(Self { config, profile, link, volume, reconciler })
@@ -82,18 +86,19 @@ impl FleetDevice {
 
     /// Enrols the device with its own key pair. Repeating the call with the same token is safe.
     pub async fn enrol(&mut self, token: &EnrolmentToken) -> Result<(), FleetError> {
-        let (_, got) = enrol(&self.config, &Machine::default(), token).await?;
-        self.profile.device.id = got.device;
-        self.reconciler.set_device_id(got.device);
+        let (_, enrolled) = enrol(&self.config, &Machine::default(), token).await?;
+        self.profile.device.id = enrolled.device;
+        self.reconciler.set_device_id(enrolled.device);
         Ok(())
     }
 
     /// Runs one session with the servers over a dedicated connection: delivers pending entries,
     /// gives the volume a new key if one is due, and sends a compliance report if `report` is set.
     pub async fn call(&mut self, report: bool) -> Result<(), FleetError> {
-        let done = self.round(report).await;
+        let outcome = self.round(report).await;
         self.link.disconnect();
-        let reports = done?;
+        let reports = outcome?;
+
         if let Some(delivery_error) = self.reconciler.delivery_error() {
             return Err(FleetError::Pending(delivery_error.message.clone()));
         }
@@ -111,6 +116,7 @@ impl FleetDevice {
         if !report || self.reconciler.delivery_error().is_some() {
             return Ok(reports);
         }
+
         self.reconciler.put_report(compliance(
             &self.profile,
             &[],

@@ -90,10 +90,10 @@ struct History {
     /// The sessions at the last observation.
     present: Vec<ConsoleSession>,
     observed_at: Timestamp,
-    /// The day that `active_ms` is about.
+    /// The day that `activity` is about.
     day: u64,
-    /// The users with input on that day, and the milliseconds for which each has been active since.
-    active_ms: Vec<(User, u64)>,
+    /// The users with input on that day.
+    activity: Vec<Activity>,
     /// True if the file lacks a change.
     is_unsaved: bool,
     /// The reason why the last observation could not be made or saved.
@@ -102,22 +102,35 @@ struct History {
     watch_error: Option<String>,
 }
 
+/// The time for which a user has been active since the first input of a day.
+#[derive(Debug)]
+struct Activity {
+    user: User,
+    total_ms: u64,
+}
+
 impl LoginHistory {
     /// Loads the logins of `device` from the state directory. An unreadable file is logged, and is
     /// replaced at the next login.
     pub(super) fn open(state_dir: &Path, device: DeviceId) -> Self {
         let file = StateFile::new(StateFs, state_dir.join("logins.json"));
         let logins = read(&file, device).unwrap_or_else(|error| {
-            tracing::warn!(path = %file.path().display(), %error, event = "agent.logins_unreadable", "the saved logins can't be read: users are reported again after their next login");
+            tracing::warn!(
+                path = %file.path().display(),
+                %error,
+                event = "agent.logins_unreadable",
+                "the saved logins can't be read: users are reported again after their next login"
+            );
             Vec::new()
         });
+
         let history = History {
             device,
             logins,
             present: Vec::new(),
             observed_at: Timestamp::default(),
             day: 0,
-            active_ms: Vec::new(),
+            activity: Vec::new(),
             is_unsaved: false,
             observe_error: None,
             watch_error: None,
@@ -133,11 +146,14 @@ impl LoginHistory {
     /// Returns a note for the status if logins may be missed, or locked sessions may be counted.
     pub(super) fn note(&self) -> Option<String> {
         let state = self.state.lock();
-        if let Some(why) = state.observe_error.as_ref().or(state.watch_error.as_ref()) {
-            return Some(format!("logins at the console may be missing from the reports: {why}"));
+        if let Some(reason) = state.observe_error.as_ref().or(state.watch_error.as_ref()) {
+            return Some(format!(
+                "logins at the console may be missing from the reports: {reason}"
+            ));
         }
-        let why = state.present.iter().find_map(|session| session.lock_error.as_ref())?;
-        Some(format!("a locked session may be counted as active: {why}"))
+
+        let reason = state.present.iter().find_map(|session| session.lock_error.as_ref())?;
+        Some(format!("a locked session may be counted as active: {reason}"))
     }
 
     /// Records the current console sessions.
@@ -160,6 +176,7 @@ impl LoginHistory {
         // The monitor exists before the first observation, so that no change falls between them.
         let mut monitor = platform::SessionMonitor::new()?;
         self.state.lock().watch_error = None;
+
         loop {
             self.refresh().await;
             let has_sessions = !self.state.lock().present.is_empty();
@@ -181,9 +198,11 @@ impl LoginHistory {
             // The time since the last observation must not count for sessions that may have ended.
             state.observed_at = now;
         }
+
         if !state.is_unsaved {
             return;
         }
+
         let saved = |UserHistory { login, last_active_day }: &UserHistory| SavedLogin {
             domain: login.user.domain().to_owned(),
             name: login.user.name().to_owned(),
@@ -208,6 +227,7 @@ impl History {
         for ConsoleSession { user, started, .. } in &sessions {
             let is_new = !self.present.iter().any(|present| present.user.is_same(user));
             let Some(started) = started.or(is_new.then_some(now)) else { continue };
+
             let mut known = self.logins.iter_mut().map(|known| &mut known.login);
             match known.find(|login| login.user.is_same(user)) {
                 // A login in the future was recorded while the clock was wrong.
@@ -219,25 +239,31 @@ impl History {
                 }
             }
         }
+
         self.count_activity(&sessions, now);
         // A user whose session has been open for long must not make room for later logins.
         let is_present = |user: &User| sessions.iter().any(|session| session.user.is_same(user));
         // Sorting by presence would also reorder equal times, which counts as a change.
         if self.logins.len() > limits::MAX_DEVICE_USERS {
-            self.logins
-                .sort_by_key(|one| Reverse((is_present(&one.login.user), one.login.last_login)));
+            self.logins.sort_by_key(|history| {
+                Reverse((is_present(&history.login.user), history.login.last_login))
+            });
             self.logins.truncate(limits::MAX_DEVICE_USERS);
         }
-        self.logins.sort_by_key(|one| Reverse(one.login.last_login));
-        (self.present, self.observed_at) = (sessions, now);
+        self.logins.sort_by_key(|history| Reverse(history.login.last_login));
+
+        self.present = sessions;
+        self.observed_at = now;
         self.is_unsaved |= self.logins != before;
     }
 
     /// Returns true if a person has done something in a session since the last observation. A
-    /// session that merely stays unlocked proves nothing, because many desktops never report idleness.
+    /// session that merely stays unlocked proves nothing, because many desktops never report
+    /// idleness.
     fn has_input(&self, session: &ConsoleSession) -> bool {
-        let is_same =
-            |one: &&ConsoleSession| one.user == session.user && one.started == session.started;
+        let is_same = |earlier: &&ConsoleSession| {
+            earlier.user == session.user && earlier.started == session.started
+        };
         match self.present.iter().find(is_same) {
             None => session.started.is_none_or(|at| at.as_millis() / DAY_MS == self.day),
             Some(earlier) if earlier.lock_error.is_some() || session.lock_error.is_some() => false,
@@ -250,27 +276,32 @@ impl History {
     fn count_activity(&mut self, sessions: &[ConsoleSession], now: Timestamp) {
         let today = now.as_millis() / DAY_MS;
         if std::mem::replace(&mut self.day, today) != today {
-            self.active_ms.clear();
+            self.activity.clear();
         }
+
         let passed_ms = now.as_millis().saturating_sub(self.observed_at.as_millis());
-        for (user, total_ms) in &mut self.active_ms {
-            let is_active = |all: &[ConsoleSession]| {
-                all.iter().any(|session| session.is_active && session.user.is_same(user))
+        for Activity { user, total_ms } in &mut self.activity {
+            let is_active = |observed: &[ConsoleSession]| {
+                observed.iter().any(|session| session.is_active && session.user.is_same(user))
             };
             if is_active(&self.present) && is_active(sessions) {
                 *total_ms = total_ms.saturating_add(passed_ms);
             }
+
             if *total_ms >= limits::MIN_ACTIVE_MS_PER_DAY
-                && let Some(known) = self.logins.iter_mut().find(|one| one.login.user.is_same(user))
+                && let Some(known) =
+                    self.logins.iter_mut().find(|history| history.login.user.is_same(user))
                 && known.last_active_day.replace(today) != Some(today)
             {
                 known.login.active_days = known.login.active_days.saturating_add(1);
             }
         }
+
         for session in sessions.iter().filter(|session| session.is_active) {
-            let is_counting = self.active_ms.iter().any(|(user, _)| user.is_same(&session.user));
+            let is_counting =
+                self.activity.iter().any(|activity| activity.user.is_same(&session.user));
             if !is_counting && self.has_input(session) {
-                self.active_ms.push((session.user.clone(), 0));
+                self.activity.push(Activity { user: session.user.clone(), total_ms: 0 });
             }
         }
     }
@@ -284,6 +315,7 @@ fn read(file: &StateFile<LoginsFile>, device: DeviceId) -> io::Result<Vec<UserHi
         let login = Login { user, last_login, active_days: saved.active_days };
         Ok(UserHistory { login, last_active_day: saved.last_active_day })
     };
+
     let logins = saved.into_iter().flat_map(|saved| saved.logins);
     logins.take(limits::MAX_DEVICE_USERS).map(history).collect()
 }
@@ -296,10 +328,12 @@ pub(super) fn is_windows_system_account(user: &User) -> bool {
     const NAMES: [&str; 5] =
         ["system", "local service", "network service", "wdagutilityaccount", "wsiaccount"];
     const NUMBERED_NAMES: [&str; 3] = ["defaultuser", "dwm-", "umfd-"];
+
     let name = user.name().to_ascii_lowercase();
     let is_numbered = |prefix: &str| {
         name.strip_prefix(prefix).is_some_and(|number| number.parse::<u32>().is_ok())
     };
+
     DOMAINS.contains(&user.domain().to_ascii_lowercase().as_str())
         || NAMES.contains(&name.as_str())
         || NUMBERED_NAMES.into_iter().any(is_numbered)

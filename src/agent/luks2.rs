@@ -176,8 +176,8 @@ impl Luks2Volume {
     }
 
     fn own(&self, id: ProtectorId) -> Result<OwnKey, VolumeError> {
-        let own = self.own_keys().into_iter().find(|own| own.name.id == id);
-        own.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.disk.path.clone() })
+        let key = self.own_keys().into_iter().find(|key| key.name.id == id);
+        key.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.disk.path.clone() })
     }
 
     /// Fails if a re-encryption is in progress, during which the header accepts no keys or tokens.
@@ -248,7 +248,9 @@ impl Luks2 {
             let error = io::Error::new(io::ErrorKind::InvalidInput, "must be an absolute path");
             return Err(VolumeError::io(path.display().to_string(), error));
         }
-        let (kernel, requested) = (self.options.kernel.clone(), path.to_owned());
+
+        let kernel = self.options.kernel.clone();
+        let requested = path.to_owned();
         let table = self.options.crypttab.clone();
         let look_up = move || disks::look_up(&kernel, &crypttab::random_keys(&table), &requested);
         let disk = self.quick_read(path, look_up).await?;
@@ -265,6 +267,7 @@ impl Luks2 {
             _ if disk.role == Role::Plaintext => Content::Other,
             _ => content,
         };
+
         Ok(ProbedDisk { disk, content })
     }
 
@@ -273,6 +276,7 @@ impl Luks2 {
         self.tool.check().await?;
         let ProbedDisk { disk, content } = self.probe_path(path).await?;
         let path = disk.path.clone();
+
         let header = match content {
             Content::Luks2(header) => header,
             Content::DamagedLuks2 => return Err(VolumeError::Damaged { path }),
@@ -286,11 +290,13 @@ impl Luks2 {
                 return Err(VolumeError::WrongState { path, is: "not encrypted" });
             }
         };
+
         let metadata = self.tool.metadata(&path).await?;
         if let Some(unknown) = metadata.unknown_requirement() {
             let why = Unsupported::Requirement(unknown.to_owned());
             return Err(VolumeError::Unsupported { path, why });
         }
+
         let id = header.uuid.parse();
         let id = id.map_err(|_| VolumeError::Unsupported { path, why: Unsupported::Uuid })?;
         Ok(Luks2Volume { disk, header, metadata, id })
@@ -346,6 +352,7 @@ impl VolumeProvider for Luks2 {
         {
             return self.add_snapd_key(&volume, name).await;
         }
+
         self.add_key(path, unlock, key, name).await
     }
 
@@ -361,12 +368,12 @@ impl VolumeProvider for Luks2 {
         }
     }
 
-    fn system_volumes(&self, found: &[Volume]) -> Vec<PathBuf> {
-        crypttab::system_volumes(&self.options.crypttab, found)
+    fn system_volumes(&self, volumes: &[Volume]) -> Vec<PathBuf> {
+        crypttab::system_volumes(&self.options.crypttab, volumes)
     }
 
-    fn boot_order(&self, found: &[Volume]) -> Vec<VolumeId> {
-        boot_order::of(&self.options.crypttab, found)
+    fn boot_order(&self, volumes: &[Volume]) -> Vec<VolumeId> {
+        boot_order::of(&self.options.crypttab, volumes)
     }
 
     async fn find_local_secret(&self, path: &Path) -> Result<Option<UnlockSecret>, VolumeError> {
@@ -443,6 +450,7 @@ impl VolumeProvider for Luks2 {
         {
             return self.verify_snapd_key(&volume, key, name).await;
         }
+
         self.verify_slot_key(path, key, name).await
     }
 
@@ -451,6 +459,7 @@ impl VolumeProvider for Luks2 {
         if snapd::is_managed(&volume.metadata) {
             return self.fingerprint_snapd_key(&volume, id).await;
         }
+
         self.fingerprint_key(&volume, id).await
     }
 
@@ -478,6 +487,7 @@ impl VolumeProvider for Luks2 {
         if unlock.origin() == UnlockOrigin::System && self.snapd_volume(path).await?.is_some() {
             return Ok(());
         }
+
         self.test_unlock(&self.read_volume(path).await?, unlock).await
     }
 

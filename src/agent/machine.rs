@@ -75,9 +75,9 @@ impl EnrolledMachine {
     /// Returns true if the ids saved at enrolment differ from this machine's current ids, which
     /// means that another machine enrolled. An id that was unknown then, or is unreadable now, is
     /// ignored.
-    fn is_other_than(&self, now: MachineIds) -> bool {
-        self.firmware.zip(now.firmware).is_some_and(|(was, is)| was != is)
-            || self.system.zip(now.system).is_some_and(|(was, is)| was != is)
+    fn is_other_than(&self, current: MachineIds) -> bool {
+        self.firmware.zip(current.firmware).is_some_and(|(saved, present)| saved != present)
+            || self.system.zip(current.system).is_some_and(|(saved, present)| saved != present)
     }
 }
 
@@ -109,23 +109,36 @@ impl Machine {
         let mut known = match file.read() {
             Ok(known) => known,
             Err(error) => {
-                tracing::warn!(path = %file.path().display(), %error, event = "agent.device_identity_unreadable", "the saved identity of this device can't be read: determining it again");
+                tracing::warn!(
+                    path = %file.path().display(),
+                    %error,
+                    event = "agent.device_identity_unreadable",
+                    "the saved identity of this device can't be read: determining it again"
+                );
                 None
             }
         };
+
         // A new certificate belongs to the machine on which it is first seen.
         if let Some(device) = certified_device(config)
             && known.as_ref().is_none_or(|known| known.device != device)
         {
-            let new = known.insert(EnrolledMachine {
+            let enrolled = known.insert(EnrolledMachine {
                 device,
                 firmware: ids.firmware,
                 system: ids.system,
             });
-            if let Err(error) = file.write(new) {
-                tracing::warn!(path = %file.path().display(), %error, event = "agent.device_identity_unsaved", "the identity of this device can't be saved: until it is, a copy of the disk is not detected");
+            if let Err(error) = file.write(enrolled) {
+                tracing::warn!(
+                    path = %file.path().display(),
+                    %error,
+                    event = "agent.device_identity_unsaved",
+                    "the identity of this device can't be saved: until it is, a copy of the disk \
+                     is not detected"
+                );
             }
         }
+
         Self {
             enrolled: known.as_ref().map(|known| known.device),
             is_copy: known.is_some_and(|known| known.is_other_than(ids)),
@@ -154,7 +167,8 @@ impl Machine {
     pub fn identity_conflict(&self) -> Option<String> {
         self.enrolled.filter(|_| self.is_copy).map(|from| {
             format!(
-                "this disk was copied from the device {from}: this machine is another device, and has to enrol as one (holdfast-agent enrol FILE)"
+                "this disk was copied from the device {from}: this machine is another device, and \
+                 has to enrol as one (holdfast-agent enrol FILE)"
             )
         })
     }
@@ -171,6 +185,7 @@ fn firmware_id(uuid: &str) -> Option<FirmwareUuid> {
 fn system_id(id: &str) -> Option<Uuid> {
     let id = Some(id.replace('-', "")).filter(|id| id.len() == 32)?;
     let hash = Sha256::new().chain_update(b"holdfast device id v1\0").chain_update(&id).finalize();
+
     let mut bytes = [0; 16];
     for (to, from) in bytes.iter_mut().zip(hash.iter()) {
         *to = *from;
@@ -202,6 +217,7 @@ impl DeviceProfile {
         // The servers reject other names, and an odd name must not stop an escrow.
         let host_name = Text::host_name_lossy(host_name.map_or("", String::as_str));
         let is_real = |name: &&String| !is_firmware_placeholder(name);
+
         Self {
             device: DeviceIdentity { id, host_name, users: config.known_users() },
             operating_system: text(info.operating_system.as_ref()),
@@ -224,6 +240,7 @@ fn text(name: Option<&String>) -> Text {
         }
         kept.push(letter);
     }
+
     Text::name("name", kept).unwrap_or_default()
 }
 
@@ -249,8 +266,10 @@ mod tests {
     fn placeholder_is_not_stated_as_the_firmware_uuid() {
         let (dir, config) = config();
         let with = |uuid: &str| Machine::identify(&config, &machine(dir.path(), uuid, ""));
+
         assert_eq!(with(FIRMWARE).firmware_uuid, FIRMWARE.parse().ok());
         assert_eq!(with(FIRMWARE).enrolled, None);
+
         for placeholder in [
             "",
             "03000200-0400-0500-0006-000700080009",
@@ -265,26 +284,30 @@ mod tests {
     #[test]
     fn clone_is_detected_by_its_firmware_uuid_or_machine_id() {
         let (dir, config) = config();
-        let enrol = |n: u8, info: &MachineInfo| {
-            let device = DeviceId::from_bytes([n; 16]);
+        let enrol = |number: u8, info: &MachineInfo| {
+            let device = DeviceId::from_bytes([number; 16]);
             let issued = TestCa::new("agent").issue(&CertificateSpec::actor(&Actor::Agent(device)));
             replace_private(&config.state_dir.join("identity.pem"), issued.pem().as_bytes())
                 .unwrap();
             assert_eq!(Machine::identify(&config, info).enrolled, Some(device));
         };
-        let other = FIRMWARE.replace('4', "5");
-        let (one, two) = ("3d1219c7c4c5404aaa1f6d2a48adfda4", "aaaa19c7c4c5404aaa1f6d2a48adfda4");
-        let original = machine(dir.path(), FIRMWARE, one);
+
+        let other_firmware = FIRMWARE.replace('4', "5");
+        let first_id = "3d1219c7c4c5404aaa1f6d2a48adfda4";
+        let second_id = "aaaa19c7c4c5404aaa1f6d2a48adfda4";
+        let original = machine(dir.path(), FIRMWARE, first_id);
         let has_conflict = |info: &MachineInfo| Machine::identify(&config, info).is_copy;
+
         assert!(!has_conflict(&original), "nobody has enrolled yet");
+
         enrol(7, &original);
         for (uuid, id, identity_conflict) in [
-            (FIRMWARE, one, false),
-            (other.as_str(), one, true),
-            (FIRMWARE, two, true),
-            ("", one, false),
+            (FIRMWARE, first_id, false),
+            (other_firmware.as_str(), first_id, true),
+            (FIRMWARE, second_id, true),
+            ("", first_id, false),
             (FIRMWARE, "", false),
-            ("", two, true),
+            ("", second_id, true),
         ] {
             assert_eq!(
                 has_conflict(&machine(dir.path(), uuid, id)),
@@ -292,8 +315,9 @@ mod tests {
                 "{uuid} {id}"
             );
         }
+
         // After a mainboard replacement, the administrator enrols the machine again.
-        let repaired = machine(dir.path(), &other, one);
+        let repaired = machine(dir.path(), &other_firmware, first_id);
         enrol(8, &repaired);
         assert!(!has_conflict(&repaired) && has_conflict(&original));
     }
@@ -306,13 +330,16 @@ mod tests {
         write(&root.join("proc/sys/kernel/hostname"), "fd-0007\n");
         write(&root.join("sys/class/dmi/id/sys_vendor"), &"ä".repeat(400));
         write(&root.join("sys/class/dmi/id/chassis_type"), "10\n");
+
         let id = DeviceId::from_bytes([1; 16]);
         let profile = DeviceProfile::of(&config, id, &machine_at(&root));
+
         assert_eq!(profile.operating_system.as_str(), "Debian GNU/Linux 12");
         assert_eq!(profile.device.host_name.as_str(), "fd-0007");
         assert_eq!(profile.manufacturer.as_str().len(), limits::MAX_NAME_BYTES);
         assert!(profile.model.is_empty());
         assert_eq!((profile.is_portable, profile.has_tpm), (Some(true), Some(false)));
+
         write(&root.join("proc/sys/kernel/hostname"), "Jörg's PC_1.\n");
         let odd = DeviceProfile::of(&config, id, &machine_at(&root));
         assert_eq!(odd.device.host_name.as_str(), "Jörg-s-PC_1");
@@ -326,10 +353,13 @@ mod tests {
             {
                 write(&dir.path().join("sys/class/dmi/id").join(file), &format!("{value}\n"));
             }
+
             let id = DeviceId::from_bytes([1; 16]);
             let profile = DeviceProfile::of(&config, id, &machine_at(dir.path()));
-            [profile.manufacturer, profile.model, profile.serial_number].map(|it| it.to_string())
+            [profile.manufacturer, profile.model, profile.serial_number]
+                .map(|text| text.to_string())
         };
+
         assert_eq!(hardware(["LENOVO", "21AH", "PF3ABC12  "]), ["LENOVO", "21AH", "PF3ABC12"]);
         assert_eq!(hardware(["To Be Filled By O.E.M.", "Default string", "00000"]), ["", "", ""]);
         assert_eq!(hardware(["A", "B", "=PF\u{202e}3\u{7}"]), ["A", "B", "PF3"]);

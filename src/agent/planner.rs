@@ -46,7 +46,9 @@ pub enum EncryptionPhase {
 }
 
 /// The reason reported for an encryption that this agent did not start.
-const FOREIGN_ENCRYPTION_REASON: &str = "it is being encrypted, and there is no receipt for a key that opens it: finish the encryption manually (cryptsetup reencrypt --resume-only); the volume then gets a recovery key";
+const FOREIGN_ENCRYPTION_REASON: &str = "it is being encrypted, and there is no receipt for a key \
+     that opens it: finish the encryption manually (cryptsetup reencrypt --resume-only); the \
+     volume then gets a recovery key";
 
 /// The observed state of one volume: the planner's input.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,10 +121,11 @@ impl ObservedState {
     pub fn next(&self) -> Step {
         // Pending spool entries are still delivered, because that does not need the volume.
         match &self.phase {
-            EncryptionPhase::Unusable(why) => return Step::AwaitVolume(why.clone()),
+            EncryptionPhase::Unusable(reason) => return Step::AwaitVolume(reason.clone()),
             EncryptionPhase::Encrypting { begun } => return self.encrypting(*begun),
             EncryptionPhase::Plain | EncryptionPhase::Encrypted => {}
         }
+
         match self.key_in_memory {
             Some(key) if self.receipt == Some(key) => self.with_receipt(key),
             _ if self.escrow_pending => Step::AwaitReceipt,
@@ -134,8 +137,8 @@ impl ObservedState {
     }
 
     fn encrypting(&self, begun: bool) -> Step {
-        let own = self.key_in_memory.filter(|key| self.on_volume.contains(key));
-        match own {
+        let key_on_volume = self.key_in_memory.filter(|key| self.on_volume.contains(key));
+        match key_on_volume {
             Some(key) if !self.is_escrowed(key) && self.escrow_pending => Step::AwaitReceipt,
             // The servers have lost the key. No data is encrypted with it yet, so another key can
             // replace it.
@@ -194,6 +197,7 @@ impl ObservedState {
                 && self.on_volume.contains(verified)
         });
         let Some(newest) = newest else { return self.generate_key() };
+
         // Do this while the in-memory key unlocks the volume: once it is gone, a user would have to
         // supply a secret.
         if self.admin_key_due {
@@ -205,6 +209,7 @@ impl ObservedState {
         if self.rotation_due {
             return self.generate_key();
         }
+
         let key_in_memory = self.key_in_memory == Some(newest);
         // Remove any other key, whatever its version: the disk may be a copy of another machine's
         // disk, with that machine's keys on it.

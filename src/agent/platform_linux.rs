@@ -85,7 +85,7 @@ pub(super) fn provider(config: &Config) -> Provider {
 /// reports the path as a volume in an unknown state.
 fn may_be_a_file(path: &Path) -> bool {
     access(path, Path::metadata)
-        .map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |about| about.is_file())
+        .map_or_else(|error| error.kind() == io::ErrorKind::TimedOut, |metadata| metadata.is_file())
 }
 
 pub(super) fn unlock_provider(config: &Config) -> PlatformUnlocks {
@@ -124,9 +124,12 @@ pub(super) fn persistent_name(path: &Path, _: Option<VolumeId>) -> Option<PathBu
     if path.is_file() {
         return Some(path.to_owned());
     }
+
     PERSISTENT_NAME_DIRS.iter().find_map(|dir| {
         let links = std::fs::read_dir(dir).ok()?.filter_map(Result::ok);
-        links.map(|link| link.path()).find(|link| link.canonicalize().is_ok_and(|to| to == path))
+        links
+            .map(|link| link.path())
+            .find(|link| link.canonicalize().is_ok_and(|target| target == path))
     })
 }
 
@@ -140,8 +143,8 @@ pub(super) fn path_of(name: &Path, _: &[Volume]) -> Option<PathBuf> {
 
 /// Returns the backing file of a loop device.
 pub(super) fn file_of(device: &Path) -> Option<PathBuf> {
-    let about = Path::new("/sys/class/block").join(device.strip_prefix("/dev").ok()?);
-    let mut file = std::fs::read(about.join("loop/backing_file")).ok()?;
+    let sys_dir = Path::new("/sys/class/block").join(device.strip_prefix("/dev").ok()?);
+    let mut file = std::fs::read(sys_dir.join("loop/backing_file")).ok()?;
     file.pop_if(|last| *last == b'\n');
     Some(OsString::from_vec(file).into())
 }
@@ -160,6 +163,7 @@ pub(super) fn machine_at(root: &Path) -> MachineInfo {
     let release = std::fs::read_to_string(root.join("etc/os-release")).unwrap_or_default();
     let pretty = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
     let firmware = |name: &str| line(root, &format!("sys/class/dmi/id/{name}"));
+
     MachineInfo {
         firmware_id: firmware("product_uuid"),
         system_id: line(root, "etc/machine-id"),

@@ -86,8 +86,8 @@ pub(super) fn names_volume(path: &Path) -> bool {
 }
 
 pub(super) fn volume_path(path: &Path) -> io::Result<PathBuf> {
-    let other = || io::Error::new(io::ErrorKind::InvalidInput, format!("must be {VOLUME}"));
-    names::volume_path(path).ok_or_else(other)
+    let invalid = || io::Error::new(io::ErrorKind::InvalidInput, format!("must be {VOLUME}"));
+    names::volume_path(path).ok_or_else(invalid)
 }
 
 pub(super) fn persistent_name(_: &Path, id: Option<VolumeId>) -> Option<PathBuf> {

@@ -116,6 +116,7 @@ fn run_line(line: impl IntoIterator<Item = OsString>) -> u8 {
         Ok(cli) => cli,
         Err(code) => return code,
     };
+
     let printer = Printer::new(cli.output);
     let is_service = matches!(cli.command, Command::Run);
     let work = move || run_command(cli, printer);
@@ -126,6 +127,7 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
     hardening::keep_memory_private().map_err(|error| {
         CliError::failed(format!("this process's memory can't be kept private: {error}"))
     })?;
+
     // These commands must work while the configuration is missing or invalid.
     #[cfg(windows)]
     match &cli.command {
@@ -133,32 +135,40 @@ fn run_command(mut cli: Cli, printer: Printer) -> CommandResult {
         Command::Run if platform::service::is_running() => return service::run(&cli.sources),
         _ => {}
     }
+
     // The commands for users need only the socket, because users may not read the configuration.
     let prompt_args = if let Command::Prompt(args) = cli.command { Some(args) } else { None };
     if prompt_args.is_some() || matches!(cli.command, Command::SetPassphrase) {
         let socket = cli.sources.socket().map_err(|error| CliError::usage(error.to_string()))?;
         return prompt::run(&socket, prompt_args, printer);
     }
+
     if let Command::Enrol(args) = &mut cli.command {
         args.prepare(&mut cli.sources)?;
     }
     let config = cli.sources.load().map_err(|error| CliError::usage(error.to_string()))?;
-    let service = matches!(cli.command, Command::Run);
+
+    let is_service = matches!(cli.command, Command::Run);
     // A command prints its own outcome, so it logs only errors that it cannot otherwise report.
-    let level = if service { config.log.level.as_str() } else { "error" };
+    let level = if is_service { config.log.level.as_str() } else { "error" };
     platform::start_log(&config, level).map_err(|error| CliError::usage(error.to_string()))?;
+
     if let Err(error) = hardening::lock_memory_if_unlimited() {
         tracing::warn!(
             %error,
-            event = "agent.memory_lock_failed", "this process has no permission to lock its memory, so secrets may be swapped to disk unless its service forbids that (MemorySwapMax=0)"
+            event = "agent.memory_lock_failed",
+            "this process has no permission to lock its memory, so secrets may be swapped to disk \
+             unless its service forbids that (MemorySwapMax=0)"
         );
     }
+
     let runtime = daemon::runtime()?;
     let context = Context { config, printer };
-    let done = runtime.block_on(dispatch(context, cli.command));
+    let result = runtime.block_on(dispatch(context, cli.command));
+
     // Do not wait for a disk read that hangs.
     runtime.shutdown_background();
-    done
+    result
 }
 
 async fn dispatch(context: Context, command: Command) -> CommandResult {
@@ -205,6 +215,7 @@ mod tests {
             let parsed = Cli::try_parse_from(line.split(' '));
             assert!(parsed.is_ok(), "{line}: {:?}", parsed.err());
         }
+
         for line in ["holdfast-agent protect", "holdfast-agent protect /d --passphrase x"] {
             assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
         }
@@ -225,17 +236,20 @@ mod tests {
         if let Some(config) = std::env::var_os(CONFIG) {
             return run_agent_and_print_locked_memory(config);
         }
+
         let (dir, config) = crate::config::tests::config();
         let path = dir.path().join("with-socket.toml");
         let socket = dir.path().join("agent.toml/no-directory");
         let text = crate::config::Config { socket: socket.clone(), ..config };
         crate::config::tests::write(&path, &text.to_toml().unwrap());
+
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
         let name = "program::tests::agent_locks_its_memory_or_warns_once_and_continues";
         child.args(["--exact", "--nocapture", name]).env(CONFIG, &path);
         let output = child.output().unwrap();
         let printed =
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+
         assert!(printed.contains("1 passed") && printed.contains("VmLck: "), "{printed}");
         assert!(
             printed.contains(socket.to_str().unwrap()),

@@ -12,8 +12,8 @@
 //!   `passphrase` describes the volumes that get a new passphrase.
 //!
 //! A request is a [`UserRequest`] as JSON, a frame for each secret of an [`Answer`], and an empty
-//! frame. A response is one frame. Postponing is not a request: the user's own process remembers it,
-//! so that no user can hide a prompt from another.
+//! frame. A response is one frame. Postponing is not a request: the user's own process remembers
+//! it, so that no user can hide a prompt from another.
 
 mod attempts;
 pub(crate) mod client;
@@ -109,11 +109,13 @@ impl Prompt {
     pub(crate) fn status_note(&self) -> String {
         match self.until_ms.filter(|_| self.kind == PromptKind::NewPassphrase) {
             Some(until) => format!(
-                "the key was disclosed, and stays until a new passphrase is set (holdfast-agent set-passphrase) or until {}",
+                "the key was disclosed, and stays until a new passphrase is set (holdfast-agent \
+                 set-passphrase) or until {}",
                 time(until)
             ),
             None if self.kind == PromptKind::ForgottenPin => format!(
-                "a key was disclosed, and stays until a new PIN is set (holdfast-agent prompt) or until {}",
+                "a key was disclosed, and stays until a new PIN is set (holdfast-agent prompt) or \
+                 until {}",
                 time(self.until_ms.unwrap_or_default())
             ),
             None if self.kind == PromptKind::InstallerPassphrase => {
@@ -231,7 +233,7 @@ pub(crate) fn socket_path(control_socket: &Path) -> PathBuf {
 
 /// Checks that a new passphrase is long enough, and can be typed at a boot prompt.
 pub(crate) fn check_new_passphrase(typed: &[u8]) -> Result<(), CliError> {
-    let what = match std::str::from_utf8(typed) {
+    let problem = match std::str::from_utf8(typed) {
         Ok(text) if text.chars().count() < MIN_PASSPHRASE_CHARS => {
             format!("must have at least {MIN_PASSPHRASE_CHARS} characters")
         }
@@ -243,7 +245,7 @@ pub(crate) fn check_new_passphrase(typed: &[u8]) -> Result<(), CliError> {
         Ok(text) if !text.contains(char::is_control) => return Ok(()),
         _ => "must be text without control characters".to_owned(),
     };
-    Err(CliError::usage(format!("the new passphrase {what}")))
+    Err(CliError::usage(format!("the new passphrase {problem}")))
 }
 
 /// Breaks a text into lines at spaces. Dialog programs do not wrap every kind of label.
@@ -259,6 +261,7 @@ pub(crate) fn wrap(text: &str) -> String {
         }
         lines.push(line);
     }
+
     lines.join("\n")
 }
 
@@ -271,6 +274,7 @@ mod tests {
         for good in ["12345678", "pferd hölzern", &"x".repeat(512)] {
             check_new_passphrase(good.as_bytes()).unwrap();
         }
+
         let key = ["CBDEFGHI"; 8].join(" ");
         for bad in ["ääääääa", &"x".repeat(513), "two\nlines of text", &key] {
             assert!(check_new_passphrase(bad.as_bytes()).is_err(), "{bad}");

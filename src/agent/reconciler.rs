@@ -119,27 +119,34 @@ pub enum ReconcileError {
     VolumeStore(#[from] io::Error),
     /// The volume needs a regular unlock method, and none is available.
     #[error(
-        "it has no regular unlock method (passphrase, key file or TPM): supply one (holdfast-agent protect)"
+        "it has no regular unlock method (passphrase, key file or TPM): supply one \
+         (holdfast-agent protect)"
     )]
     NoUnlockMethod,
     /// No available secret unlocks the volume in its current state.
     #[error(
-        "the agent has no secret that opens it: give its passphrase or key file once, or its recovery key from the help desk if it has no other (holdfast-agent protect)"
+        "the agent has no secret that opens it: give its passphrase or key file once, or its \
+         recovery key from the help desk if it has no other (holdfast-agent protect)"
     )]
     NoSecret,
     /// No available secret unlocks the volume, and all of its key slots belong to tokens.
     #[error(
-        "the agent has no secret that opens it, and it has no ordinary passphrase: give the secret of a token or a recovery key once (holdfast-agent protect), or first add a passphrase with a token (cryptsetup luksAddKey --token-only)"
+        "the agent has no secret that opens it, and it has no ordinary passphrase: give the \
+         secret of a token or a recovery key once (holdfast-agent protect), or first add a \
+         passphrase with a token (cryptsetup luksAddKey --token-only)"
     )]
     NoPassphrase,
     /// The secret that a user supplied does not unlock the volume.
     #[error(
-        "the secret given does not open it, with or without a line end: give its passphrase or key file again, or its recovery key from the help desk (holdfast-agent protect). If it is right, its key slot is damaged"
+        "the secret given does not open it, with or without a line end: give its passphrase or \
+         key file again, or its recovery key from the help desk (holdfast-agent protect). If it \
+         is right, its key slot is damaged"
     )]
     WrongSecret,
     /// Too many changes of the volume's unlock methods are waiting for the servers.
     #[error(
-        "{MAX_PENDING_CHANGES} earlier changes of its unlock methods have not reached the servers: connect this computer to them first"
+        "{MAX_PENDING_CHANGES} earlier changes of its unlock methods have not reached the \
+         servers: connect this computer to them first"
     )]
     TooManyUnlockChanges,
     /// An internal error in the agent, such as a step that needs a key that is not in memory, or a
@@ -274,7 +281,12 @@ where
     pub async fn recover(&self, paths: &[&Path]) {
         for path in paths {
             if let Err(error) = self.recover_volume(path).await {
-                tracing::warn!(path = %path.display(), %error, event = "agent.volume_recovery_failed", "an interrupted change to the volume can't be cleaned up");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    event = "agent.volume_recovery_failed",
+                    "an interrupted change to the volume can't be cleaned up"
+                );
             }
         }
     }
@@ -289,8 +301,13 @@ where
             }
         }
 
-        for what in self.parts.provider.recover(path).await? {
-            tracing::warn!(path = %path.display(), ?what, event = "agent.volume_recovered", "cleaned up an interrupted change to the volume");
+        for outcome in self.parts.provider.recover(path).await? {
+            tracing::warn!(
+                path = %path.display(),
+                what = ?outcome,
+                event = "agent.volume_recovered",
+                "cleaned up an interrupted change to the volume"
+            );
         }
         Ok(())
     }
@@ -307,6 +324,7 @@ where
         loop {
             deliveries += 1;
             let delivered = self.deliver().await;
+
             let mut progress = false;
             let mut reports = Vec::with_capacity(paths.len());
             for path in paths {
@@ -322,6 +340,7 @@ where
                 });
                 progress |= self.parts.spool.waiting().count() > spooled;
             }
+
             // A key that was just spooled is sent immediately if the servers are reachable.
             if !progress || !matches!(delivered, Ok(false)) || deliveries == MAX_DELIVERIES {
                 return Ok(reports);
@@ -350,6 +369,7 @@ where
             let round = deliver(&mut self.parts.spool, &self.parts.servers).await;
             let spooled = self.parts.spool.waiting().count();
             self.delivery_error = round.delivery_error;
+
             if !round.events.is_empty() {
                 // The response to a report describes a state that any later response supersedes.
                 self.unsaved_events.retain(|event| {
@@ -357,17 +377,20 @@ where
                 });
             }
             self.unsaved_events.extend(round.events);
+
             while let Some(event) = self.unsaved_events.pop_front() {
                 if let Err(error) = self.handle_event(&event) {
                     self.unsaved_events.push_front(event);
                     return Err(error);
                 }
             }
+
             // Only the response to a report spools a key here, and there is one report.
             if self.parts.spool.waiting().count() == spooled {
                 break;
             }
         }
+
         Ok(self.delivery_error.as_ref().is_some_and(|delivery_error| !delivery_error.partial))
     }
 
@@ -380,6 +403,7 @@ where
                 if self.record_resent(fields.volume, key)? {
                     return Ok(());
                 }
+
                 let mut record = self.record(fields.volume, None);
                 // Use the local clock, by which the key's age is measured: the servers' clocks may
                 // differ by years.
@@ -394,6 +418,7 @@ where
                     // obsolete.
                     record.request_rotation(RotationCause::Kept, now);
                 }
+
                 self.parts.volume_store.put(record)?;
             }
             // Keep the in-memory key: it may be the only key on the volume. The next generated key
@@ -402,6 +427,7 @@ where
                 if ErrorReason::parse(reason) == Some(ErrorReason::ForeignVolume) {
                     self.taken_ids.extend(self.keys_in_memory.get(volume).map(|key| key.name.id));
                 }
+
                 let mut record = self.record(*volume, None);
                 let message = match record.resent.take() {
                     Some(_) => status::resend_rejection_message(reason),
@@ -411,24 +437,30 @@ where
                 if let Some(current) = current {
                     record.set_server_version(*current);
                 }
+
                 self.parts.volume_store.put(record)?;
             }
             UploadEvent::TpmOrders(orders) => self.tpm_requests.ordered.clone_from(orders),
-            UploadEvent::ReportRefused(why) => self.report = Some(Err(why.clone())),
+            UploadEvent::ReportRefused(reason) => self.report = Some(Err(reason.clone())),
             UploadEvent::Reported { rotation_due, newest, exposed } => {
                 self.report = Some(Ok(()));
                 self.tpm_requests.ordered.clear();
                 self.exposed.clone_from(exposed);
+
                 for (volume, newest) in newest {
                     self.check_newest_key(*volume, *newest)?;
                     self.request_rotation_by_age(*volume)?;
                 }
+
                 for volume in rotation_due {
                     // Never create a record for a volume just because the servers name it. They
                     // repeat the request with each report, so a volume whose record was lost gets
                     // it later.
                     let Some(mut record) = self.parts.volume_store.get(*volume).cloned() else {
-                        tracing::debug!(%volume, "the servers requested a key rotation for an unknown volume");
+                        tracing::debug!(
+                            %volume,
+                            "the servers requested a key rotation for an unknown volume"
+                        );
                         continue;
                     };
                     if self.deferred_until(&record).is_none() {
@@ -438,6 +470,7 @@ where
                 }
             }
         }
+
         Ok(())
     }
 
@@ -453,29 +486,40 @@ where
         else {
             return Ok(());
         };
+
         if self.resend_if_lost(volume, newest)? {
             return Ok(());
         }
+
         let now = self.parts.clock.now();
         let Some(escrowed) = record.receipt else {
             // The servers were restored again, and have the lost key back, before another key could
             // be generated.
-            let again = newest.filter(|newest| record.lost == Some(newest.id));
-            if let Some(again) = again.filter(|key| self.has_receipt(volume, key.version)) {
+            let restored = newest.filter(|newest| record.lost == Some(newest.id));
+            if let Some(restored) = restored.filter(|key| self.has_receipt(volume, key.version)) {
                 record.set_last_event("the servers have its key again".to_owned(), now);
-                record.restore_receipt(again);
+                record.restore_receipt(restored);
             } else {
                 // A server may have reported a different version when it rejected a key, and may
                 // have been wrong.
                 record.set_server_version(newest.map_or(KeyVersion::NONE, |newest| newest.version));
                 record.lose_receipt(newest.map(|newest| newest.id));
             }
+
             return Ok(self.parts.volume_store.put(record)?);
         };
+
         if newest == Some(KeyName { id: escrowed, version: record.known() }) {
             return Ok(());
         }
-        tracing::warn!(%volume, ?newest, event = "agent.key_superseded", "the newest key on the servers is not the one that this agent escrowed: generating a new one");
+
+        tracing::warn!(
+            %volume,
+            ?newest,
+            event = "agent.key_superseded",
+            "the newest key on the servers is not the one that this agent escrowed: generating a \
+             new one"
+        );
         record.set_last_event(status::superseded_message(newest), now);
         record.set_server_version(newest.map_or(KeyVersion::NONE, |newest| newest.version));
         record.lose_receipt(newest.map(|newest| newest.id));
@@ -501,6 +545,7 @@ where
             self.recover_volume(&volume.path).await?;
             return Ok(true);
         }
+
         Ok(self.restore_token(volume, id).await?)
     }
 
@@ -517,38 +562,44 @@ where
         }
     }
 
-    /// Wipes the secrets of a volume for which no step remains, and returns what it still waits for.
+    /// Wipes the secrets of a volume for which no step remains, and returns what it still waits
+    /// for.
     fn finish_volume(&mut self, volume: &Volume, id: VolumeId) -> WaitReason {
         let tpm = self.tpm_wait_reason(volume, id);
         // The enrolment with the new PIN may need the secret that a user supplied.
         if tpm != WaitReason::Pin {
             self.wipe_secrets(volume, id);
         }
+
         status::leftover_key_message(volume).map_or(tpm, WaitReason::Person)
     }
 
     /// Takes every step that is currently possible for one volume.
     async fn reconcile_volume(&mut self, path: &Path) -> Result<VolumeReport, ReconcileError> {
         self.encryptions.reap_finished();
+
         // Unlock methods that could not be added in this round. They must not block the removal of
         // a disclosed key.
         let mut failed_unlock_steps: Vec<(Step, ReconcileError)> = Vec::new();
-        for taken in 0..MAX_STEPS {
+        for steps_taken in 0..MAX_STEPS {
             let volume = match self.parts.provider.inspect(path).await {
                 Ok(volume) => volume,
                 Err(error) => return Ok(self.last_known_report(path, &error)),
             };
             let id = self.id_of(&volume);
+
             if let Some(waiting) = self.hold_reason(&volume, id).await? {
                 return Ok(self.report(&volume, id, waiting));
             }
-            if taken == 0 {
+
+            if steps_taken == 0 {
                 match self.repair(&volume, id).await {
                     Ok(false) => {}
                     Ok(true) => continue,
                     Err(error) => return Ok(self.report(&volume, id, WaitReason::after(&error))),
                 }
             }
+
             let mut observed = match self.observe(&volume, id).await {
                 Err(error) if error.is_volume_specific() => {
                     return Ok(self.report(&volume, id, WaitReason::after(&error)));
@@ -558,13 +609,15 @@ where
             let has_failed = |step| failed_unlock_steps.iter().any(|(failed, _)| *failed == step);
             observed.admin_key_due &= !has_failed(Step::AddAdminKey);
             observed.unlock_method_due &= !has_failed(Step::AddUnlockMethod);
+
             let step = observed.next();
             if let Some(report) = self.report_if_left_plain(&volume, id, &observed, &step) {
                 return Ok(report);
             }
+
             tracing::debug!(path = %path.display(), ?step, "next step");
             let is_tpm_due = step == Step::Nothing && self.is_tpm_repair_due(&volume, id);
-            let done = match step {
+            let result = match step {
                 Step::Nothing if P::ENFORCES_POLICY => return self.enforce(&volume, id).await,
                 _ if is_tpm_due => self.repair_tpm(&volume, id).await,
                 Step::AwaitReceipt | Step::AwaitVolume(_) | Step::Nothing | Step::Exhausted => {
@@ -572,17 +625,20 @@ where
                         Some((_, error)) if step == Step::Nothing => WaitReason::after(error),
                         _ => self.waiting(&volume, id, &step),
                     };
+
                     // Until all unlock methods are added, the in-memory key may be the only one
                     // that unlocks the volume.
                     if waiting == WaitReason::Nothing {
                         waiting = self.finish_volume(&volume, id);
                     }
+
                     self.save_input(&volume, id, &waiting).await;
                     return Ok(self.report(&volume, id, waiting));
                 }
                 ref step => self.execute_step(&volume, id, &observed, step).await,
             };
-            match done {
+
+            match result {
                 Err(error) if error.is_volume_specific() => {
                     if !matches!(step, Step::AddAdminKey | Step::AddUnlockMethod) {
                         // No secret is available because an unlock method could not be added, so
@@ -594,12 +650,20 @@ where
                         self.save_input(&volume, id, &waiting).await;
                         return Ok(self.report(&volume, id, waiting));
                     }
-                    tracing::warn!(path = %path.display(), ?step, %error, event = "agent.unlock_method_failed", "an unlock method can't be added to the volume now");
+
+                    tracing::warn!(
+                        path = %path.display(),
+                        ?step,
+                        %error,
+                        event = "agent.unlock_method_failed",
+                        "an unlock method can't be added to the volume now"
+                    );
                     failed_unlock_steps.push((step, error));
                 }
                 other => other?,
             }
         }
+
         Err(ReconcileError::Bug("too many steps for one volume"))
     }
 }

@@ -43,17 +43,20 @@ pub fn compliance(
 ) -> v1::ReportComplianceRequest {
     // The servers accept each id only once, so a volume with its own id takes precedence over an id
     // that is only known to have been at a path.
-    let (named, others): (Vec<_>, Vec<_>) = volumes.iter().partition(|one| one.id.is_some());
+    let (named, others): (Vec<_>, Vec<_>) = volumes.iter().partition(|volume| volume.id.is_some());
+
     let mut ids = BTreeSet::new();
     let listed = named.into_iter().chain(others).filter_map(|volume| {
-        let here = reports.iter().find(|report| report.path == volume.path);
+        let at_path = reports.iter().find(|report| report.path == volume.path);
         // A file that has since been unlocked appears as its loop device.
         let is_match =
             |report: &&VolumeReport| volume.id.is_some() && report.volume_id == volume.id;
-        compliance_of(profile.device.id, volume, here.or_else(|| reports.iter().find(is_match)))
+        compliance_of(profile.device.id, volume, at_path.or_else(|| reports.iter().find(is_match)))
     });
+
     let listed = listed.filter(|volume| ids.insert(volume.volume_id.clone()));
     let mut listed: Vec<_> = listed.collect();
+
     // A report that exceeds the limit must not lose the volumes that decide the verdict.
     if listed.len() > limits::MAX_DEVICE_VOLUMES {
         listed.sort_by_key(|volume| {
@@ -63,6 +66,7 @@ pub fn compliance(
         });
         listed.truncate(limits::MAX_DEVICE_VOLUMES);
     }
+
     v1::ReportComplianceRequest {
         request_id: new_request_id(),
         device_id: profile.device.id.to_string(),
@@ -109,25 +113,30 @@ fn compliance_of(
     if report.is_none() && !is_subject_to_policy(volume) {
         return None;
     }
-    let id = id.or_else(|| mount_point.map(|at| plain_id(device, at)))?;
+
+    let id = id.or_else(|| mount_point.map(|path| plain_id(device, path)))?;
     let mount_point = mount_point.unwrap_or(&volume.path);
     let bits = volume.key_bits.map(|bits| format!(", {bits} bits")).unwrap_or_default();
     let cipher = volume.cipher.as_ref().map(|cipher| format!("{cipher}{bits}"));
-    let protectors = volume.protectors.iter().filter(|one| !has_lost_its_slot(one));
+
+    let protectors = volume.protectors.iter().filter(|protector| !has_lost_its_slot(protector));
     let keys: BTreeSet<_> = protectors.clone().filter_map(recovery_key).collect();
+
     // On a volume that the agent does not manage, a script may have escrowed a key that has no id.
-    let is_anonymous = |one: &Protector| {
-        one.own.is_none()
-            && matches!(one.kind, ProtectorType::RecoveryKey | ProtectorType::Passphrase)
+    let is_anonymous = |protector: &Protector| {
+        protector.own.is_none()
+            && matches!(protector.kind, ProtectorType::RecoveryKey | ProtectorType::Passphrase)
     };
-    let has_agent_key = protectors.clone().any(|one| one.own.is_some());
+    let has_agent_key = protectors.clone().any(|protector| protector.own.is_some());
     let is_identified = report.is_some() || has_agent_key || !protectors.clone().any(is_anonymous);
+
     // Suspended protection changes nothing about a key that was verified.
     let has_working_key = |report: &&VolumeReport| {
         report.protected || (volume.state == VolumeState::Suspended && !report.key_lost)
     };
     let is_luks1 = volume.state.is_luks1();
     let is_inspected = encryption(&volume.state) != v1::EncryptionState::Unknown && !is_luks1;
+
     Some(v1::VolumeCompliance {
         volume_id: id.to_string(),
         volume_kind: wire::volume_kind(volume.kind).into(),
@@ -158,22 +167,24 @@ fn compliance_of(
 /// unlocks nothing at boot, and has a finding if a thief can decrypt it. Neither is a binding: the
 /// servers know it, and take any reported network method for one that they cannot revoke.
 fn unlock_methods(volume: &Volume) -> BTreeSet<v1::UnlockMethod> {
-    let is_as_declared = |one: &&Protector| {
-        one.kind != ProtectorType::AdminKey
-            && one.binding().is_none()
-            && !has_lost_its_slot(one)
-            && (one.own.is_some() || !volume.has_finding_for(one.slot))
+    let is_as_declared = |protector: &&Protector| {
+        protector.kind != ProtectorType::AdminKey
+            && protector.binding().is_none()
+            && !has_lost_its_slot(protector)
+            && (protector.own.is_some() || !volume.has_finding_for(protector.slot))
     };
+
     let declared = volume.protectors.iter().filter(is_as_declared);
-    let found = volume.findings.iter().map(|finding| findings::method(finding.kind));
-    declared.map(|one| unlock_method(&one.kind)).chain(found).collect()
+    let from_findings = volume.findings.iter().map(|finding| findings::method(finding.kind));
+    declared.map(|protector| unlock_method(&protector.kind)).chain(from_findings).collect()
 }
 
 /// Returns the most serious problem of the volume.
 fn failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailure> {
-    let problem = || volume.state.problem().map(|why| VolumeFailure::lossy(0, &why));
+    let problem = || volume.state.problem().map(|reason| VolumeFailure::lossy(0, &reason));
     let waiting = report.and_then(|report| report.waiting.failure()).or_else(problem);
     let waiting = waiting.or_else(|| Some(VolumeFailure::lossy(0, &volume.tpm_finding()?)));
+
     match volume.findings.iter().min_by_key(|finding| finding.is_remembered) {
         Some(finding) if finding.kind != FindingKind::Unexamined || waiting.is_none() => {
             Some(VolumeFailure::lossy(0, &finding.text))
@@ -185,7 +196,7 @@ fn failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailu
 /// Returns true if a policy may apply to this unmanaged volume. Boot partitions are never
 /// encrypted.
 fn is_subject_to_policy(volume: &Volume) -> bool {
-    let is_boot = |at: &PathBuf| BOOT_MOUNT_POINTS.iter().any(|boot| at.starts_with(boot));
+    let is_boot = |path: &PathBuf| BOOT_MOUNT_POINTS.iter().any(|boot| path.starts_with(boot));
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
     !volume.is_foreign && (!is_plain || !volume.mount_points.iter().all(is_boot))
 }
@@ -194,6 +205,7 @@ fn is_subject_to_policy(volume: &Volume) -> bool {
 /// not.
 fn strength(volume: &Volume) -> v1::CipherStrength {
     let Some(cipher) = volume.cipher.as_deref() else { return v1::CipherStrength::Unspecified };
+
     match (cipher, volume.key_bits) {
         ("aes-xts-plain64", Some(256)) | ("XTS-AES", Some(128)) => v1::CipherStrength::XtsAes128,
         ("aes-xts-plain64", Some(512)) | ("XTS-AES", Some(256)) => v1::CipherStrength::XtsAes256,
@@ -251,14 +263,15 @@ const fn encryption(state: &VolumeState) -> v1::EncryptionState {
 
 /// Strips control characters from a text, and truncates it to the servers' limit for names.
 fn truncate_name(text: &str) -> String {
-    let mut kept = String::new();
-    for letter in text.chars().filter(|letter| !letter.is_control()) {
-        if kept.len().saturating_add(letter.len_utf8()) > limits::MAX_NAME_BYTES {
+    let mut name = String::new();
+    for character in text.chars().filter(|character| !character.is_control()) {
+        if name.len().saturating_add(character.len_utf8()) > limits::MAX_NAME_BYTES {
             break;
         }
-        kept.push(letter);
+        name.push(character);
     }
-    kept
+
+    name
 }
 
 #[cfg(test)]
@@ -338,6 +351,7 @@ mod tests {
         use v1::EncryptionState::{Encrypted, Encrypting, NotEncrypted, Unknown};
         let plain = VolumeState::Plain { blocker: Some(EncryptionBlocker::NotClean) };
         let half = VolumeState::Encrypting(Progress { done: 1, total: 2 });
+
         for (state, encryption) in [
             (VolumeState::Locked, Encrypted),
             (VolumeState::Protected, Encrypted),
@@ -349,13 +363,15 @@ mod tests {
             (VolumeState::Unsupported(Unsupported::NullCipher), Unknown),
         ] {
             let volume = volume(1, state);
+
             let sent = report(std::slice::from_ref(&volume), &[managed(&volume, 1, false)]);
-            let [one] = &sent.volumes[..] else { panic!("{sent:?}") };
-            assert_eq!(one.encryption_state(), encryption, "{:?}", volume.state);
-            assert_eq!(one.volume_id, id(1).to_string());
-            assert_eq!(one.cipher, "aes-xts-plain64, 512 bits");
-            assert_eq!(one.cipher_strength(), v1::CipherStrength::XtsAes256);
-            assert_eq!(one.unlock_methods, [i32::from(v1::UnlockMethod::Password)]);
+            let [reported] = &sent.volumes[..] else { panic!("{sent:?}") };
+
+            assert_eq!(reported.encryption_state(), encryption, "{:?}", volume.state);
+            assert_eq!(reported.volume_id, id(1).to_string());
+            assert_eq!(reported.cipher, "aes-xts-plain64, 512 bits");
+            assert_eq!(reported.cipher_strength(), v1::CipherStrength::XtsAes256);
+            assert_eq!(reported.unlock_methods, [i32::from(v1::UnlockMethod::Password)]);
         }
     }
 
@@ -365,20 +381,24 @@ mod tests {
         let at = |mount: &str, volume| Volume { mount_points: vec![mount.into()], ..volume };
         let stick = Volume { kind: VolumeKind::RemovableData, ..volume(3, VolumeState::Locked) };
         let unused = Volume { mount_points: Vec::new(), ..plain(4) };
-        let found = [
+        let volumes = [
             volume(1, VolumeState::Protected),
             at("/boot/efi", plain(2)),
             stick,
             unused,
             at("/", plain(5)),
         ];
-        let sent = report(&found, &[]);
+
+        let sent = report(&volumes, &[]);
+
         let [foreign, stick, root] = &sent.volumes[..] else { panic!("{sent:?}") };
         assert_eq!(stick.volume_kind(), v1::VolumeKind::RemovableData);
+
         let shared = Volume { mount_points: vec!["/boot".into(), "/home".into()], ..plain(6) };
         assert_eq!(report(&[shared], &[]).volumes.len(), 1, "it is more than a boot partition");
         assert_eq!(foreign.volume_id, id(1).to_string());
         assert_eq!(root.mount_point, "/");
+
         let again = report(&[at("/", plain(7))], &[]);
         assert_eq!(again.volumes[0].volume_id, root.volume_id, "whatever the kernel calls it now");
     }
@@ -394,10 +414,12 @@ mod tests {
             protector(ProtectorType::TpmPin, None),
         ];
         let volume = Volume { protectors, ..volume(1, VolumeState::Protected) };
+
         let sent = report(&[volume], &[]);
-        let one = &sent.volumes[0];
-        assert_eq!(one.recovery_key_ids, [ours.to_string(), theirs.to_string()]);
-        assert_eq!(one.unlock_methods.len(), 2);
+
+        let reported = &sent.volumes[0];
+        assert_eq!(reported.recovery_key_ids, [ours.to_string(), theirs.to_string()]);
+        assert_eq!(reported.unlock_methods.len(), 2);
     }
 
     #[test]
@@ -411,11 +433,17 @@ mod tests {
             slot: None,
             identity: None,
         });
+
         let sent = report(std::slice::from_ref(&emptied), &[managed(&emptied, 1, false)]);
-        let one = &sent.volumes[0];
-        assert!(one.recovery_key_ids.is_empty() && one.recovery_keys_complete, "{one:?}");
-        assert_eq!(one.unlock_methods, [i32::from(v1::UnlockMethod::Password)]);
+
+        let reported = &sent.volumes[0];
+        assert!(
+            reported.recovery_key_ids.is_empty() && reported.recovery_keys_complete,
+            "{reported:?}"
+        );
+        assert_eq!(reported.unlock_methods, [i32::from(v1::UnlockMethod::Password)]);
         assert!(!report(&[emptied], &[]).volumes[0].recovery_keys_complete, "it is not managed");
+
         let damaged = volume(1, VolumeState::Damaged);
         let sent = report(std::slice::from_ref(&damaged), &[managed(&damaged, 1, false)]);
         assert!(!sent.volumes[0].recovery_keys_complete);
@@ -428,20 +456,22 @@ mod tests {
         let id_on = |device| {
             compliance_of(DeviceId::from_bytes([device; 16]), &root, None).unwrap().volume_id
         };
+
         assert_eq!(id_on(1), id_on(1));
         assert_ne!(id_on(1), id_on(2));
     }
 
     #[test]
     fn each_volume_id_is_reported_once() {
-        let found = volume(1, VolumeState::Protected);
+        let present = volume(1, VolumeState::Protected);
         let gone = VolumeState::Unknown("it has vanished".to_owned());
         let before = Volume { id: None, ..volume(2, gone) };
-        let reports = [managed(&before, 1, false), managed(&found, 1, true)];
-        for volumes in [[found.clone(), before.clone()], [before, found.clone()]] {
+        let reports = [managed(&before, 1, false), managed(&present, 1, true)];
+
+        for volumes in [[present.clone(), before.clone()], [before, present.clone()]] {
             let sent = report(&volumes, &reports);
-            let [one] = &sent.volumes[..] else { panic!("{sent:?}") };
-            assert_eq!(one.encryption_state(), v1::EncryptionState::Encrypted);
+            let [reported] = &sent.volumes[..] else { panic!("{sent:?}") };
+            assert_eq!(reported.encryption_state(), v1::EncryptionState::Encrypted);
         }
     }
 
@@ -453,12 +483,14 @@ mod tests {
         };
         let mut volumes: Vec<_> = (0..100).map(long).collect();
         volumes.push(Volume { id: None, state: VolumeState::Plain { blocker: None }, ..long(100) });
+
         let sent = report(&volumes, &[]);
+
         assert_eq!(sent.volumes[0].encryption_state(), v1::EncryptionState::NotEncrypted);
         assert_eq!(sent.volumes.len(), limits::MAX_DEVICE_VOLUMES);
         for volume in sent.volumes {
-            let taken = Text::name("mount_point", volume.mount_point).unwrap();
-            assert!(taken.as_str().len() >= limits::MAX_NAME_BYTES - 1, "{taken}");
+            let mount_point = Text::name("mount_point", volume.mount_point).unwrap();
+            assert!(mount_point.as_str().len() >= limits::MAX_NAME_BYTES - 1, "{mount_point}");
         }
     }
 }

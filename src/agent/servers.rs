@@ -39,8 +39,8 @@ use enrolment::{cluster, fall_back, identity_files, identity_path};
 use uploader::Servers;
 
 /// Maximum time for which a client is reused, in milliseconds. A resumed TLS session does not check
-/// the server's certificate again, so this is how long an expired one can go unnoticed. A new client
-/// also picks a random server, which evens out the load after an outage.
+/// the server's certificate again, so this is how long an expired one can go unnoticed. A new
+/// client also picks a random server, which evens out the load after an outage.
 const MAX_CLIENT_AGE_MS: u64 = DAY_MS;
 
 /// The connection to the configured servers. Clones share the connection.
@@ -53,23 +53,13 @@ struct Inner {
     client: Mutex<Option<Client>>,
     /// The client that the next connection may reuse; `None` after any failed call.
     reusable: Mutex<Option<ReusableClient>>,
-    /// The last report that the servers stored, without its request id, and the digest with which a
-    /// check-in refers to it.
-    last_report: Mutex<Option<(v1::ReportComplianceRequest, u64)>>,
-    /// The last verdict that the servers sent since the agent started.
-    verdict: Mutex<Option<v1::DeviceVerdict>>,
-    /// The orders in the response to the last report, until they are taken.
-    unlock_orders: Mutex<Option<UnlockOrders>>,
+    reporting: Mutex<ReportingState>,
     cache: ServerCache,
     /// The last good addresses of the servers' names, for a start without name servers.
     resolved: SavedAddresses,
-    /// The reason why calls to the servers are currently deferred; `None` if they are allowed.
-    deferral_reason: Mutex<Option<String>>,
-    /// The reason why the certificate on disk must not be used.
-    foreign_certificate_reason: Mutex<Option<String>>,
-    /// The reason why no server could be reached since the last `disconnect`.
-    unreachable_reason: Mutex<Option<String>>,
-    /// The longest retry delay that the servers requested since the last `disconnect`.
+    blockers: Mutex<CallBlockers>,
+    /// The longest retry delay that the servers requested since the last `disconnect`. It has its
+    /// own lock, which `record_outcome` holds while it swaps the certificate files.
     pause: Mutex<Option<Duration>>,
     /// The time of the last response from a server.
     answered_at: Mutex<Option<Timestamp>>,
@@ -78,6 +68,46 @@ struct Inner {
     needs_new_certificate: AtomicBool,
     /// True if the servers rejected the certificate in the TLS handshake of the last call.
     certificate_rejected: AtomicBool,
+}
+
+/// What remains of the earlier reports and their responses.
+#[derive(Default)]
+struct ReportingState {
+    last_report: Option<StoredReport>,
+    /// The last verdict that the servers sent since the agent started.
+    verdict: Option<v1::DeviceVerdict>,
+    /// The orders in the response to the last report, until they are taken.
+    unlock_orders: Option<UnlockOrders>,
+}
+
+/// A report that the servers have stored.
+struct StoredReport {
+    /// The report without its request id.
+    content: v1::ReportComplianceRequest,
+    /// The digest with which a check-in refers to the report.
+    digest: u64,
+}
+
+/// The reasons for which calls fail without being sent.
+#[derive(Default)]
+struct CallBlockers {
+    /// The reason why calls to the servers are currently deferred.
+    deferral: Option<String>,
+    /// The reason why the certificate on disk must not be used.
+    foreign_certificate: Option<String>,
+    /// The reason why no server could be reached since the last `disconnect`.
+    unreachable: Option<String>,
+}
+
+impl CallBlockers {
+    /// Returns the reason that takes precedence; `None` if calls are allowed.
+    fn reason(&self) -> Option<String> {
+        self.deferral
+            .as_ref()
+            .or(self.foreign_certificate.as_ref())
+            .or(self.unreachable.as_ref())
+            .cloned()
+    }
 }
 
 /// A client, with what is needed to decide whether a later connection may reuse it.
@@ -110,12 +140,8 @@ impl ServerLink {
             config,
             client: Mutex::default(),
             reusable: Mutex::default(),
-            verdict: Mutex::default(),
-            unlock_orders: Mutex::default(),
-            last_report: Mutex::default(),
-            deferral_reason: Mutex::default(),
-            foreign_certificate_reason: Mutex::default(),
-            unreachable_reason: Mutex::default(),
+            reporting: Mutex::default(),
+            blockers: Mutex::default(),
             pause: Mutex::default(),
             answered_at: Mutex::default(),
             needs_new_certificate: AtomicBool::new(false),
@@ -125,47 +151,49 @@ impl ServerLink {
 
     /// Defers calls to the servers: every call fails with this reason, until it is cleared with
     /// `None`.
-    pub fn defer_calls(&self, why: Option<&str>) {
-        *self.0.deferral_reason.lock() = why.map(str::to_owned);
+    pub fn defer_calls(&self, reason: Option<&str>) {
+        self.0.blockers.lock().deferral = reason.map(str::to_owned);
     }
 
     /// Makes every call fail with this reason, until it is cleared with `None`, because the
     /// certificate on disk belongs to another machine.
-    pub fn block_certificate(&self, why: Option<&str>) {
-        *self.0.foreign_certificate_reason.lock() = why.map(str::to_owned);
+    pub fn block_certificate(&self, reason: Option<&str>) {
+        self.0.blockers.lock().foreign_certificate = reason.map(str::to_owned);
     }
 
     /// Returns the open client, or opens a new one with the device's current certificate.
     pub fn client(&self) -> Result<Client, ClientError> {
-        for why in [
-            &self.0.deferral_reason,
-            &self.0.foreign_certificate_reason,
-            &self.0.unreachable_reason,
-        ] {
-            if let Some(why) = &*why.lock() {
-                return Err(ClientError::Deferred(why.clone()));
-            }
+        if let Some(reason) = self.0.blockers.lock().reason() {
+            return Err(ClientError::Deferred(reason));
         }
+
         let mut open = self.0.client.lock();
         if let Some(client) = &*open {
             return Ok(client.clone());
         }
+
         let path = identity_path(&self.0.config.state_dir);
         if !path.exists() {
-            let why = "this device is not enrolled yet (holdfast-agent enrol FILE)".to_owned();
-            return Err(ClientError::Deferred(why));
+            let reason = "this device is not enrolled yet (holdfast-agent enrol FILE)".to_owned();
+            return Err(ClientError::Deferred(reason));
         }
+
         // `Client::open` reports a file that cannot be read.
         let file_hashes = file_hash(&self.0.config.node_ca).zip(file_hash(&path)).map(Into::into);
-        let (mut reusable, now) = (self.0.reusable.lock(), SystemClock.now());
-        if let Some(earlier) = reusable.as_ref().filter(|one| one.is_current(file_hashes, now)) {
+        let mut reusable = self.0.reusable.lock();
+        let now = SystemClock.now();
+        if let Some(earlier) =
+            reusable.as_ref().filter(|earlier| earlier.is_current(file_hashes, now))
+        {
             return Ok(open.insert(earlier.client.clone()).clone());
         }
+
         let identity = Some(identity_files(&self.0.config));
         let learned = self.0.cache.addresses(&self.0.config.servers);
         let mut options = self.0.config.client_options(learned.as_ref(), identity);
-        options.escrow_epoch = cluster(&self.0.config).map(|of| self.0.cache.newest_epoch(of));
+        options.escrow_epoch = cluster(&self.0.config).map(|id| self.0.cache.newest_epoch(id));
         let client = Client::open(options)?;
+
         *reusable = file_hashes.map(|file_hashes| ReusableClient {
             client: client.clone(),
             opened_at: now,
@@ -182,29 +210,35 @@ impl ServerLink {
         request: &v1::ReportComplianceRequest,
     ) -> Result<v1::ReportComplianceResponse, ClientError> {
         let client = self.client()?;
+
         let content = v1::ReportComplianceRequest { request_id: String::new(), ..request.clone() };
-        let last = self.0.last_report.lock().take();
-        let checked_in = match last.filter(|(last, digest)| *last == content && *digest != 0) {
-            Some((_, digest)) => {
-                self.record_outcome(client.check_in(&request.device_id, digest).await)?
+        let last = self.0.reporting.lock().last_report.take();
+        let checked_in = match last {
+            Some(last) if last.content == content && last.digest != 0 => {
+                self.record_outcome(client.check_in(&request.device_id, last.digest).await)?
             }
-            None => None,
+            _ => None,
         };
         let is_unchanged = checked_in.is_some();
         let response = match checked_in {
             Some(response) => response,
             None => self.record_outcome(client.report_compliance(request.clone()).await)?,
         };
+
         // The verdict on an earlier report says nothing about a changed one.
         if response.verdict.is_some() || !is_unchanged {
             let summary = "the server sent none: run holdfast-agent report".to_owned();
             let failing_volume_ids =
-                request.volumes.iter().map(|it| it.volume_id.clone()).collect();
-            let none = v1::DeviceVerdict { summary, failing: true, failing_volume_ids };
-            *self.0.verdict.lock() = Some(response.verdict.clone().unwrap_or(none));
+                request.volumes.iter().map(|volume| volume.volume_id.clone()).collect();
+            let missing = v1::DeviceVerdict { summary, failing: true, failing_volume_ids };
+            let verdict = response.verdict.clone().unwrap_or(missing);
+            self.0.reporting.lock().verdict = Some(verdict);
         }
-        *self.0.last_report.lock() = Some((content, response.digest));
-        let (offered, responder) = (&response.server_addresses, client.current_address());
+        self.0.reporting.lock().last_report =
+            Some(StoredReport { content, digest: response.digest });
+
+        let offered = &response.server_addresses;
+        let responder = client.current_address();
         let configured = &self.0.config.servers;
         let previous = self.0.cache.addresses(configured);
         let learned = LearnedAddresses::new(offered, responder.as_ref(), configured, previous);
@@ -212,6 +246,7 @@ impl ServerLink {
             // The addresses of a client are fixed.
             *self.0.reusable.lock() = None;
         }
+
         Ok(response)
     }
 
@@ -225,7 +260,7 @@ impl ServerLink {
 
     /// Returns the orders for network unlock once, because the caller's own calls outdate them.
     pub(crate) fn take_unlock_orders(&self) -> Option<UnlockOrders> {
-        self.0.unlock_orders.lock().take()
+        self.0.reporting.lock().unlock_orders.take()
     }
 
     pub(crate) async fn create_binding(
@@ -260,15 +295,17 @@ impl ServerLink {
             // Only a full TLS handshake shows whether the servers reject the certificate.
             *self.0.reusable.lock() = None;
         }
-        let asked = outcome.as_ref().err().and_then(ClientError::retry_after);
+
+        let requested_delay = outcome.as_ref().err().and_then(ClientError::retry_after);
         let mut pause = self.0.pause.lock();
-        *pause = asked.max(*pause);
+        *pause = requested_delay.max(*pause);
         if outcome.as_ref().is_err_and(is_withdrawn) {
             self.0.needs_new_certificate.store(true, Ordering::Relaxed);
         }
+
         match &outcome {
             Err(error @ ClientError::Unreachable { .. }) => {
-                *self.0.unreachable_reason.lock() = Some(error.to_string());
+                self.0.blockers.lock().unreachable = Some(error.to_string());
             }
             Ok(_) | Err(ClientError::Refused(_)) => {
                 *self.0.answered_at.lock() = Some(SystemClock.now());
@@ -279,26 +316,33 @@ impl ServerLink {
                 self.0.certificate_rejected.store(true, Ordering::Relaxed);
                 match fall_back(&self.0.config, SystemClock.now()) {
                     Ok(true) => {
-                        let what = "the servers refuse the device's newest certificate: using the previous one again";
-                        tracing::warn!(event = "agent.certificate_fallback", "{what}");
+                        let reason = "the servers refuse the device's newest certificate: using \
+                             the previous one again";
+                        tracing::warn!(event = "agent.certificate_fallback", "{reason}");
+
                         // Make no more calls on this connection: it still uses the rejected
                         // certificate, and a second rejection would swap that back in.
-                        *self.0.unreachable_reason.lock() = Some(what.to_owned());
+                        self.0.blockers.lock().unreachable = Some(reason.to_owned());
                     }
                     Ok(false) => {}
                     Err(error) => {
-                        tracing::warn!(%error, event = "agent.certificate_fallback_failed", "the previous certificate can't be used")
+                        tracing::warn!(
+                            %error,
+                            event = "agent.certificate_fallback_failed",
+                            "the previous certificate can't be used"
+                        )
                     }
                 }
             }
             Err(_) => {}
         }
+
         outcome
     }
 
     /// Returns the last verdict that the servers sent; `None` if there was none since the start.
     pub fn verdict(&self) -> Option<v1::DeviceVerdict> {
-        self.0.verdict.lock().clone()
+        self.0.reporting.lock().verdict.clone()
     }
 
     /// Returns the cluster's policy rules for this device.
@@ -315,7 +359,7 @@ impl ServerLink {
     /// Returns the reason why no server could be reached since the connection was last closed, if
     /// a call failed in that way.
     pub fn outage(&self) -> Option<String> {
-        self.0.unreachable_reason.lock().clone()
+        self.0.blockers.lock().unreachable.clone()
     }
 
     /// Returns the longest retry delay that the servers have requested since the connection was
@@ -345,8 +389,10 @@ impl ServerLink {
     /// Closes the connection. The next call opens a new one with the certificate that is current
     /// then.
     pub fn disconnect(&self) {
-        (*self.0.unreachable_reason.lock(), *self.0.pause.lock()) = (None, None);
-        *self.0.unlock_orders.lock() = None;
+        self.0.blockers.lock().unreachable = None;
+        *self.0.pause.lock() = None;
+        self.0.reporting.lock().unlock_orders = None;
+
         if let Some(client) = self.0.client.lock().take() {
             client.disconnect();
             self.0.resolved.save();
@@ -378,6 +424,7 @@ impl Servers for ServerLink {
         // Escrows are rare and agents run for months, so fetch the newest escrow key each time.
         let newest = self.record_outcome(client.refresh_escrow_key().await)?;
         self.0.cache.save_epoch(newest.identity(), newest.suite());
+
         let package = package.filter(|_| self.rules().escrow_key_packages != Some(false));
         SealedEscrow::seal(&newest, escrow, key, package.map(Secret::expose_secret))
     }
@@ -390,19 +437,22 @@ impl Servers for ServerLink {
         &self,
         request: &v1::ReportComplianceRequest,
     ) -> Result<v1::ReportComplianceResponse, ClientError> {
-        let answer = self.send_report(request).await?;
-        let orders = answer.network_unlock.as_ref();
-        *self.0.unlock_orders.lock() =
-            orders.and_then(|it| UnlockOrders::of(&request.device_id, it));
-        self.0.cache.save_policy(&answer.policy);
-        self.0.cache.save_grace(answer.grace_remaining_ms, SystemClock.now());
-        self.0.cache.save_exemptions(Exemptions::of(&answer));
-        self.0.cache.save_deferrals(Deferrals::of(&answer));
-        self.0.cache.save_other_keys(OtherKeys::of(&answer));
-        if answer.renew_certificate {
+        let response = self.send_report(request).await?;
+
+        let orders = response.network_unlock.as_ref();
+        let orders = orders.and_then(|orders| UnlockOrders::of(&request.device_id, orders));
+        self.0.reporting.lock().unlock_orders = orders;
+
+        self.0.cache.save_policy(&response.policy);
+        self.0.cache.save_grace(response.grace_remaining_ms, SystemClock.now());
+        self.0.cache.save_exemptions(Exemptions::of(&response));
+        self.0.cache.save_deferrals(Deferrals::of(&response));
+        self.0.cache.save_other_keys(OtherKeys::of(&response));
+
+        if response.renew_certificate {
             self.0.needs_new_certificate.store(true, Ordering::Relaxed);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     fn is_cluster(&self, id: ClusterId) -> bool {
@@ -455,6 +505,7 @@ mod tests {
         install();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let link = ServerLink::new(config.clone());
+
         // Backdates the client by `age_ms`, and returns true if the next connection reuses it.
         let is_reused = |age_ms: u64| {
             link.disconnect();
@@ -465,12 +516,15 @@ mod tests {
             link.client().unwrap();
             link.0.reusable.lock().as_ref().unwrap().opened_at == opened_at
         };
+
         link.client().unwrap();
         assert!(is_reused(DAY_MS - 3_600_000));
         assert!(!is_reused(DAY_MS));
+
         install();
         assert!(!is_reused(1000));
         assert!(is_reused(1000));
+
         link.record_outcome::<()>(Err(ClientError::BadResponse("truncated".to_owned())))
             .unwrap_err();
         assert!(!is_reused(1000));
@@ -480,29 +534,31 @@ mod tests {
     fn rejected_new_certificate_falls_back_to_the_previous_one() {
         let (_dir, config) = config();
         let path = identity_path(&config.state_dir);
-        let order = || CertificateSpec::actor(&Actor::Agent(DEVICE));
-        write(&path, &TestCa::new("agent").issue(&order()).pem());
+        let spec = || CertificateSpec::actor(&Actor::Agent(DEVICE));
+        write(&path, &TestCa::new("agent").issue(&spec()).pem());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
         let machine = Machine::from(DEVICE);
         let known = || certificate(&config, &machine).unwrap().unwrap();
         let old = known();
 
         // A malicious server forges a certificate.
-        let renew = |order: &CertificateSpec| {
-            let made = TestCa::new("nobody's").issue(order);
+        let renew = |spec: &CertificateSpec| {
+            let forged = TestCa::new("nobody's").issue(spec);
             let not_after_ms =
-                holdfast_core::crypto::not_after(&made.certificate).unwrap().as_millis();
-            let got = NewCertificate { chain: made.chain(), not_after_ms, device: DEVICE };
+                holdfast_core::crypto::not_after(&forged.certificate).unwrap().as_millis();
+            let renewed = NewCertificate { chain: forged.chain(), not_after_ms, device: DEVICE };
             install_renewed(
                 &config,
                 &old,
-                &DeviceKey::from_pem(made.pem().as_bytes()).unwrap(),
-                &got,
+                &DeviceKey::from_pem(forged.pem().as_bytes()).unwrap(),
+                &renewed,
             )
         };
-        assert!(renew(&order().expired()).unwrap_err().to_string().contains("ends before"));
+
+        assert!(renew(&spec().expired()).unwrap_err().to_string().contains("ends before"));
         assert_eq!(known(), old);
-        renew(&order()).unwrap();
+
+        renew(&spec()).unwrap();
         let new = known();
         assert_ne!(new, old);
 
@@ -510,9 +566,11 @@ mod tests {
         // If both are rejected, an administrator may have blocked the device temporarily, so
         // neither is discarded.
         for next in [&old, &new, &old] {
-            let (endpoint, what) = ("keys1:7401".to_owned(), "unknown CA".to_owned());
+            let endpoint = "keys1:7401".to_owned();
+            let what = "unknown CA".to_owned();
             let refused = ClientError::IdentityRefused { endpoint, what, outcome_unknown: false };
             link.record_outcome::<()>(Err(refused)).unwrap_err();
+
             assert_eq!(known(), *next);
             // No further call is made on this connection: a second rejection would swap the
             // certificate back.

@@ -97,6 +97,7 @@ impl Spool {
         for name in [ESCROW_DIR, REFUSED_DIR, KEPT_DIR, RECEIPT_DIR] {
             fs.create_dir_all(&dir.join(name))?;
         }
+
         let lock_file = dir.join(LOCK_FILE);
         if !fs.exists(&lock_file)?
             && let Err(error) = fs.open(&lock_file, OpenMode::CreateNew)
@@ -104,6 +105,7 @@ impl Spool {
         {
             return Err(error);
         }
+
         unless_unwritable(fs.sync_dir(dir))?;
         unless_unwritable(fs.sync_dir(holdfast_core::fs::parent(dir)))
     }
@@ -117,6 +119,7 @@ impl Spool {
         let fs = fs.into();
         Self::create(&fs, dir)?;
         let lock = lock(&fs, dir)?;
+
         let mut spool = Self {
             fs,
             dir: dir.to_owned(),
@@ -131,13 +134,17 @@ impl Spool {
             broken: None,
             _lock: lock,
         };
+
         spool.waiting = spool.read_escrows(ESCROW_DIR)?;
         spool.refused = spool.read_escrows(REFUSED_DIR)?;
+
         // These entries were set aside, and the power failed before the pending file was removed.
-        let twice = spool.refused.keys().filter(|number| spool.waiting.contains_key(number));
-        let twice: Vec<u64> = twice.copied().collect();
-        spool.remove(ESCROW_DIR, &twice);
+        let duplicates = spool.refused.keys().filter(|number| spool.waiting.contains_key(number));
+        let duplicates: Vec<u64> = duplicates.copied().collect();
+        spool.remove(ESCROW_DIR, &duplicates);
+
         spool.read_report()?;
+
         spool.sweep(dir)?;
         spool.sweep(&dir.join(KEPT_DIR))?;
         spool.sweep(&dir.join(RECEIPT_DIR))?;
@@ -159,6 +166,7 @@ impl Spool {
             .map(|entries| entries.keys().copied().collect::<Vec<_>>());
         self.remove(ESCROW_DIR, &waiting);
         self.remove(REFUSED_DIR, &refused);
+
         // An entry whose file could not be removed must not be sent either.
         self.waiting.clear();
         if let Some(number) = self.report.as_ref().map(|report| report.number) {
@@ -208,28 +216,32 @@ impl Spool {
         if sealed.device() != self.device {
             return Err(SpoolError::ForeignDevice(sealed.device()));
         }
+
         let volume = sealed.volume();
-        let before = self.waiting.values().rev().find(|entry| entry.sealed.volume() == volume);
-        if let Some(before) = before.map(|entry| &entry.sealed) {
-            if before.cluster() != sealed.cluster() {
+        let previous = self.waiting.values().rev().find(|entry| entry.sealed.volume() == volume);
+        if let Some(previous) = previous.map(|entry| &entry.sealed) {
+            if previous.cluster() != sealed.cluster() {
                 return Err(SpoolError::ForeignCluster(sealed.cluster()));
             }
-            if before.version() >= sealed.version() {
+            if previous.version() >= sealed.version() {
                 return Err(SpoolError::VersionAlreadyPending {
                     volume,
-                    waiting: before.version(),
+                    waiting: previous.version(),
                 });
             }
         }
+
         let bytes = SpooledEscrow::encode(sealed, now);
         let total = self.bytes.saturating_add(length(&bytes));
         self.check_capacity(total)?;
+
         let number = self.next_number;
         self.write(&self.escrow_path(ESCROW_DIR, number), &bytes)?;
         self.next_number = number.saturating_add(1);
         self.bytes = total;
         self.waiting
             .insert(number, SpooledEscrow { number, created_at: now, sealed: sealed.clone() });
+
         Ok(number)
     }
 
@@ -239,8 +251,8 @@ impl Spool {
             return Err(SpoolError::Full { what: format!("{MAX_ESCROWS} keys are pending") });
         }
         if bytes > MAX_ESCROW_BYTES {
-            let what = format!("pending keys would exceed the limit of {MAX_ESCROW_BYTES} bytes");
-            return Err(SpoolError::Full { what });
+            let limit = format!("pending keys would exceed the limit of {MAX_ESCROW_BYTES} bytes");
+            return Err(SpoolError::Full { what: limit });
         }
         Ok(())
     }
@@ -256,10 +268,13 @@ impl Spool {
         if !entry.sealed.matches_receipt(receipt) {
             return Err(SpoolError::ForeignReceipt(number));
         }
-        let (volume, version) = (entry.sealed.volume(), entry.sealed.version());
+
+        let volume = entry.sealed.volume();
+        let version = entry.sealed.version();
         let text = receipt.to_file().map_err(io::Error::other)?;
         self.keep(&entry.clone())?;
         self.write(&self.receipt_path(volume, version), text.as_bytes())?;
+
         let superseded = self.refused_of(volume);
         self.remove(ESCROW_DIR, &[number]);
         // A file that cannot be removed is sent once more after a restart, but not repeatedly until
@@ -283,17 +298,19 @@ impl Spool {
     /// Fails if there is no such entry or the write fails. The entry then stays pending.
     pub fn set_aside(&mut self, number: u64) -> Result<(), SpoolError> {
         let entry = self.waiting.get(&number).cloned().ok_or(SpoolError::NoSuchEntry(number))?;
-        let before = self.refused_of(entry.sealed.volume());
+        let superseded = self.refused_of(entry.sealed.volume());
         let bytes = SpooledEscrow::encode(&entry.sealed, entry.created_at);
+
         // Write a new file instead of renaming: after a power cut, a file renamed across
         // directories may be in neither.
         self.write(&self.escrow_path(REFUSED_DIR, number), &bytes)?;
         self.refused.insert(number, entry);
         self.bytes = self.bytes.saturating_add(length(&bytes));
+
         self.remove(ESCROW_DIR, &[number]);
         // The entry must not be sent again, whether or not its file could be removed.
         self.waiting.remove(&number);
-        self.remove(REFUSED_DIR, &before);
+        self.remove(REFUSED_DIR, &superseded);
         Ok(())
     }
 
@@ -318,6 +335,7 @@ impl Spool {
             .filter_map(|name| name.strip_prefix(&prefix)?.strip_suffix(".json")?.parse().ok())
             .map(KeyVersion::new)
             .collect();
+
         versions.sort_unstable();
         Ok(versions)
     }
@@ -337,15 +355,21 @@ impl Spool {
         if device != self.device {
             return Err(SpoolError::ForeignDevice(device));
         }
+
         let number = self.next_report;
         let report = SpooledReport { number, created_at: now, request };
         let path = self.dir.join(REPORT_FILE);
         match self.write(&path, &report.encode()) {
             Ok(()) => self.damaged.retain(|file| file.path != path),
             Err(error) => {
-                tracing::warn!(%error, event = "agent.spool_report_save_failed", "the compliance report can't be saved: sending it from memory");
+                tracing::warn!(
+                    %error,
+                    event = "agent.spool_report_save_failed",
+                    "the compliance report can't be saved: sending it from memory"
+                );
             }
         }
+
         self.next_report = number.saturating_add(1);
         self.report = Some(report);
         Ok(number)
@@ -357,6 +381,7 @@ impl Spool {
         if self.report.as_ref().is_none_or(|report| report.number != number) {
             return;
         }
+
         let path = self.dir.join(REPORT_FILE);
         let remove = || -> io::Result<()> {
             // There is no file if the report was only in memory.
@@ -366,11 +391,17 @@ impl Spool {
             }
             Ok(())
         };
+
         if let Err(error) = remove() {
             // The report would be delivered again after a restart, which only repeats the same
             // device state.
-            tracing::warn!(%error, event = "agent.spool_report_remove_failed", "a report that was delivered can't be removed from the spool");
+            tracing::warn!(
+                %error,
+                event = "agent.spool_report_remove_failed",
+                "a report that was delivered can't be removed from the spool"
+            );
         }
+
         self.report = None;
     }
 
@@ -384,7 +415,7 @@ impl Spool {
 
     fn check_not_broken(&self) -> Result<(), SpoolError> {
         match &self.broken {
-            Some(why) => Err(SpoolError::Broken(why.clone())),
+            Some(reason) => Err(SpoolError::Broken(reason.clone())),
             None => Ok(()),
         }
     }
@@ -422,16 +453,25 @@ impl Spool {
                     self.bytes = self.bytes.saturating_sub(length);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, event = "agent.spool_entry_remove_failed", "a finished entry can't be removed from the spool")
+                    tracing::warn!(
+                        %error,
+                        event = "agent.spool_entry_remove_failed",
+                        "a finished entry can't be removed from the spool"
+                    )
                 }
             }
         }
+
         if numbers.is_empty() {
             return;
         }
         // If the files reappear after a power cut, the entries are delivered again.
         if let Err(error) = self.fs.sync_dir(&self.dir.join(dir)) {
-            tracing::warn!(%error, event = "agent.spool_sync_failed", "the spool's directory can't be synced");
+            tracing::warn!(
+                %error,
+                event = "agent.spool_sync_failed",
+                "the spool's directory can't be synced"
+            );
         }
     }
 }
@@ -447,6 +487,7 @@ fn lock(fs: &Fs, dir: &Path) -> Result<File, SpoolError> {
         Err(error) if is_unwritable(&error) => fs.open(&path, OpenMode::Read)?,
         opened => opened?,
     };
+
     if file.try_lock_exclusive()? {
         Ok(file)
     } else {

@@ -46,13 +46,15 @@ impl<T: State> StateFile<T> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             length => check_length(length?)?,
         }
+
         let bytes = self.fs.read_file(&self.path)?;
         let mut fields: Map<String, Value> = serde_json::from_slice(&bytes)?;
         let format = fields.remove(FORMAT_FIELD).unwrap_or_default();
         if format.as_str() != Some(T::FORMAT) {
-            let what = format!("its format is {format} instead of {:?}", T::FORMAT);
-            return Err(io::Error::new(io::ErrorKind::InvalidData, what));
+            let problem = format!("its format is {format} instead of {:?}", T::FORMAT);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
         }
+
         Ok(Some(T::deserialize(&Value::Object(fields))?))
     }
 
@@ -63,6 +65,7 @@ impl<T: State> StateFile<T> {
             serde_json::from_value(serde_json::to_value(content)?)?;
         fields.insert(FORMAT_FIELD.to_owned(), Value::from(T::FORMAT));
         let bytes = serde_json::to_vec_pretty(&fields)?;
+
         // A file that `read` would reject must not replace a readable one.
         check_length(u64::try_from(bytes.len()).unwrap_or(u64::MAX))?;
         self.fs.write_atomically(&self.path, &bytes)
@@ -71,8 +74,8 @@ impl<T: State> StateFile<T> {
 
 fn check_length(length: u64) -> io::Result<()> {
     if length > MAX_FILE_BYTES {
-        let what = format!("it has {length} bytes, and the limit is {MAX_FILE_BYTES}");
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
+        let problem = format!("it has {length} bytes, and the limit is {MAX_FILE_BYTES}");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
     }
     Ok(())
 }
@@ -97,10 +100,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = StateFile::<Note>::new(StdFs, dir.path().join("note.json"));
         assert_eq!(file.read().unwrap(), None);
+
         let good = r#"{"format": "note v1", "text": "a"}"#;
         StdFs.write_atomically(file.path(), good.as_bytes()).unwrap();
         assert_eq!(file.read().unwrap(), Some(Note { text: "a".to_owned() }));
-        for (bad, why) in [
+
+        for (bad, expected) in [
             (String::new(), "EOF"),
             ("[]".to_owned(), "invalid type"),
             (r#"{"text": "a"}"#.to_owned(), "its format is null"),
@@ -110,7 +115,7 @@ mod tests {
         ] {
             StdFs.write_atomically(file.path(), bad.as_bytes()).unwrap();
             let error = file.read().unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 
@@ -120,7 +125,9 @@ mod tests {
         let file = StateFile::new(StdFs, dir.path().join("note.json"));
         let note = Note { text: "a".to_owned() };
         file.write(&note).unwrap();
+
         let error = file.write(&Note { text: "a".repeat(1024 * 1024) }).unwrap_err();
+
         assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
         assert_eq!(file.read().unwrap(), Some(note));
     }

@@ -215,21 +215,21 @@ impl Status {
     }
 
     /// Sets or clears the fault of a component. Returns true if the fault appeared or cleared.
-    pub fn fault(&mut self, of: Component, what: Option<String>, now: Timestamp) -> bool {
-        let known = self.faults.iter().position(|fault| fault.of == of);
-        match (known.and_then(|at| self.faults.get_mut(at)), what) {
-            (Some(fault), Some(what)) => {
+    pub fn fault(&mut self, component: Component, problem: Option<String>, now: Timestamp) -> bool {
+        let known = self.faults.iter().position(|fault| fault.of == component);
+        match (known.and_then(|index| self.faults.get_mut(index)), problem) {
+            (Some(fault), Some(problem)) => {
                 // A different message for the same fault (because another server was tried first)
                 // is not a change.
-                fault.what = what;
+                fault.what = problem;
                 false
             }
-            (None, Some(what)) => {
-                self.faults.push(Fault { of, what, since_ms: now.as_millis() });
+            (None, Some(problem)) => {
+                self.faults.push(Fault { of: component, what: problem, since_ms: now.as_millis() });
                 true
             }
             (Some(_), None) => {
-                self.faults.retain(|fault| fault.of != of);
+                self.faults.retain(|fault| fault.of != component);
                 true
             }
             (None, None) => false,
@@ -241,34 +241,38 @@ impl Status {
     pub(super) fn update_volumes(
         &mut self,
         reports: &[VolumeReport],
-        found: &[Volume],
+        discovered: &[Volume],
         now: Timestamp,
     ) -> Vec<VolumeStatus> {
         let before = std::mem::take(&mut self.volumes);
         let managed = reports.iter().map(VolumeStatus::of);
         let is_managed = |volume: &&Volume| reports.iter().any(|report| report.path == volume.path);
-        let others = found.iter().filter(|volume| !is_managed(volume) && is_protectable(volume));
+        let others =
+            discovered.iter().filter(|volume| !is_managed(volume) && is_protectable(volume));
         self.volumes = managed.chain(others.map(VolumeStatus::unmanaged)).collect();
+
         let mut changed = Vec::new();
         for volume in &mut self.volumes {
-            let examined = found.iter().filter(|one| one.path == volume.path);
+            let examined = discovered.iter().filter(|other| other.path == volume.path);
             // A text may quote a file name or a header, which must not control the terminal.
-            let texts = examined.flat_map(|one| &one.findings).map(|finding| &finding.text);
+            let texts = examined.flat_map(|other| &other.findings).map(|finding| &finding.text);
             volume.findings.extend(texts.map(|text| text.replace(char::is_control, " ")));
+
             // The summary of a volume that is blocked by its TPM enrolment contains that finding.
-            let is_in_summary = |one: &VolumeReport| {
-                one.path == volume.path && matches!(one.waiting, WaitReason::Tpm(_))
+            let is_in_summary = |report: &VolumeReport| {
+                report.path == volume.path && matches!(report.waiting, WaitReason::Tpm(_))
             };
             if !reports.iter().any(is_in_summary) {
-                let examined = found.iter().filter(|one| one.path == volume.path);
+                let examined = discovered.iter().filter(|other| other.path == volume.path);
                 let finding: Vec<_> = examined.filter_map(Volume::tpm_finding).collect();
                 volume.findings.extend(finding);
             }
+
             let is_match = |known: &&VolumeStatus| {
                 known.volume_id.is_some() && known.volume_id == volume.volume_id
             };
-            let here = || before.iter().find(|known| known.path == volume.path);
-            let known = before.iter().find(is_match).or_else(here);
+            let at_path = || before.iter().find(|known| known.path == volume.path);
+            let known = before.iter().find(is_match).or_else(at_path);
             match known.filter(|known| known.status == volume.status) {
                 Some(known) => volume.since_ms = known.since_ms,
                 None => {
@@ -277,6 +281,7 @@ impl Status {
                 }
             }
         }
+
         self.as_of_ms = now.as_millis();
         changed
     }
@@ -284,19 +289,19 @@ impl Status {
     /// Describes a volume that belongs to another system. It needs no attention if the
     /// servers hold that system's key, or if the volume is removable.
     pub(super) fn set_other_owner(&mut self, volume: &Volume, owner: OtherOwner) {
-        for one in self.volumes.iter_mut().filter(|one| one.path == volume.path) {
-            one.summary = owner.summary(&volume.path);
-            one.finished = owner == OtherOwner::Active
+        for status in self.volumes.iter_mut().filter(|status| status.path == volume.path) {
+            status.summary = owner.summary(&volume.path);
+            status.finished = owner == OtherOwner::Active
                 || volume.kind == VolumeKind::RemovableData
                 || volume.is_foreign;
-            one.needs_person = None;
+            status.needs_person = None;
         }
     }
 
     /// Adds to the description of each volume what its users are being asked for.
     pub(super) fn add_prompts(&mut self, prompts: &[crate::prompt::Prompt]) {
         for volume in &mut self.volumes {
-            for prompt in prompts.iter().filter(|one| Some(one.volume) == volume.volume_id) {
+            for prompt in prompts.iter().filter(|prompt| Some(prompt.volume) == volume.volume_id) {
                 volume.summary = format!("{}; {}", volume.summary, prompt.status_note());
             }
         }
@@ -313,6 +318,7 @@ impl Status {
             volume.status == ProtectionStatus::Exempt
                 || (volume.status == ProtectionStatus::Protected && !volume.opened_by.is_empty())
         };
+
         self.faults.is_empty()
             && self.verdict.as_ref().is_some_and(|verdict| !verdict.needs_attention)
             && self.volumes.iter().filter(managed).all(is_healthy)
@@ -321,14 +327,19 @@ impl Status {
     /// Returns the volume at a path, either as given or in its canonical form.
     pub fn volume(&self, path: &Path) -> Option<&VolumeStatus> {
         let canonical = platform::volume_path(path).unwrap_or_else(|_| path.to_owned());
-        let named = self.volumes.iter().find(|one| one.path == canonical || one.path == path);
+        let named =
+            self.volumes.iter().find(|volume| volume.path == canonical || volume.path == path);
+
         // A file that is in use appears as its loop device.
-        let shown = |one: &&VolumeStatus| platform::file_of(&one.path).as_ref() == Some(&canonical);
+        let shown =
+            |volume: &&VolumeStatus| platform::file_of(&volume.path).as_ref() == Some(&canonical);
         // A Windows volume appears under its drive letter, even if its GUID was given.
-        let has_persistent_name = |one: &&VolumeStatus| {
-            platform::persistent_name(&one.path, one.volume_id).as_ref() == Some(&canonical)
+        let has_persistent_name = |volume: &&VolumeStatus| {
+            platform::persistent_name(&volume.path, volume.volume_id).as_ref() == Some(&canonical)
         };
-        named.or_else(|| self.volumes.iter().find(|one| shown(one) || has_persistent_name(one)))
+        named.or_else(|| {
+            self.volumes.iter().find(|volume| shown(volume) || has_persistent_name(volume))
+        })
     }
 }
 
@@ -367,6 +378,7 @@ impl VolumeStatus {
             WaitReason::OtherSystem(_) => ProtectionStatus::NotManaged,
             WaitReason::Nothing | WaitReason::Inspection(_) => ProtectionStatus::Retrying,
         };
+
         Self {
             path: report.path.clone(),
             volume_id: report.volume_id,
@@ -395,7 +407,8 @@ impl VolumeStatus {
         // no other system relies on its keys.
         let has_key = volume.protectors.iter().any(|protector| protector.own.is_some());
         let is_lost = has_key && volume.kind != VolumeKind::RemovableData && !volume.is_foreign;
-        let but = if is_lost { ", though it has a recovery key of an agent" } else { "" };
+        let remark = if is_lost { ", though it has a recovery key of an agent" } else { "" };
+
         Self {
             path: volume.path.clone(),
             volume_id: volume.id,
@@ -404,17 +417,19 @@ impl VolumeStatus {
             summary: match &volume.state {
                 state if volume.is_foreign && !matches!(state, VolumeState::Plain { .. }) => {
                     format!(
-                        "{path} is not managed or reported: it is an image, a container or a protected volume of Windows"
+                        "{path} is not managed or reported: it is an image, a container or a \
+                         protected volume of Windows"
                     )
                 }
-                VolumeState::Unknown(why) => format!("{path} is reported as unknown: {why}"),
-                VolumeState::Unsupported(why) => format!("{path} can't be protected: {why}"),
+                VolumeState::Unknown(reason) => format!("{path} is reported as unknown: {reason}"),
+                VolumeState::Unsupported(reason) => format!("{path} can't be protected: {reason}"),
                 VolumeState::Plain { .. } if !volume.mount_points.is_empty() => format!(
                     "{path} is not managed by the agent, and holds {} unencrypted",
                     volume.mount_points.first().unwrap_or(&volume.path).display()
                 ),
                 _ => format!(
-                    "{path} is not managed by the agent{but}: holdfast-agent protect {path}, or name it in the configuration"
+                    "{path} is not managed by the agent{remark}: holdfast-agent protect {path}, \
+                     or name it in the configuration"
                 ),
             },
             error_code: None,
@@ -440,8 +455,10 @@ mod tests {
     fn saved_status_and_its_output_have_the_same_format() {
         let dir = tempfile::tempdir().unwrap();
         let status = Status { as_of_ms: 7, ..Status::default() };
+
         status.write(dir.path()).unwrap();
         assert_eq!(Status::read(dir.path()).as_ref(), Some(&status));
+
         let output = serde_json::to_value(StatusView { running: false, status }).unwrap();
         assert_eq!(output["format"], Status::FORMAT);
     }
@@ -451,7 +468,9 @@ mod tests {
         let mut volume = Volume::bare("/dev/vdb1".as_ref(), None, VolumeState::Locked);
         volume.add_finding(crate::volume::Finding::exposed(None, "key\x1b[0m in /boot".to_owned()));
         let mut status = Status::default();
+
         status.update_volumes(&[], &[volume], Timestamp::default());
+
         assert_eq!(status.volumes[0].findings, ["key [0m in /boot"]);
         assert!(!status.is_healthy(), "there is no verdict yet");
         assert!(!Status { verdict: Some(verdict(true)), ..status.clone() }.is_healthy());
@@ -470,7 +489,9 @@ mod tests {
             let volumes = vec![VolumeStatus::unmanaged(volume)];
             Status { volumes, verdict: Some(verdict(false)), ..Status::default() }.is_healthy()
         };
+
         assert!(is_healthy(&volume), "somebody has encrypted it without the agent");
+
         let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
         let own = Some((name, KeyStanding::Present));
         volume.protectors = vec![Protector {
@@ -480,6 +501,7 @@ mod tests {
             identity: None,
         }];
         assert!(!is_healthy(&volume));
+
         volume.kind = VolumeKind::RemovableData;
         assert!(is_healthy(&volume), "whose it is can't be known");
     }
@@ -494,7 +516,7 @@ mod tests {
             key_id: None,
             version: 1,
             verified_at_ms: Some(1),
-            opened_by: opened_by.iter().map(|&by| by.to_owned()).collect(),
+            opened_by: opened_by.iter().map(|&method| method.to_owned()).collect(),
             needs_person: None,
             last_event: None,
             waiting,
@@ -503,6 +525,7 @@ mod tests {
             let volumes = vec![VolumeStatus::of(&report)];
             Status { volumes, verdict: Some(verdict(false)), ..Status::default() }.is_healthy()
         };
+
         assert!(is_healthy(report(WaitReason::Nothing, &["passphrase"])));
         assert!(is_healthy(report(WaitReason::Escrow(None), &["passphrase"])));
         assert!(!is_healthy(report(WaitReason::Person("a secret".to_owned()), &["passphrase"])));

@@ -51,12 +51,12 @@ pub(crate) fn sealed_part(fill: u8, bytes: usize) -> v1::SealedKey {
 }
 
 /// Returns an escrow request for this version of a volume's key.
-pub(crate) fn request(of: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
+pub(crate) fn request(volume_number: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
     v1::EscrowRecoveryKeyRequest {
         request_id: holdfast_client::new_request_id(),
         device_id: DEVICE.to_string(),
-        volume_id: volume(of).to_string(),
-        protector_id: ProtectorId::from_bytes([of ^ version; 16]).to_string(),
+        volume_id: volume(volume_number).to_string(),
+        protector_id: ProtectorId::from_bytes([volume_number ^ version; 16]).to_string(),
         protector_kind: v1::ProtectorKind::Luks2RecoveryKey.into(),
         volume_kind: v1::VolumeKind::FixedData.into(),
         expected_version: u32::from(version) - 1,
@@ -67,8 +67,8 @@ pub(crate) fn request(of: u8, version: u8) -> v1::EscrowRecoveryKeyRequest {
     }
 }
 
-pub(crate) fn sealed(of: u8, version: u8) -> SealedEscrow {
-    SealedEscrow::from_message(CLUSTER, request(of, version)).unwrap()
+pub(crate) fn sealed(volume_number: u8, version: u8) -> SealedEscrow {
+    SealedEscrow::from_message(CLUSTER, request(volume_number, version)).unwrap()
 }
 
 /// Returns a receipt as the client returns it after verification.
@@ -81,7 +81,8 @@ pub(crate) fn receipt(escrow: &SealedEscrow) -> Receipt {
         key.ciphertext.clone(),
         1024,
     );
-    let facts = ReceiptFields {
+
+    let fields = ReceiptFields {
         device: escrow.device(),
         volume: escrow.volume(),
         protector: escrow.protector(),
@@ -93,8 +94,9 @@ pub(crate) fn receipt(escrow: &SealedEscrow) -> Receipt {
         audit_hash: [4; 32],
         escrowed_at: NOW,
     };
+
     let message = v1::Receipt::default();
-    Receipt { cluster: escrow.cluster(), fields: facts, node: NodeId::new(1), message }
+    Receipt { cluster: escrow.cluster(), fields, node: NodeId::new(1), message }
 }
 
 pub(crate) fn report(host: &str) -> v1::ReportComplianceRequest {

@@ -123,10 +123,14 @@ impl UnlockHistory {
     pub(crate) fn note_changed_pin(&mut self) {
         let with_pin =
             [v1::UnlockMethod::TpmPin, v1::UnlockMethod::TpmPinStartupKey].map(i32::from);
-        let outdate = |(identity, slot): (String, Slot)| match with_pin.contains(&slot.method) {
-            true => (format!("{identity}00"), slot),
-            false => (identity, slot),
+        let outdate = |(identity, slot): (String, Slot)| {
+            if with_pin.contains(&slot.method) {
+                (format!("{identity}00"), slot)
+            } else {
+                (identity, slot)
+            }
         };
+
         self.seen = self.seen.take().map(|seen| seen.into_iter().map(outdate).collect());
     }
 
@@ -145,18 +149,23 @@ impl UnlockHistory {
         else {
             return;
         };
+
         let author = self.requested_by.take().unwrap_or(author);
         let Some(seen) = self.seen.replace(current.clone()) else { return };
-        let (mut added, mut removed) =
-            (missing_from(&seen, &current), missing_from(&current, &seen));
+
+        let mut added = missing_from(&seen, &current);
+        let mut removed = missing_from(&current, &seen);
         let has_successor = added.iter().any(|slot| slot.own.is_some());
         added.retain(|slot| slot.own.is_none());
         removed.retain(|slot| slot.own.is_none() || slot.own == verified && !has_successor);
+
         if !(added.is_empty() && removed.is_empty()) {
             // Only BitLocker can have more protectors, and the servers would reject the change.
             added.truncate(limits::MAX_CHANGED_KEY_SLOTS);
             removed.truncate(limits::MAX_CHANGED_KEY_SLOTS);
-            let (request_id, detected_at_ms) = (new_request_id(), now.as_millis());
+
+            let request_id = new_request_id();
+            let detected_at_ms = now.as_millis();
             self.pending.push(PendingChange { request_id, added, removed, author, detected_at_ms });
         }
     }
@@ -195,7 +204,10 @@ fn slots(volume: &Volume) -> Option<BTreeMap<String, Slot>> {
     if volume.id.is_none() || matches!(volume.state, Unsupported(_) | Damaged | Unknown(_)) {
         return None;
     }
-    let entry = |one: &Protector| Some((hex::encode(one.identity?.as_bytes()), Slot::of(one)));
+
+    let entry = |protector: &Protector| {
+        Some((hex::encode(protector.identity?.as_bytes()), Slot::of(protector)))
+    };
     Some(volume.protectors.iter().filter_map(entry).collect())
 }
 

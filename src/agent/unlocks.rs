@@ -98,45 +98,55 @@ impl SystemUnlocks {
     /// # Errors
     /// Fails if the volume cannot be read, or if TPM unlocking is requested and there is no working
     /// TPM.
-    pub async fn supply(&self, volume: &Volume, given: UnlockInput) -> Result<(), VolumeError> {
+    pub async fn supply(&self, volume: &Volume, input: UnlockInput) -> Result<(), VolumeError> {
         let path = volume.path.clone();
         // Check the TPM now: once the disk is encrypted, it would be too late.
-        if given.tpm2
-            && let Err(why) = self.credentials.try_tpm().await
+        if input.tpm2
+            && let Err(reason) = self.credentials.try_tpm().await
         {
-            return Err(VolumeError::Tpm { path, why });
+            return Err(VolumeError::Tpm { path, why: reason });
         }
+
         let content = ContentId::of(volume, self.credentials.deadline()).await?;
-        let mut all = self.held.lock();
-        let held = all.entry(path).or_default();
+        let mut inputs = self.held.lock();
+        let held = inputs.entry(path).or_default();
         if !held.is_for(&content) {
             *held = HeldInput::default();
         }
+
         // An encryption without progress may be rolled back, which restores content that cannot be
         // read now.
         let may_change = matches!(volume.state, VolumeState::Encrypting(Progress { done: 0, .. }));
         if !may_change && !held.contents.contains(&content) {
             held.contents.push(content);
         }
-        held.tpm2 |= given.tpm2;
+
+        held.tpm2 |= input.tpm2;
         held.saved_for = None;
-        if let Some(secret) = given.secret {
+        if let Some(secret) = input.secret {
             match secret.recovery_key(ProtectorKind::Luks2RecoveryKey) {
                 Some(key) => held.recovery = Some(UnlockSecret::of_recovery_key(&key)),
                 None => held.secret = Some(secret),
             }
         }
+
         Ok(())
     }
 
     /// Returns the admin key's credential, if it is usable for this volume.
     fn admin(&self, volume: &Volume, id: VolumeId) -> Option<Credential> {
-        let found = self.credentials.find(Purpose::Admin, id).unwrap_or_else(|error| {
-            tracing::warn!(path = %volume.path.display(), %error, event = "agent.admin_key_unreadable", "the agent's own key is lost");
+        let credential = self.credentials.find(Purpose::Admin, id).unwrap_or_else(|error| {
+            tracing::warn!(
+                path = %volume.path.display(),
+                %error,
+                event = "agent.admin_key_unreadable",
+                "the agent's own key is lost"
+            );
             None
         })?;
-        let is_lost = self.lost.lock().contains(&found.name().id);
-        (!is_lost).then_some(found)
+
+        let is_lost = self.lost.lock().contains(&credential.name().id);
+        (!is_lost).then_some(credential)
     }
 
     /// Decrypts the admin key. Returns `None` if it is permanently lost; only then is it replaced.
@@ -147,26 +157,33 @@ impl SystemUnlocks {
         volume: &Volume,
         credential: &Credential,
     ) -> Result<Option<Secret>, VolumeError> {
-        let failed = match self.credentials.open(Purpose::Admin, credential).await {
+        let first_error = match self.credentials.open(Purpose::Admin, credential).await {
             Ok(secret) => return Ok(Some(secret)),
             Err(error) => error,
         };
+
         // A TPM in lockout can refuse an old credential and still accept a new one, so the round
         // trip proves nothing in that state.
         let is_lockout = |error: &VolumeError| {
             matches!(error, VolumeError::Credential { is_tpm_lockout: true, .. })
         };
-        if is_lockout(&failed)
+        if is_lockout(&first_error)
             || !self.credentials.round_trip_works(Purpose::Admin, credential).await
         {
-            return Err(failed);
+            return Err(first_error);
         }
+
         // The failure may have been transient, so try once more.
         match self.credentials.open(Purpose::Admin, credential).await {
             Ok(secret) => Ok(Some(secret)),
             Err(error) if is_lockout(&error) => Err(error),
             Err(error) => {
-                tracing::error!(path = %volume.path.display(), %error, event = "agent.admin_key_lost", "the agent's own key is lost: generating a new one");
+                tracing::error!(
+                    path = %volume.path.display(),
+                    %error,
+                    event = "agent.admin_key_lost",
+                    "the agent's own key is lost: generating a new one"
+                );
                 self.lost.lock().insert(credential.name().id);
                 Ok(None)
             }
@@ -184,8 +201,8 @@ impl SystemUnlocks {
     /// Records that an unencrypted volume has this id from the start of its encryption, so that its
     /// input applies to that id too.
     fn bind_to_id(&self, volume: &Volume, id: VolumeId) -> Vec<ContentId> {
-        let mut all = self.held.lock();
-        let Some(held) = all.get_mut(&volume.path) else { return Vec::new() };
+        let mut inputs = self.held.lock();
+        let Some(held) = inputs.get_mut(&volume.path) else { return Vec::new() };
         if !held.is_for(&ContentId::Luks2(id)) {
             held.contents.push(ContentId::Luks2(id));
         }
@@ -200,17 +217,21 @@ impl SystemUnlocks {
         let Some(credential) = self.credentials.find(Purpose::UserInput, id)? else {
             return Ok(());
         };
+
         let secret = self.credentials.open(Purpose::UserInput, &credential).await?;
         let tpm2 = credential.behind == Some(SavedUnlockMethod::Tpm2);
         let secret = if tpm2 { None } else { Some(secret) };
+
         let held = HeldInput {
-            secret: secret.and_then(|it| UnlockSecret::new(UnlockOrigin::Passphrase, it).ok()),
+            secret: secret
+                .and_then(|bytes| UnlockSecret::new(UnlockOrigin::Passphrase, bytes).ok()),
             recovery: None,
             local: None,
             tpm2,
             contents: credential.contents,
             saved_for: Some(id),
         };
+
         self.held.lock().entry(volume.path.clone()).or_insert(held);
         Ok(())
     }
@@ -219,11 +240,12 @@ impl SystemUnlocks {
     fn supplied_secret(&self, volume: &Volume) -> Option<UnlockSecret> {
         // Just after an encryption, the secret has not been added yet, and the volume has no other
         // unlock method. An externally changed slot of the agent may contain the secret.
-        let opens = has_other_unlock_method(volume)
+        let secret_unlocks = has_other_unlock_method(volume)
             || volume.changed_keys().next().is_some()
             || matches!(volume.state, VolumeState::Encrypting(_));
+
         let find = |held: &HeldInput| {
-            let secret = held.secret.as_ref().filter(|_| opens);
+            let secret = held.secret.as_ref().filter(|_| secret_unlocks);
             held.recovery.as_ref().or(secret).or(held.local.as_ref()).map(UnlockSecret::duplicate)
         };
         self.with_held(volume, find).flatten()
@@ -236,13 +258,15 @@ impl UnlockProvider for SystemUnlocks {
             let admin = AdminKeyStatus::NotNeeded;
             return UnlockAvailability { admin, can_unlock: true, unlock_method_pending: false };
         }
-        let kept = self.admin(volume, id).map(|credential| credential.name().id);
-        let is_on_volume = kept.is_some_and(|key| volume.key_status(key).is_some());
-        let admin = match (kept, self.credentials.key_sources(Purpose::Admin)) {
+
+        let stored = self.admin(volume, id).map(|credential| credential.name().id);
+        let is_on_volume = stored.is_some_and(|key| volume.key_status(key).is_some());
+        let admin = match (stored, self.credentials.key_sources(Purpose::Admin)) {
             (Some(key), _) => AdminKeyStatus::Stored(key),
             (None, Ok(_)) => AdminKeyStatus::Possible,
-            (None, Err(why)) => AdminKeyStatus::Impossible(why),
+            (None, Err(reason)) => AdminKeyStatus::Impossible(reason),
         };
+
         UnlockAvailability {
             admin,
             can_unlock: is_on_volume || self.supplied_secret(volume).is_some(),
@@ -256,8 +280,11 @@ impl UnlockProvider for SystemUnlocks {
         if volume.is_managed_by_snapd() {
             return Ok(Some(UnlockSecret::placeholder()));
         }
+
         let admin = volume.id.and_then(|id| self.admin(volume, id));
-        if let Some(credential) = admin.filter(|one| volume.key_status(one.name().id).is_some()) {
+        if let Some(credential) =
+            admin.filter(|credential| volume.key_status(credential.name().id).is_some())
+        {
             match self.open_admin(volume, &credential).await {
                 Ok(Some(secret)) => {
                     return Ok(UnlockSecret::new(UnlockOrigin::AdminKey, secret).ok());
@@ -267,6 +294,7 @@ impl UnlockProvider for SystemUnlocks {
                 Err(error) => return self.supplied_secret(volume).map(Some).ok_or(error),
             }
         }
+
         Ok(self.supplied_secret(volume))
     }
 
@@ -275,6 +303,7 @@ impl UnlockProvider for SystemUnlocks {
         volume: &Volume,
     ) -> Result<Option<RegularUnlock>, VolumeError> {
         let Some(next) = pending_unlock_of(self, volume) else { return Ok(None) };
+
         let content = ContentId::of(volume, self.credentials.deadline()).await?;
         // Nothing is encrypted without a secret, so this check protects another disk that appears
         // at the path.
@@ -292,11 +321,16 @@ impl UnlockProvider for SystemUnlocks {
                 return read_key(secret.expose_secret()).map(|key| Some((name, key)));
             }
         }
+
         let key = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
         let name =
             KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version: KeyVersion::NONE };
-        let secret = (key.expose_secret().as_bytes(), CredentialMetadata::default());
-        self.credentials.store(Purpose::Admin, id, name, secret).await?;
+
+        let secret = key.expose_secret().as_bytes();
+        self.credentials
+            .store(Purpose::Admin, id, name, secret, CredentialMetadata::default())
+            .await?;
+
         Ok(Some((name, key)))
     }
 
@@ -308,10 +342,16 @@ impl UnlockProvider for SystemUnlocks {
         key: &RecoveryKey,
     ) -> Result<bool, VolumeError> {
         let contents = self.bind_to_id(volume, id);
-        if let Err(why) = self.credentials.key_sources(Purpose::InterimKey) {
-            tracing::warn!(path = %volume.path.display(), why, event = "agent.key_save_unavailable", "the recovery key can't be saved on this machine during the encryption");
+        if let Err(reason) = self.credentials.key_sources(Purpose::InterimKey) {
+            tracing::warn!(
+                path = %volume.path.display(),
+                why = reason,
+                event = "agent.key_save_unavailable",
+                "the recovery key can't be saved on this machine during the encryption"
+            );
             return Ok(false);
         }
+
         // The recovery key is rotated afterwards, but a user's passphrase is not, so it is saved
         // only where a long-lived key may be stored.
         let may_store_long_term = self.credentials.key_sources(Purpose::Admin).is_ok();
@@ -331,8 +371,9 @@ impl UnlockProvider for SystemUnlocks {
             }
             Some(RegularUnlock::Secret(_)) | None => (Zeroizing::new(text.to_vec()), None),
         };
-        let about = CredentialMetadata { behind, contents };
-        self.credentials.store(Purpose::InterimKey, id, name, (&secret, about)).await?;
+
+        let metadata = CredentialMetadata { behind, contents };
+        self.credentials.store(Purpose::InterimKey, id, name, &secret, metadata).await?;
         Ok(true)
     }
 
@@ -344,21 +385,24 @@ impl UnlockProvider for SystemUnlocks {
         let Some(credential) = self.credentials.find(Purpose::InterimKey, id)? else {
             return self.load_saved_input(volume, id).await.map(|()| None);
         };
+
         let secret = self.credentials.open(Purpose::InterimKey, &credential).await?;
         let bytes = secret.expose_secret();
         let end = bytes.iter().position(|byte| *byte == b'\n').unwrap_or(bytes.len());
-        let (key, behind) = bytes.split_at(end);
+        let (key, suffix) = bytes.split_at(end);
         let key = read_key(key)?;
-        let mut all = self.held.lock();
-        let held = all.entry(volume.path.clone()).or_default();
+
+        let mut inputs = self.held.lock();
+        let held = inputs.entry(volume.path.clone()).or_default();
         if held.contents.is_empty() {
             held.contents.clone_from(&credential.contents);
         }
         held.tpm2 |= credential.behind == Some(SavedUnlockMethod::Tpm2);
         if credential.behind == Some(SavedUnlockMethod::Secret) && held.secret.is_none() {
-            let behind = Secret::new(behind.get(1..).unwrap_or_default().to_vec());
-            held.secret = UnlockSecret::new(UnlockOrigin::Passphrase, behind).ok();
+            let suffix = Secret::new(suffix.get(1..).unwrap_or_default().to_vec());
+            held.secret = UnlockSecret::new(UnlockOrigin::Passphrase, suffix).ok();
         }
+
         Ok(Some((credential.name(), key)))
     }
 
@@ -371,6 +415,7 @@ impl UnlockProvider for SystemUnlocks {
         let Some((secret, contents)) = self.with_held(volume, read).flatten() else {
             return Ok(());
         };
+
         let behind =
             if secret.is_some() { SavedUnlockMethod::Secret } else { SavedUnlockMethod::Tpm2 };
         // An empty secret cannot be encrypted, so use a placeholder.
@@ -381,10 +426,12 @@ impl UnlockProvider for SystemUnlocks {
         {
             return Ok(());
         }
+
         let name =
             KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version: KeyVersion::NONE };
-        let about = CredentialMetadata { behind: Some(behind), contents };
-        self.credentials.store(Purpose::UserInput, id, name, (bytes, about)).await?;
+        let metadata = CredentialMetadata { behind: Some(behind), contents };
+        self.credentials.store(Purpose::UserInput, id, name, bytes, metadata).await?;
+
         if let Some(held) = self.held.lock().get_mut(&volume.path) {
             held.saved_for = Some(id);
         }
@@ -394,6 +441,7 @@ impl UnlockProvider for SystemUnlocks {
     fn wipe_saved(&self, id: VolumeId) -> Result<(), VolumeError> {
         self.credentials.wipe(Purpose::InterimKey, id)?;
         self.credentials.wipe(Purpose::UserInput, id)?;
+
         for held in self.held.lock().values_mut().filter(|held| held.saved_for == Some(id)) {
             held.saved_for = None;
         }
@@ -414,8 +462,9 @@ impl UnlockProvider for SystemUnlocks {
 
     fn hold_local_secret(&self, volume: &Volume, secret: UnlockSecret) {
         let Some(content) = volume.id.map(ContentId::Luks2) else { return };
-        let mut all = self.held.lock();
-        let held = all.entry(volume.path.clone()).or_default();
+
+        let mut inputs = self.held.lock();
+        let held = inputs.entry(volume.path.clone()).or_default();
         if !held.contents.contains(&content) {
             *held = HeldInput { contents: vec![content], ..HeldInput::default() };
         }
@@ -425,7 +474,8 @@ impl UnlockProvider for SystemUnlocks {
     fn replace_secret(&self, volume: &Volume, secret: UnlockSecret) {
         if let Some(held) = self.held.lock().get_mut(&volume.path) {
             // The saved copy on disk is now outdated.
-            (held.secret, held.saved_for) = (Some(secret), None);
+            held.secret = Some(secret);
+            held.saved_for = None;
         }
     }
 
@@ -457,6 +507,7 @@ fn next(volume: &Volume, held: &HeldInput) -> Option<RegularUnlock> {
     {
         return Some(RegularUnlock::Secret(secret.duplicate()));
     }
+
     let has_tpm = volume.protectors.iter().any(|protector| protector.kind.is_tpm());
     (held.tpm2 && !has_tpm).then_some(RegularUnlock::Tpm)
 }
@@ -468,11 +519,11 @@ fn has_other_unlock_method(volume: &Volume) -> bool {
 fn read_key(text: &[u8]) -> Result<RecoveryKey, VolumeError> {
     let text = std::str::from_utf8(text).unwrap_or_default();
     RecoveryKey::parse(ProtectorKind::Luks2RecoveryKey, text).map_err(|error| {
-        let why = error.to_string();
+        let reason = error.to_string();
         VolumeError::Credential {
             name: "of a key".to_owned(),
             what: "understood",
-            why,
+            why: reason,
             is_tpm_lockout: false,
         }
     })

@@ -50,6 +50,7 @@ pub(crate) fn plain_id(device: DeviceId, mount_point: &Path) -> VolumeId {
         .chain_update(device.as_bytes())
         .chain_update(mount_point.as_os_str().as_encoded_bytes())
         .finalize();
+
     let mut bytes = [0; 16];
     for (to, from) in bytes.iter_mut().zip(hash.iter()) {
         *to = *from;
@@ -229,18 +230,22 @@ pub enum Unsupported {
     /// The volume uses LUKS1, which has no tokens in which to record a recovery key's id. Contains
     /// the device as cryptsetup accepts it.
     #[error(
-        "it is LUKS1, for which no recovery key can be escrowed: while it is locked, back up its header and run: cryptsetup convert --type luks2 {0} (manual: Convert a LUKS1 volume)"
+        "it is LUKS1, for which no recovery key can be escrowed: while it is locked, back up its \
+         header and run: cryptsetup convert --type luks2 {0} (manual: Convert a LUKS1 volume)"
     )]
     Luks1(String),
     /// The volume uses LUKS1 and contains `/boot`. GRUB is installed with the module for one LUKS
     /// version, so a conversion alone can leave the machine unable to boot.
     #[error(
-        "it is LUKS1 and contains /boot, so a conversion alone leaves GRUB unable to boot: follow \"Convert a LUKS1 volume\" in the manual, which runs cryptsetup convert --type luks2 {0} and then grub-install"
+        "it is LUKS1 and contains /boot, so a conversion alone leaves GRUB unable to boot: follow \
+         \"Convert a LUKS1 volume\" in the manual, which runs cryptsetup convert --type luks2 {0} \
+         and then grub-install"
     )]
     Luks1WithBoot(String),
     /// The LUKS2 volume uses the null cipher, which stores data unencrypted.
     #[error(
-        "its cipher is cipher_null, which does not encrypt: choose a cipher (cryptsetup reencrypt --cipher)"
+        "its cipher is cipher_null, which does not encrypt: choose a cipher (cryptsetup reencrypt \
+         --cipher)"
     )]
     NullCipher,
     /// The volume is encrypted with BitLocker, and the agent is not running on Windows.
@@ -248,7 +253,8 @@ pub enum Unsupported {
     BitLocker,
     /// The volume has Ubuntu's TPM-backed encryption from before snapd could add recovery keys.
     #[error(
-        "its TPM-backed encryption is too old for snapd to add a recovery key: import the key that `snap recovery --show-keys` prints (holdfast key import)"
+        "its TPM-backed encryption is too old for snapd to add a recovery key: import the key \
+         that `snap recovery --show-keys` prints (holdfast key import)"
     )]
     OldSnapd,
     /// The LUKS UUID is not a valid UUID.
@@ -256,7 +262,8 @@ pub enum Unsupported {
     Uuid,
     /// A LUKS2 decryption or re-encryption of the volume is in progress.
     #[error(
-        "it is being decrypted or re-encrypted: let that finish first (cryptsetup reencrypt --resume-only)"
+        "it is being decrypted or re-encrypted: let that finish first (cryptsetup reencrypt \
+         --resume-only)"
     )]
     Conversion,
     /// The LUKS2 header has a mandatory requirement, with this name, that the agent does not know.
@@ -287,7 +294,8 @@ pub enum EncryptionBlocker {
     NotClean,
     /// The file system extends into the space that the header needs.
     #[error(
-        "its file system has {has} bytes and may have {may} at most, to leave room for the header: shrink it (resize2fs)"
+        "its file system has {has} bytes and may have {may} at most, to leave room for the \
+         header: shrink it (resize2fs)"
     )]
     NoSpace {
         /// The size of the file system, in bytes.
@@ -300,13 +308,15 @@ pub enum EncryptionBlocker {
     Removable,
     /// Windows reserves volumes without a drive letter for booting and recovery.
     #[error(
-        "it has no drive letter: Windows starts or recovers from such volumes, which are not encrypted"
+        "it has no drive letter: Windows starts or recovers from such volumes, which are not \
+         encrypted"
     )]
     NoDriveLetter,
     /// The key that unlocks a data volume is stored on the operating system volume, which must be
     /// encrypted first.
     #[error(
-        "the Windows volume has to be encrypted first, since the key that unlocks this one is saved there"
+        "the Windows volume has to be encrypted first, since the key that unlocks this one is \
+         saved there"
     )]
     SystemFirst,
 }
@@ -346,9 +356,9 @@ impl VolumeState {
     /// Returns the reason why the volume cannot be assessed or protected, if there is one.
     pub(crate) fn problem(&self) -> Option<String> {
         match self {
-            Self::Unsupported(why) => Some(why.to_string()),
+            Self::Unsupported(reason) => Some(reason.to_string()),
             Self::Damaged => Some("its header is damaged".to_owned()),
-            Self::Unknown(why) => Some(why.clone()),
+            Self::Unknown(reason) => Some(reason.clone()),
             _ => None,
         }
     }
@@ -402,22 +412,24 @@ impl Volume {
 
     /// Returns true if snapd manages the volume's key slots, which it changes without a secret.
     pub(crate) fn is_managed_by_snapd(&self) -> bool {
-        self.protectors.iter().any(|one| one.kind.is_snapd_tpm())
+        self.protectors.iter().any(|protector| protector.kind.is_snapd_tpm())
     }
 
     /// Returns the status of one of the agent's keys; `None` if the volume has no trace of it.
     pub(crate) fn key_status(&self, key: ProtectorId) -> Option<KeyStatus> {
-        let mut own = self.protectors.iter().filter_map(|protector| protector.own);
-        own.find(|(name, _)| name.id == key).map(|(_, key_status)| key_status)
+        let mut own_keys = self.protectors.iter().filter_map(|protector| protector.own);
+        own_keys.find(|(name, _)| name.id == key).map(|(_, key_status)| key_status)
     }
 
     /// Returns the recovery keys that are only in externally changed slots. They may still unlock
     /// the volume.
     pub(crate) fn changed_keys(&self) -> impl Iterator<Item = (KeyName, Option<u8>)> {
         let present = |key: KeyName| {
-            self.protectors.iter().any(|one| one.own == Some((key, KeyStatus::Present)))
+            self.protectors.iter().any(|protector| protector.own == Some((key, KeyStatus::Present)))
         };
-        let recovery = self.protectors.iter().filter(|one| one.kind == ProtectorType::RecoveryKey);
+
+        let recovery =
+            self.protectors.iter().filter(|protector| protector.kind == ProtectorType::RecoveryKey);
         recovery.filter_map(move |protector| match protector.own {
             Some((name, KeyStatus::Changed)) if !present(name) => Some((name, protector.slot)),
             _ => None,

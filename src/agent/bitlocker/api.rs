@@ -90,7 +90,9 @@ pub trait EncryptableVolumes: Send + Sync + 'static {
     fn root_file_names(&self, volume: &str) -> std::io::Result<Vec<String>> {
         match std::fs::read_dir(volume) {
             Err(error) if has_no_files(&error) => Ok(Vec::new()),
-            entries => entries?.map(|it| Ok(it?.file_name().to_string_lossy().into())).collect(),
+            entries => {
+                entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into())).collect()
+            }
         }
     }
 

@@ -99,19 +99,26 @@ codes! {
     /// This edition of Windows does not include the requested BitLocker feature.
     FVE_E_NO_FEATURE_LICENSE = 0x8031_005A, "this edition of Windows does not support the feature";
     /// Group Policy forbids recovery passwords.
-    FVE_E_POLICY_RECOVERY_PASSWORD_NOT_ALLOWED = 0x8031_005C, "Group Policy forbids recovery passwords: allow the 48-digit recovery password";
+    FVE_E_POLICY_RECOVERY_PASSWORD_NOT_ALLOWED = 0x8031_005C,
+        "Group Policy forbids recovery passwords: allow the 48-digit recovery password";
     /// Group Policy forbids 256-bit recovery keys.
-    FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED = 0x8031_005E, "Group Policy forbids 256-bit recovery keys, which automatic unlocking needs";
+    FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED = 0x8031_005E,
+        "Group Policy forbids 256-bit recovery keys, which automatic unlocking needs";
     /// Group Policy requires a PIN, which the user must enter.
-    FVE_E_POLICY_STARTUP_PIN_REQUIRED = 0x8031_0061, "Group Policy requires a PIN at startup: let the user set one (manage-bde -protectors -add C: -TPMAndPIN)";
+    FVE_E_POLICY_STARTUP_PIN_REQUIRED = 0x8031_0061,
+        "Group Policy requires a PIN at startup: let the user set one (manage-bde -protectors \
+         -add C: -TPMAndPIN)";
     /// Group Policy requires a startup key.
     FVE_E_POLICY_STARTUP_KEY_REQUIRED = 0x8031_0063, "Group Policy requires a startup key on a USB drive";
     /// Group Policy requires a PIN and a startup key.
     FVE_E_POLICY_STARTUP_PIN_KEY_REQUIRED = 0x8031_0065, "Group Policy requires a PIN and a startup key";
     /// Group Policy forbids TPM-only startup.
-    FVE_E_POLICY_STARTUP_TPM_NOT_ALLOWED = 0x8031_0066, "Group Policy forbids the TPM alone at startup: let the user set a PIN (manage-bde -protectors -add C: -TPMAndPIN)";
+    FVE_E_POLICY_STARTUP_TPM_NOT_ALLOWED = 0x8031_0066,
+        "Group Policy forbids the TPM alone at startup: let the user set a PIN (manage-bde \
+         -protectors -add C: -TPMAndPIN)";
     /// Group Policy forbids automatic unlocking of fixed data volumes.
-    FVE_E_POLICY_USER_CONFIGURE_FDV_AUTOUNLOCK_NOT_ALLOWED = 0x8031_0075, "Group Policy forbids that data volumes are unlocked automatically";
+    FVE_E_POLICY_USER_CONFIGURE_FDV_AUTOUNLOCK_NOT_ALLOWED = 0x8031_0075,
+        "Group Policy forbids that data volumes are unlocked automatically";
     /// The TPM service is not running. The documentation of `ProtectKeyWithTPM` interprets this as
     /// "no compatible TPM".
     TBS_E_SERVICE_NOT_RUNNING = 0x8028_4008, "the machine has no compatible TPM, or its service does not run";
@@ -122,7 +129,9 @@ codes! {
     /// A language resource file of Windows is missing.
     ERROR_MUI_FILE_NOT_FOUND = 0x8007_3AFC, "a language file of Windows is missing: repair Windows (sfc /scannow)";
     /// Windows' interface to the TPM has failed.
-    TPMAPI_E_INTERNAL_ERROR = 0x8029_0107, "Windows' TPM support reports an internal error: restart the machine, and update its firmware";
+    TPMAPI_E_INTERNAL_ERROR = 0x8029_0107,
+        "Windows' TPM support reports an internal error: restart the machine, and update its \
+         firmware";
     /// The forest's schema lacks BitLocker's classes.
     FVE_E_AD_SCHEMA_NOT_INSTALLED = 0x8031_000A, "Active Directory has no schema for the backup of the key";
     /// Active Directory returned data of an unexpected type.
@@ -132,29 +141,43 @@ codes! {
     /// An attribute in Active Directory is empty.
     FVE_E_AD_NO_VALUES = 0x8031_000D, "the backup data in Active Directory are empty";
     /// An attribute in Active Directory could not be written.
-    FVE_E_AD_ATTR_NOT_SET = 0x8031_000E, "the key can't be written to Active Directory: check the computer account's rights";
+    FVE_E_AD_ATTR_NOT_SET = 0x8031_000E,
+        "the key can't be written to Active Directory: check the computer account's rights";
     /// An attribute in Active Directory was not found.
-    FVE_E_AD_GUID_NOT_FOUND = 0x8031_000F, "the backup data can't be found in Active Directory: check the computer account's rights";
+    FVE_E_AD_GUID_NOT_FOUND = 0x8031_000F,
+        "the backup data can't be found in Active Directory: check the computer account's rights";
     /// The startup options in Group Policy contradict each other.
-    FVE_E_INVALID_STARTUP_OPTIONS = 0x8031_005B, "the startup options in Group Policy are in conflict: require at most one";
+    FVE_E_INVALID_STARTUP_OPTIONS = 0x8031_005B,
+        "the startup options in Group Policy are in conflict: require at most one";
     /// Group Policy requires that a recovery password is created.
     FVE_E_POLICY_RECOVERY_PASSWORD_REQUIRED = 0x8031_005D, "Group Policy requires a recovery password";
     /// Group Policy requires that a 256-bit recovery key is created.
-    FVE_E_POLICY_RECOVERY_KEY_REQUIRED = 0x8031_005F, "Group Policy requires a 256-bit recovery key, which the agent does not create: allow it instead";
+    FVE_E_POLICY_RECOVERY_KEY_REQUIRED = 0x8031_005F,
+        "Group Policy requires a 256-bit recovery key, which the agent does not create: allow it \
+         instead";
     /// Group Policy does not permit a startup PIN.
     FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED = 0x8031_0060, "Group Policy forbids a PIN at startup: allow it";
     /// The PIN is shorter or longer than Group Policy permits.
     FVE_E_POLICY_INVALID_PIN_LENGTH = 0x8031_0068, "the length of the PIN is not allowed";
     /// The recovery settings for the operating system volume contradict each other.
-    FVE_E_POLICY_CONFLICT_OSV_RP_OFF_ADB_ON = 0x8031_0090, "Group Policy both forbids recovery passwords for this volume and requires their backup to Active Directory";
+    FVE_E_POLICY_CONFLICT_OSV_RP_OFF_ADB_ON = 0x8031_0090,
+        "Group Policy both forbids recovery passwords for this volume and requires their backup \
+         to Active Directory";
     /// The recovery settings for fixed data volumes contradict each other.
-    FVE_E_POLICY_CONFLICT_FDV_RP_OFF_ADB_ON = 0x8031_0091, "Group Policy both forbids recovery passwords for data volumes and requires their backup to Active Directory";
+    FVE_E_POLICY_CONFLICT_FDV_RP_OFF_ADB_ON = 0x8031_0091,
+        "Group Policy both forbids recovery passwords for data volumes and requires their backup \
+         to Active Directory";
     /// A thinly provisioned disk supports only the encryption of used space.
-    FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE = 0x8031_00A5, "the disk is thinly provisioned: let Group Policy allow the encryption of used space only";
+    FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE = 0x8031_00A5,
+        "the disk is thinly provisioned: let Group Policy allow the encryption of used space only";
     /// No keyboard is available before Windows starts.
-    FVE_E_NO_PREBOOT_KEYBOARD_DETECTED = 0x8031_00B5, "the machine has no keyboard for a PIN before Windows starts: allow preboot input on slates in Group Policy";
+    FVE_E_NO_PREBOOT_KEYBOARD_DETECTED = 0x8031_00B5,
+        "the machine has no keyboard for a PIN before Windows starts: allow preboot input on \
+         slates in Group Policy";
     /// Neither a keyboard nor the recovery environment is available before Windows starts.
-    FVE_E_NO_PREBOOT_KEYBOARD_OR_WINRE_DETECTED = 0x8031_00B6, "the machine has neither a keyboard before Windows starts nor a recovery environment (reagentc /enable)";
+    FVE_E_NO_PREBOOT_KEYBOARD_OR_WINRE_DETECTED = 0x8031_00B6,
+        "the machine has neither a keyboard before Windows starts nor a recovery environment \
+         (reagentc /enable)";
     /// Shadow copies prevent the encryption.
     FVE_E_SHADOW_COPY_PRESENT = 0x8031_00BD, "the volume has shadow copies: delete them (vssadmin)";
     /// Automatic device encryption has not been activated.
@@ -201,7 +224,8 @@ pub enum BitLockerError {
     Code(Code),
     /// A method returned this code while Group Policy requires a backup to the directory.
     #[error(
-        "{0}. Group Policy requires a backup of the key to Active Directory or Entra ID first: connect the machine to it"
+        "{0}. Group Policy requires a backup of the key to Active Directory or Entra ID first: \
+         connect the machine to it"
     )]
     BackupRequired(Code),
     /// A registry value cannot be read or written.

@@ -16,20 +16,27 @@ use crate::volume::{Change, Demands, Enforcement, Progress, VolumeState};
 /// With Fast Startup, a machine that is shut down every evening never restarts.
 pub(super) const SUSPENSION_LIMIT: Duration = Duration::from_secs(4 * 3600);
 
-const SUSPENDED: &str = "its protection is suspended: the agent resumes it after a restart of Windows, or after 4 hours";
+const SUSPENDED: &str = "its protection is suspended: the agent resumes it after a restart of \
+     Windows, or after 4 hours";
 const SUSPENDED_FOR_RESTARTS: &str =
     "its protection is suspended for a number of restarts: restart Windows until it resumes";
-const RESTART_PENDING: &str = "the agent waits for the pending restart of Windows, because a firmware update would lock the user out: restart Windows";
+const RESTART_PENDING: &str = "the agent waits for the pending restart of Windows, because a \
+     firmware update would lock the user out: restart Windows";
 const WEAK_CIPHER: &str =
     "Group Policy selects a weaker cipher than the compliance policy permits: change one of them";
 const NEEDS_PASSWORD: &str =
     "it needs a password: an administrator has to add one (manage-bde -protectors -add -password)";
-const STARTUP_KEY: &str = "the policy requires a PIN, and the agent does not replace a startup key: an administrator has to add the PIN (manage-bde -protectors -add)";
-const RECOVERY_ONLY: &str = "only a recovery key unlocks it: an administrator may have forced that, so the agent repairs it after the next restart of Windows and a report";
-const UNKNOWN_METHOD: &str = "only a recovery key unlocks it, and the agent does not know whether it had a PIN or password: set the policy rule tpm or auto_unlock, or add a protector (manage-bde -protectors -add)";
+const STARTUP_KEY: &str = "the policy requires a PIN, and the agent does not replace a startup \
+     key: an administrator has to add the PIN (manage-bde -protectors -add)";
+const RECOVERY_ONLY: &str = "only a recovery key unlocks it: an administrator may have forced \
+     that, so the agent repairs it after the next restart of Windows and a report";
+const UNKNOWN_METHOD: &str = "only a recovery key unlocks it, and the agent does not know whether \
+     it had a PIN or password: set the policy rule tpm or auto_unlock, or add a protector \
+     (manage-bde -protectors -add)";
 const LOCKED: &str =
     "it is locked, and only a recovery key unlocks it: ask the help desk for that key";
-const LOST_STARTUP_KEY: &str = "it had a startup key, which the agent cannot restore: an administrator has to add one (manage-bde -protectors -add)";
+const LOST_STARTUP_KEY: &str = "it had a startup key, which the agent cannot restore: an \
+     administrator has to add one (manage-bde -protectors -add)";
 
 /// The next action on a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,14 +53,15 @@ pub(super) enum Action {
     Protect,
 }
 
-fn blocked(why: &str) -> Action {
-    Action::None(Enforcement::Blocked(why.to_owned()))
+fn blocked(reason: &str) -> Action {
+    Action::None(Enforcement::Blocked(reason.to_owned()))
 }
 
 /// Returns true if the machine cannot start without a PIN.
 pub(super) fn asks_for_pin(protectors: &[ProtectorInfo]) -> bool {
-    let bypasses =
-        |one: &ProtectorInfo| one.is_tpm_only() || one.has_startup_key() && !one.has_pin();
+    let bypasses = |protector: &ProtectorInfo| {
+        protector.is_tpm_only() || protector.has_startup_key() && !protector.has_pin()
+    };
     protectors.iter().any(ProtectorInfo::has_pin) && !protectors.iter().any(bypasses)
 }
 
@@ -68,7 +76,8 @@ pub(super) struct Decision<'a, W> {
 impl<W: EncryptableVolumes> Decision<'_, W> {
     pub(super) fn action(&self) -> Result<Action, VolumeError> {
         let state = self.drive.state()?;
-        let is_recovery_only = self.protectors.iter().all(|one| one.is_for_recovery);
+        let is_recovery_only = self.protectors.iter().all(|protector| protector.is_for_recovery);
+
         match state {
             VolumeState::Plain { blocker: Some(blocker) } => Ok(blocked(&blocker.to_string())),
             VolumeState::Plain { blocker: None } => {
@@ -113,6 +122,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if self.needs_password() {
             return Ok(blocked(NEEDS_PASSWORD));
         }
+
         let needs_pin = self.is_system()
             && (history.had_secret() || history.had_token() || self.lacks_pin()?);
         let is_prescribed =
@@ -120,12 +130,14 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if !needs_pin && !history.knows_method() && !is_prescribed {
             return Ok(blocked(UNKNOWN_METHOD));
         }
+
         if history.recovery_only_for(*now) <= self.uptime()? {
             return Ok(blocked(RECOVERY_ONLY));
         }
         if needs_pin {
             return self.ask_for_pin();
         }
+
         // The servers refuse the report of a lost device, whose recovery was forced for a reason.
         self.unless_held_back(if *is_current { Action::AddUnlock } else { blocked(RECOVERY_ONLY) })
     }
@@ -138,14 +150,17 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         let Some(method) = self.drive.encryption_method(&self.demands.rules)? else {
             return Ok(blocked(WEAK_CIPHER));
         };
+
         // During the grace period, the encryption would not start without the PIN either.
         if self.lacks_pin()? && (self.demands.may_postpone() || self.is_tpm_alone_forbidden()?) {
             return self.ask_for_pin();
         }
+
         // A user who has set the PIN has chosen not to postpone the encryption.
         if self.demands.may_postpone() && !asks_for_pin(self.protectors) {
             return Ok(Action::None(Enforcement::GracePeriod));
         }
+
         self.unless_held_back(Action::Encrypt(method))
     }
 
@@ -154,6 +169,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if self.restarts_until_resumed()? > 0 {
             return Ok(blocked(SUSPENDED_FOR_RESTARTS));
         }
+
         // The TPM alone protects better than a clear key, so the PIN usually follows later. A
         // protected volume that has lost its unlock method may have had a PIN.
         let needs_pin_first = if history.was_protected() {
@@ -164,11 +180,13 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if needs_pin_first && self.lacks_pin()? {
             return self.ask_for_pin();
         }
+
         if history.was_protected()
             && history.suspended_for(self.demands.now) <= self.uptime()?.min(SUSPENSION_LIMIT)
         {
             return Ok(blocked(SUSPENDED));
         }
+
         // The TPM alone would be a way around the secret that the volume had.
         if (history.had_secret() || history.had_token())
             && !self.has_regular_unlock()
@@ -176,6 +194,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         {
             return self.ask_for_pin();
         }
+
         self.unless_held_back(Action::Protect)
     }
 
@@ -185,11 +204,13 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if self.needs_password() {
             return Ok(blocked(NEEDS_PASSWORD));
         }
+
         // Turning protection on seals the key to the present state of the firmware.
         let pending = || self.drive.windows.is_restart_pending();
         if self.is_system() && self.drive.with_context("check for a pending restart", pending())? {
             return Ok(blocked(RESTART_PENDING));
         }
+
         let may_act = *is_current || history.was_protected();
         Ok(if may_act { action } else { Action::None(Enforcement::Report) })
     }
@@ -203,6 +224,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
             && rules.password != Some(Requirement::Required)
             && !history.had_secret()
             && !history.had_token();
+
         !self.is_system() && !self.has_regular_unlock() && !may_unlock_automatically
     }
 
@@ -219,6 +241,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if !self.is_system() || self.demands.is_exempt || asks_for_pin(self.protectors) {
             return Ok(false);
         }
+
         Ok(self.demands.rules.tpm == Some(TpmRequirement::WithPin)
             || self.is_tpm_alone_forbidden()?)
     }
@@ -240,6 +263,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if self.protectors.iter().any(ProtectorInfo::has_startup_key) {
             return Ok(blocked(STARTUP_KEY));
         }
+
         self.drive.check_pin_is_allowed()?;
         Ok(Action::None(Enforcement::Pin))
     }
@@ -249,6 +273,7 @@ impl<W: EncryptableVolumes> Decision<'_, W> {
         if !self.is_system() {
             return Ok(0);
         }
+
         match self.drive.windows.get_suspend_count(self.drive.name()) {
             // The result for a volume that was never protected is not documented.
             Err(BitLockerError::Code(code)) if !code.is_transient() => Ok(0),

@@ -60,12 +60,14 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         let requested = requested.trim_end_matches('\\');
         let instances =
             windows.instances().map_err(|fault| volume_error(path, "list the volumes", fault))?;
+
         let is_match = |name: &str| name.trim_end_matches('\\').eq_ignore_ascii_case(requested);
-        let found = instances.into_iter().find(|instance| {
+        let matching = instances.into_iter().find(|instance| {
             is_match(&instance.device_id) || instance.drive_letter.as_deref().is_some_and(is_match)
         });
+
         let gone = || VolumeError::Unreachable { path: path.to_owned() };
-        found.map(|instance| Self::new(windows, instance)).ok_or_else(gone)
+        matching.map(|instance| Self::new(windows, instance)).ok_or_else(gone)
     }
 
     /// Returns the `DeviceID` that identifies the volume in WMI calls.
@@ -81,10 +83,10 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     /// operation.
     pub(super) fn with_context<T>(
         &self,
-        what: &'static str,
+        operation: &'static str,
         result: Result<T, BitLockerError>,
     ) -> Result<T, VolumeError> {
-        result.map_err(|fault| volume_error(&self.path, what, fault))
+        result.map_err(|fault| volume_error(&self.path, operation, fault))
     }
 
     /// Returns the GUID from the volume's path. Unlike BitLocker's persistent id, an unencrypted
@@ -109,17 +111,21 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
     }
 
     pub(super) fn protectors(&self) -> Result<Vec<ProtectorInfo>, VolumeError> {
-        let mut all =
+        let mut protectors =
             self.with_context("list its key protectors", protectors(self.windows, self.name()))?;
-        for one in &mut all {
-            one.is_for_recovery |= match self.kind() {
+
+        for protector in &mut protectors {
+            protector.is_for_recovery |= match self.kind() {
                 // Windows does not start with a smart card.
-                VolumeKind::OperatingSystem => one.is_certificate(),
-                VolumeKind::FixedData => one.is_external_key() && !self.unlocks_automatically()?,
+                VolumeKind::OperatingSystem => protector.is_certificate(),
+                VolumeKind::FixedData => {
+                    protector.is_external_key() && !self.unlocks_automatically()?
+                }
                 VolumeKind::RemovableData => false,
             };
         }
-        Ok(all)
+
+        Ok(protectors)
     }
 
     /// Returns true if the operating system volume has a key of this data volume.
@@ -153,6 +159,7 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         if self.is_locked()? {
             return Ok(VolumeState::Locked);
         }
+
         Ok(match self.conversion_status()? {
             ConversionStatus::FullyDecrypted => VolumeState::Plain { blocker: self.blocker()? },
             ConversionStatus::Encrypting { percentage, .. } => {
@@ -190,6 +197,7 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         let Some(system) = system.map(|instance| Drive::new(self.windows, instance)) else {
             return Ok(false);
         };
+
         Ok(matches!(system.conversion_status()?, ConversionStatus::Encrypting { .. })
             || !system.is_protection_off()?)
     }
@@ -199,6 +207,7 @@ impl<'a, W: EncryptableVolumes> Drive<'a, W> {
         let method = self.windows.get_encryption_method(self.name());
         let (cipher, key_bits) = cipher(self.with_context("read its cipher", method)?);
         let letter = self.instance.drive_letter.iter();
+
         Ok(Volume {
             path: self.path.clone(),
             id: Some(self.id()?),

@@ -19,8 +19,9 @@ const MAX_PIN_DIGITS: u32 = 20;
 /// Returns true if the digits repeat a shorter group, or count up or down.
 fn is_guessable(pin: &[u8]) -> bool {
     let pairs = |distance| pin.iter().zip(pin.iter().skip(distance));
-    let repeats = |period| pairs(period).all(|(one, other)| one == other);
-    let counts = |step: u8| pairs(1).all(|(one, next)| (one % 10 + step) % 10 == next % 10);
+    let repeats = |period| pairs(period).all(|(digit, other)| digit == other);
+    let counts = |step: u8| pairs(1).all(|(digit, next)| (digit % 10 + step) % 10 == next % 10);
+
     (1..=pin.len() / 2).any(repeats) || counts(1) || counts(9)
 }
 
@@ -37,8 +38,9 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if key.volume() != self.id()? {
             return Err(self.wrong_state("another volume than the key was escrowed for"));
         }
+
         let protectors = self.protectors()?;
-        self.own(&protectors, key.protector())?;
+        self.own_protector(&protectors, key.protector())?;
         Ok(protectors)
     }
 
@@ -65,6 +67,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 self.start_encryption(key, method, &demands.rules)?;
                 // This takes effect when the encryption is complete, also without the agent.
                 self.enable_protection(key)?;
+
                 tracing::info!(path = %self.path().display(), "started the encryption");
                 Ok(Enforcement::Encrypting(self.progress(0)))
             }
@@ -101,14 +104,16 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         let enforced = self.enforced_flags()?;
         let preferred = if rules.used_space_only == Some(true) { USED_SPACE_ONLY } else { FULL };
         let encrypt = |flags| self.windows.encrypt(self.name(), method, flags, key);
+
         let mut begun = encrypt(enforced.unwrap_or(preferred));
-        let is_thin = Err(Code::FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE.into());
-        if begun == is_thin {
+        let thin_disk_error = Err(Code::FVE_E_FULL_ENCRYPTION_NOT_ALLOWED_ON_TP_STORAGE.into());
+        if begun == thin_disk_error {
             if enforced.is_some() {
                 return self.with_context("begin to encrypt", begun);
             }
             begun = encrypt(USED_SPACE_ONLY);
         }
+
         self.with_backup_context("begin to encrypt", begun)
     }
 
@@ -137,34 +142,39 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         } else if self.decide(key, demands, has_tpm)? != Action::None(Enforcement::Pin) {
             return Err(self.wrong_state("not waiting for a PIN"));
         }
+
         let minimum = self.min_pin_digits()?;
-        let has_length =
-            u32::try_from(pin.len()).is_ok_and(|n| (minimum..=MAX_PIN_DIGITS).contains(&n));
+        let has_length = u32::try_from(pin.len())
+            .is_ok_and(|digits| (minimum..=MAX_PIN_DIGITS).contains(&digits));
         // Other characters depend on the keyboard layout, which is always US before Windows starts.
         let is_valid = has_length && pin.iter().all(u8::is_ascii_digit);
         let pin = std::str::from_utf8(pin).ok().filter(|_| is_valid);
         let pin = pin.ok_or(VolumeError::InvalidPin(minimum))?;
+
         if is_guessable(pin.as_bytes()) {
             return Err(VolumeError::GuessablePin);
         }
+
         self.allow_pin()?;
         if may_change {
-            return protectors.iter().filter(|one| one.has_pin()).try_for_each(|one| {
-                self.with_context(
-                    "change the PIN",
-                    self.windows.change_pin(self.name(), &one.id, pin),
-                )
-            });
+            for protector in protectors.iter().filter(|protector| protector.has_pin()) {
+                let changed = self.windows.change_pin(self.name(), &protector.id, pin);
+                self.with_context("change the PIN", changed)?;
+            }
+            return Ok(());
         }
+
         // A volume has at most one PIN. An earlier one was not asked for, so it may be forgotten.
         self.delete_protectors(ProtectorInfo::has_pin)?;
         let added =
             self.windows.protect_key_with_tpm_and_pin(self.name(), REGULAR_UNLOCK_NAME, pin);
         self.with_context("add a PIN", added)?;
+
         if !self.protectors()?.iter().any(ProtectorInfo::has_pin) {
             let missing = BitLockerError::UnexpectedResponse("no protector for the new PIN".into());
             return self.with_context("add a PIN", Err(missing));
         }
+
         self.delete_protectors(ProtectorInfo::is_tpm_only)
     }
 
@@ -174,10 +184,12 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     }
 
     fn delete_protectors(&self, is_match: fn(&ProtectorInfo) -> bool) -> Result<(), VolumeError> {
-        self.protectors()?.iter().filter(|one| is_match(one)).try_for_each(|one| {
-            let deleted = self.windows.delete_key_protector(self.name(), &one.id);
-            self.with_context("remove the earlier TPM protector", deleted)
-        })
+        self.protectors()?.iter().filter(|protector| is_match(protector)).try_for_each(
+            |protector| {
+                let deleted = self.windows.delete_key_protector(self.name(), &protector.id);
+                self.with_context("remove the earlier TPM protector", deleted)
+            },
+        )
     }
 
     /// Lets the machine unlock the volume automatically: the operating system volume with the TPM,
@@ -188,11 +200,13 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if protectors.iter().any(ProtectorInfo::is_regular_unlock) {
             return Ok(());
         }
+
         match self.kind() {
             VolumeKind::FixedData => return self.unlock_automatically(&protectors),
             VolumeKind::RemovableData => return Ok(()),
             VolumeKind::OperatingSystem => {}
         }
+
         match self.windows.protect_key_with_tpm(self.name(), REGULAR_UNLOCK_NAME) {
             Err(BitLockerError::Code(Code::FVE_E_PROTECTOR_EXISTS)) => Ok(()),
             added => self.with_context("add a TPM protector", added).map(drop),
@@ -201,7 +215,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
 
     fn unlock_automatically(&self, protectors: &[ProtectorInfo]) -> Result<(), VolumeError> {
         self.check_auto_unlock_is_allowed(protectors)?;
-        let id = match protectors.iter().find(|found| found.is_external_key()) {
+
+        let id = match protectors.iter().find(|protector| protector.is_external_key()) {
             Some(external) => external.id.clone(),
             None => {
                 let added =
@@ -209,6 +224,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 self.with_context("add a key that unlocks it automatically", added)?
             }
         };
+
         let enabled = self.windows.enable_auto_unlock(self.name(), &id);
         self.with_context("enable automatic unlocking", enabled)
     }

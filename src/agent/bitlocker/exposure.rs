@@ -22,7 +22,7 @@ pub(super) fn examine<W: EncryptableVolumes>(drives: &[Drive<'_, W>], volumes: &
     // A volume with an exposed key exposes the keys that are stored on it.
     loop {
         let readable =
-            || drives.iter().zip(&*volumes).filter(|it| it.1.is_readable_without_secret());
+            drives.iter().zip(&*volumes).filter(|(_, volume)| volume.is_readable_without_secret());
         let list = |(drive, volume): (&Drive<'_, W>, &Volume)| ReadableRoot {
             volume: volume.path.display().to_string(),
             names: match drive.windows.root_file_names(drive.name()) {
@@ -30,8 +30,10 @@ pub(super) fn examine<W: EncryptableVolumes>(drives: &[Drive<'_, W>], volumes: &
                 Err(error) => Err(error.to_string()),
             },
         };
-        let roots: Vec<_> = readable().map(list).collect();
-        let system = volumes.iter().find(|one| one.kind == VolumeKind::OperatingSystem).cloned();
+        let roots: Vec<_> = readable.map(list).collect();
+
+        let system =
+            volumes.iter().find(|volume| volume.kind == VolumeKind::OperatingSystem).cloned();
         for (drive, volume) in drives.iter().zip(&mut *volumes) {
             // A further finding would hide the cause behind its effect.
             if volume.depends_on_unlock_methods()
@@ -42,7 +44,10 @@ pub(super) fn examine<W: EncryptableVolumes>(drives: &[Drive<'_, W>], volumes: &
                 volume.add_finding(Finding::unexamined(None, text));
             }
         }
-        if volumes.iter().filter(|one| one.is_readable_without_secret()).count() == roots.len() {
+
+        if volumes.iter().filter(|volume| volume.is_readable_without_secret()).count()
+            == roots.len()
+        {
             return;
         }
     }
@@ -55,8 +60,9 @@ fn examine_volume<W: EncryptableVolumes>(
     roots: &[ReadableRoot],
 ) -> Result<(), VolumeError> {
     volume.note_unknown_protectors();
+
     let protectors = drive.protectors()?;
-    let has_external_key = protectors.iter().any(|one| one.is_external_key());
+    let has_external_key = protectors.iter().any(|protector| protector.is_external_key());
     let is_data = volume.kind != VolumeKind::OperatingSystem;
     let is_doubtful = |system: &&Volume| {
         system.is_readable_without_secret() || matches!(system.state, VolumeState::Unknown(_))
@@ -68,13 +74,15 @@ fn examine_volume<W: EncryptableVolumes>(
     {
         volume.add_finding(auto_unlock_finding(system));
     }
+
     for protector in &protectors {
         // Windows names the file of a key or a recovery password after the protector's id.
         let id = protector.id.trim_matches(['{', '}']).to_uppercase();
         let described = protector.describe();
         let needs_file = protector.has_startup_key() || (protector.is_external_key() && !is_data);
+
         for root in roots {
-            let on = &root.volume;
+            let root_volume = &root.volume;
             match root.names.as_ref().map(|names| names.iter().find(|name| name.contains(&id))) {
                 Ok(Some(_)) if protector.has_startup_key() => {
                     // The startup key adds nothing to the protector's other factors.
@@ -83,30 +91,38 @@ fn examine_volume<W: EncryptableVolumes>(
                     } else {
                         ProtectorType::Tpm
                     };
-                    let same = volume.protectors.iter_mut();
-                    same.filter(|one| one.identity == described.identity)
-                        .for_each(|one| one.kind = rest.clone());
+                    for listed in &mut volume.protectors {
+                        if listed.identity == described.identity {
+                            listed.kind = rest.clone();
+                        }
+                    }
                 }
                 Ok(Some(name)) => {
                     let text = format!(
-                        "the file {name} on {on} unlocks it, and {on} is not protected: remove the key protector (manage-bde -protectors -delete), or detach the drive"
+                        "the file {name} on {root_volume} unlocks it, and {root_volume} is not \
+                         protected: remove the key protector (manage-bde -protectors -delete), or \
+                         detach the drive"
                     );
                     volume.add_finding(Finding::exposed(None, text));
                 }
-                Err(why) if needs_file => {
-                    let text = format!("{on} could not be searched for its startup key: {why}");
+                Err(reason) if needs_file => {
+                    let text = format!(
+                        "{root_volume} could not be searched for its startup key: {reason}"
+                    );
                     volume.add_finding(Finding::unexamined(None, text));
                 }
                 Ok(None) | Err(_) => {}
             }
         }
     }
+
     Ok(())
 }
 
 fn auto_unlock_finding(system: &Volume) -> Finding {
-    let on = system.path.display();
-    let text = format!("the key that unlocks it automatically is stored on {on}");
+    let system_path = system.path.display();
+    let text = format!("the key that unlocks it automatically is stored on {system_path}");
+
     if system.is_readable_without_secret() {
         let remedy = "protect that volume, or run manage-bde -autounlock -disable";
         Finding::exposed(None, format!("{text}, which is not protected: {remedy}"))

@@ -2,8 +2,9 @@
 //! return values.
 //!
 //! Where the documentation is silent, the fake follows reports from real machines: after an
-//! encryption starts, the volume has a clear key until `EnableKeyProtectors` is called, and a PIN is
-//! refused unless Group Policy allows it. The code for a failed backup to the directory is a guess.
+//! encryption starts, the volume has a clear key until `EnableKeyProtectors` is called, and a PIN
+//! is refused unless Group Policy allows it. The code for a failed backup to the directory is a
+//! guess.
 
 #![allow(clippy::panic, clippy::missing_panics_doc, reason = "a panic fails the test")]
 
@@ -76,8 +77,8 @@ impl FakeVolume {
     }
 
     fn protector(&self, id: &str) -> Result<&FakeProtector, BitLockerError> {
-        let found = self.protectors.iter().find(|protector| protector.id == id);
-        found.ok_or(BitLockerError::Code(Code::E_INVALIDARG))
+        let protector = self.protectors.iter().find(|protector| protector.id == id);
+        protector.ok_or(BitLockerError::Code(Code::E_INVALIDARG))
     }
 
     fn add(&mut self, protector: FakeProtector) -> String {
@@ -92,8 +93,9 @@ impl FakeVolume {
 
     /// Returns the recovery passwords that unlock the volume.
     pub fn passwords(&self) -> Vec<&str> {
-        let passwords = self.protectors.iter().filter(|found| found.kind == NUMERICAL_PASSWORD);
-        passwords.map(|found| found.password.as_str()).collect()
+        let passwords =
+            self.protectors.iter().filter(|protector| protector.kind == NUMERICAL_PASSWORD);
+        passwords.map(|protector| protector.password.as_str()).collect()
     }
 }
 
@@ -166,6 +168,7 @@ impl FakeWindows {
             volume(3, Some("E:"), 2),
             volume(4, None, 1),
         ];
+
         Self(Arc::new(Mutex::new(FakeMachine {
             volumes,
             uptime: Duration::from_secs(120),
@@ -205,6 +208,7 @@ impl FakeWindows {
         if let Some(hangs) = hangs {
             assert!(hangs.recv().is_err(), "it ends when the sender is dropped");
         }
+
         let mut machine = self.0.lock();
         match machine.fails.take() {
             Some((failing, fault)) if failing == method => Err(fault),
@@ -222,8 +226,9 @@ impl FakeWindows {
         act: impl FnOnce(&mut FakeVolume) -> Result<T, BitLockerError>,
     ) -> Result<T, BitLockerError> {
         self.enter(method)?;
+
         let mut machine = self.0.lock();
-        let is_match = |found: &&mut FakeVolume| found.instance.device_id == volume;
+        let is_match = |candidate: &&mut FakeVolume| candidate.instance.device_id == volume;
         let gone = || BitLockerError::Wmi("0x80041002, not found".to_owned());
         act(machine.volumes.iter_mut().find(is_match).ok_or_else(gone)?)
     }
@@ -242,8 +247,9 @@ impl FakeWindows {
                 None => {}
             }
         }
-        let done = self.access(method, volume, act)?;
+
+        let output = self.access(method, volume, act)?;
         self.0.lock().changes.push(method);
-        Ok(done)
+        Ok(output)
     }
 }

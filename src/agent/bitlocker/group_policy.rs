@@ -87,6 +87,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if self.setting("UseAdvancedStartup")? != Some(ENABLED) {
             return Ok(false);
         }
+
         Ok(match self.setting("UseTPMPIN")? {
             Some(REQUIRED) => true,
             Some(ALLOWED) => self.setting("UseTPM")? == Some(FORBIDDEN),
@@ -102,6 +103,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             let forbidden = Code::FVE_E_POLICY_STARTUP_PIN_NOT_ALLOWED;
             return self.with_context("add a PIN", Err(forbidden.into()));
         }
+
         Ok(())
     }
 
@@ -111,6 +113,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if self.setting("UseAdvancedStartup")?.is_some() {
             return Ok(());
         }
+
         let options =
             ["UseTPM", "UseTPMPIN", "UseTPMKey", "UseTPMKeyPIN"].map(|name| (name, ALLOWED));
         for (name, value) in options.into_iter().chain([("UseAdvancedStartup", ENABLED)]) {
@@ -118,6 +121,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 self.with_context("allow a PIN", self.windows.set_policy_value(name, value))?;
             }
         }
+
         Ok(())
     }
 
@@ -140,6 +144,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             let forbidden = Code::FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED;
             return self.with_context("enable automatic unlocking", Err(forbidden.into()));
         }
+
         Ok(())
     }
 
@@ -147,7 +152,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     /// the directory. The code of that refusal depends on why the backup failed.
     pub(super) fn with_backup_context<T>(
         &self,
-        what: &'static str,
+        operation: &'static str,
         result: Result<T, BitLockerError>,
     ) -> Result<T, VolumeError> {
         match result {
@@ -156,9 +161,9 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                     && code != Code::FVE_E_LOCKED_VOLUME
                     && self.needs_backup()? =>
             {
-                self.with_context(what, Err(BitLockerError::BackupRequired(code)))
+                self.with_context(operation, Err(BitLockerError::BackupRequired(code)))
             }
-            other => self.with_context(what, other),
+            other => self.with_context(operation, other),
         }
     }
 

@@ -55,6 +55,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 return Ok(Some(product));
             }
         }
+
         Ok(None)
     }
 
@@ -75,7 +76,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if self.kind() == VolumeKind::OperatingSystem {
             return Ok(false);
         }
-        let found = self.windows.has_file(self.name(), SYSTEM_HIVE);
-        found.map_err(|error| VolumeError::io("check the volume for another Windows", error))
+
+        let has_hive = self.windows.has_file(self.name(), SYSTEM_HIVE);
+        has_hive.map_err(|error| VolumeError::io("check the volume for another Windows", error))
     }
 }

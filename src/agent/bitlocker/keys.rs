@@ -35,13 +35,16 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         if is_plain {
             self.check_auto_unlock_is_allowed(&protectors)?;
         }
-        let mut own = protectors.iter().filter_map(|found| found.own);
-        let leftover = own.rfind(|name| name.version == version && !taken.contains(&name.id));
+
+        let mut own_names = protectors.iter().filter_map(|protector| protector.own);
+        let leftover = own_names.rfind(|name| name.version == version && !taken.contains(&name.id));
         let (name, key) = match leftover {
             Some(name) => (name, self.key_of(&protectors, name.id)?),
             None => self.add(version)?,
         };
-        Ok(NewKey { name, key, package: if is_plain { None } else { self.package(name.id)? } })
+
+        let package = if is_plain { None } else { self.package(name.id)? };
+        Ok(NewKey { name, key, package })
     }
 
     fn add(&self, version: KeyVersion) -> Result<(KeyName, RecoveryKey), VolumeError> {
@@ -52,6 +55,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             let fault = Code::FVE_E_INVALID_PASSWORD_FORMAT.into();
             return self.with_context("add a recovery key", Err(fault));
         }
+
         let added = self.windows.protect_key_with_numerical_password(
             self.name(),
             &friendly_name(version),
@@ -68,9 +72,11 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             ));
             return self.with_context("add a recovery key", Err(fault));
         };
+
         if self.key_of(&self.protectors()?, id)? != key {
             return Err(VolumeError::VerificationFailed { id, path: self.path().to_owned() });
         }
+
         Ok((KeyName { id, version }, key))
     }
 
@@ -79,28 +85,42 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     /// useless: the cipher, and therefore the key, is chosen when the encryption starts.
     fn package(&self, id: ProtectorId) -> Result<Option<Secret>, VolumeError> {
         let protectors = self.protectors()?;
-        let own = self.own(&protectors, id)?;
-        match self.windows.get_key_package(self.name(), &own.id) {
+        let protector = self.own_protector(&protectors, id)?;
+
+        match self.windows.get_key_package(self.name(), &protector.id) {
             Ok(package) if package.expose_secret().len() <= MAX_PACKAGE_BYTES => Ok(Some(package)),
             Ok(package) => {
                 let bytes = package.expose_secret().len();
-                tracing::warn!(path = %self.path().display(), bytes, event = "agent.key_package_too_large", "the key package is too large to be escrowed");
+                tracing::warn!(
+                    path = %self.path().display(),
+                    bytes,
+                    event = "agent.key_package_too_large",
+                    "the key package is too large to be escrowed"
+                );
                 Ok(None)
             }
             Err(fault) => {
-                tracing::warn!(path = %self.path().display(), %fault, event = "agent.key_package_unavailable", "the key is escrowed without a key package");
+                tracing::warn!(
+                    path = %self.path().display(),
+                    %fault,
+                    event = "agent.key_package_unavailable",
+                    "the key is escrowed without a key package"
+                );
                 Ok(None)
             }
         }
     }
 
-    pub(super) fn own<'f>(
+    /// Returns the protector with this id, if the agent has created it.
+    pub(super) fn own_protector<'f>(
         &self,
         protectors: &'f [ProtectorInfo],
         id: ProtectorId,
     ) -> Result<&'f ProtectorInfo, VolumeError> {
-        let found = protectors.iter().find(|found| found.own.is_some_and(|own| own.id == id));
-        found.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
+        protectors
+            .iter()
+            .find(|protector| protector.own.is_some_and(|name| name.id == id))
+            .ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
     }
 
     fn key_of(
@@ -108,13 +128,14 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         protectors: &[ProtectorInfo],
         id: ProtectorId,
     ) -> Result<RecoveryKey, VolumeError> {
-        self.read(self.own(protectors, id)?, id)
+        self.read(self.own_protector(protectors, id)?, id)
     }
 
     /// Returns the recovery password with this id, whichever tool has added it.
     fn password(&self, id: ProtectorId) -> Result<ProtectorInfo, VolumeError> {
-        let found = self.protectors()?.into_iter().find(|one| one.password_id() == Some(id));
-        found.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
+        let password =
+            self.protectors()?.into_iter().find(|protector| protector.password_id() == Some(id));
+        password.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.path().to_owned() })
     }
 
     pub(super) fn read_foreign(&self, id: ProtectorId) -> Result<RecoveryKey, VolumeError> {
@@ -132,6 +153,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
                 return Ok(());
             }
         }
+
         Err(VolumeError::WrongRecoveryPassword)
     }
 
@@ -139,9 +161,10 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     pub(super) fn remove_foreign(
         &self,
         id: ProtectorId,
-        own: &EscrowedKey,
+        own_key: &EscrowedKey,
     ) -> Result<(), VolumeError> {
-        self.key_of(&self.protectors_with(own)?, own.protector())?;
+        self.key_of(&self.protectors_with(own_key)?, own_key.protector())?;
+
         let deleted = self.windows.delete_key_protector(self.name(), &self.password(id)?.id);
         self.with_context("remove a foreign recovery password", deleted)
     }
@@ -155,6 +178,7 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
             }
             read => self.with_context("read a recovery key back", read)?,
         };
+
         let key = RecoveryKey::parse(KIND, &text);
         self.with_context(
             "read a recovery key back",
@@ -170,16 +194,18 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         name: KeyName,
     ) -> Result<KeyVerification, VolumeError> {
         let protectors = self.protectors()?;
-        let own = self.own(&protectors, name.id)?;
-        if own.own != Some(name) {
+        let protector = self.own_protector(&protectors, name.id)?;
+        if protector.own != Some(name) {
             return Err(VolumeError::NotAgentKey { id: name.id, path: self.path().to_owned() });
         }
+
         if self.key_of(&protectors, name.id)? != *key {
             return Err(VolumeError::VerificationFailed {
                 id: name.id,
                 path: self.path().to_owned(),
             });
         }
+
         Ok(KeyVerification::new(self.id()?, name, self.fingerprint(name.id)?))
     }
 
@@ -188,7 +214,8 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
     /// `ChangeExternalKey`, but no equivalent for it), so its id identifies it, even while the
     /// volume is locked.
     pub(super) fn fingerprint(&self, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
-        self.own(&self.protectors()?, id)?;
+        self.own_protector(&self.protectors()?, id)?;
+
         let mut hash = Sha256::new();
         hash.update(b"holdfast bitlocker protector v1\0");
         hash.update(self.id()?.as_bytes());
@@ -202,18 +229,25 @@ impl<W: EncryptableVolumes> Drive<'_, W> {
         verification: &KeyVerification,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        let kept = |why| VolumeError::RemovalRefused { id: old, path: self.path().to_owned(), why };
+        let refused = |reason| VolumeError::RemovalRefused {
+            id: old,
+            path: self.path().to_owned(),
+            why: reason,
+        };
         if verification.key().id == old {
-            return Err(kept("it is the verified key itself"));
+            return Err(refused("it is the verified key itself"));
         }
         if verification.volume() != self.id()? {
-            return Err(kept("the verified key belongs to another volume"));
+            return Err(refused("the verified key belongs to another volume"));
         }
         if self.verify_key(key, verification.key())? != *verification {
-            return Err(kept("the volume has changed since the other key was verified"));
+            return Err(refused("the volume has changed since the other key was verified"));
         }
+
         match self.windows.delete_key_protector(self.name(), &self.password(old)?.id) {
-            Err(BitLockerError::Code(Code::FVE_E_KEY_REQUIRED)) => Err(kept("it is the last one")),
+            Err(BitLockerError::Code(Code::FVE_E_KEY_REQUIRED)) => {
+                Err(refused("it is the last one"))
+            }
             deleted => self.with_context("remove a recovery key", deleted),
         }
     }

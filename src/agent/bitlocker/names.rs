@@ -25,11 +25,11 @@ pub fn persistent_name(id: VolumeId) -> PathBuf {
 }
 
 /// Returns the path of the volume that has this drive letter or GUID path.
-pub fn path_of(name: &Path, found: &[Volume]) -> Option<PathBuf> {
+pub fn path_of(name: &Path, volumes: &[Volume]) -> Option<PathBuf> {
     let path = volume_path(name)?;
     let id = path.to_str().and_then(guid);
     let is_match = |volume: &&Volume| volume.path == path || id.is_some() && volume.id == id;
-    found.iter().find(is_match).map(|volume| volume.path.clone())
+    volumes.iter().find(is_match).map(|volume| volume.path.clone())
 }
 
 /// Parses the GUID in `\\?\Volume{GUID}\`.
@@ -60,10 +60,11 @@ mod tests {
     fn managed_volume_is_found_by_guid_after_its_drive_letter_changes() {
         let [ours, other] = [1, 2].map(|id| VolumeId::from_bytes([id; 16]));
         let name = persistent_name(ours);
-        let found = [("D:", other), ("E:", ours)]
+        let volumes = [("D:", other), ("E:", ours)]
             .map(|(path, id)| Volume::bare(Path::new(path), Some(id), VolumeState::Protected));
-        assert_eq!(path_of(&name, &found), Some("E:".into()));
-        assert_eq!(path_of(Path::new(r"d:\"), &found), Some("D:".into()));
-        assert_eq!(path_of(&name, &found[..1]), None);
+
+        assert_eq!(path_of(&name, &volumes), Some("E:".into()));
+        assert_eq!(path_of(Path::new(r"d:\"), &volumes), Some("D:".into()));
+        assert_eq!(path_of(&name, &volumes[..1]), None);
     }
 }

@@ -105,6 +105,7 @@ impl ProtectorInfo {
             kind::SID => ProtectorType::Other("account or group".to_owned()),
             unknown => ProtectorType::Other(format!("type {unknown}")),
         };
+
         let identity = Some(Fingerprint::new(Sha256::digest(&self.id).into()));
         let own = self.own.map(|name| (name, KeyStatus::Present));
         Protector { kind, own, slot: None, identity }
@@ -137,12 +138,13 @@ pub(super) fn protectors(
         Err(BitLockerError::Code(Code::FVE_E_NOT_ACTIVATED)) => Vec::new(),
         ids => ids?,
     };
-    let mut found = Vec::with_capacity(ids.len());
+
+    let mut protectors = Vec::with_capacity(ids.len());
     for id in ids {
         match read_protector(windows, volume, &id) {
             Ok((kind, own)) => {
                 let is_for_recovery = kind == kind::NUMERICAL_PASSWORD;
-                found.push(ProtectorInfo { id, kind, own, is_for_recovery });
+                protectors.push(ProtectorInfo { id, kind, own, is_for_recovery });
             }
             Err(BitLockerError::Code(
                 Code::E_INVALIDARG | Code::FVE_E_PROTECTOR_NOT_FOUND | Code::FVE_E_NOT_ACTIVATED,
@@ -150,7 +152,8 @@ pub(super) fn protectors(
             Err(fault) => return Err(fault),
         }
     }
-    Ok(found)
+
+    Ok(protectors)
 }
 
 fn read_protector(
@@ -162,6 +165,7 @@ fn read_protector(
     if kind != kind::NUMERICAL_PASSWORD {
         return Ok((kind, None));
     }
+
     let name = windows.get_key_protector_friendly_name(volume, id)?;
     let own = version(&name).zip(protector_id(id)).map(|(version, id)| KeyName { id, version });
     Ok((kind, own))
@@ -175,6 +179,7 @@ mod tests {
     fn only_the_exact_friendly_name_marks_an_agent_key() {
         let third = KeyVersion::new(3);
         assert_eq!(version(&friendly_name(third)), Some(third));
+
         for other in [
             "",
             "3",

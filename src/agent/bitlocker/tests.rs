@@ -61,7 +61,8 @@ async fn protected(windows: &FakeWindows) -> (BitLocker<FakeWindows>, NewKey) {
 
 /// Stores a receipt for a key in a spool, and returns the evidence of that.
 fn escrowed(volume: VolumeId, key: ProtectorId) -> EscrowedKey {
-    let (volume_id, protector_id) = (volume.to_string(), key.to_string());
+    let volume_id = volume.to_string();
+    let protector_id = key.to_string();
     let request =
         v1::EscrowRecoveryKeyRequest { volume_id, protector_id, ..testing::request(1, 1) };
     let sealed = SealedEscrow::from_message(testing::CLUSTER, request).unwrap();

@@ -163,6 +163,7 @@ impl Wmi {
         let path = known.ok_or_else(|| {
             BitLockerError::UnexpectedResponse("a volume that WMI has not listed".into())
         })?;
+
         let connection = connect()?;
         let signature = connection.get_object(CLASS)?.get_method(method)?;
         let parameters = signature.map(|signature| signature.spawn_instance()).transpose()?;
@@ -171,6 +172,7 @@ impl Wmi {
                 parameters.put_property(name, value)?;
             }
         }
+
         let answer = connection.exec_method(&path, method, parameters.as_ref())?;
         let answer = OutParams(answer.ok_or_else(|| wrong_type("ReturnValue"))?);
         match answer.number("ReturnValue")? {
@@ -216,19 +218,21 @@ fn numerical(password: &str) -> (&'static str, Variant) {
 
 impl EncryptableVolumes for Wmi {
     fn instances(&self) -> Result<Vec<Instance>, BitLockerError> {
-        let found: Vec<EncryptableVolume> = connect()?.query()?;
+        let volumes: Vec<EncryptableVolume> = connect()?.query()?;
         let sizes: Vec<Volume> = WMIConnection::new()?.query()?;
         let sizes: BTreeMap<_, _> =
             sizes.into_iter().map(|volume| (volume.device_id, volume.capacity)).collect();
-        let paths = found.iter().map(|volume| (volume.device_id.clone(), volume.path.clone()));
+
+        let paths = volumes.iter().map(|volume| (volume.device_id.clone(), volume.path.clone()));
         *self.paths.lock() = paths.collect();
+
         let instance = |volume: EncryptableVolume| Instance {
             capacity: sizes.get(&volume.device_id).copied().flatten(),
             device_id: volume.device_id,
             drive_letter: volume.drive_letter.filter(|letter| !letter.is_empty()),
             volume_type: volume.volume_type,
         };
-        Ok(found.into_iter().map(instance).collect())
+        Ok(volumes.into_iter().map(instance).collect())
     }
 
     fn uptime(&self) -> Result<Duration, BitLockerError> {
@@ -254,7 +258,8 @@ impl EncryptableVolumes for Wmi {
 
     fn is_server(&self) -> Result<bool, BitLockerError> {
         let product = LOCAL_MACHINE.open(PRODUCT_KEY).and_then(|key| key.get_string("ProductType"));
-        Ok(registry("ProductType", product)?.is_some_and(|it| !it.eq_ignore_ascii_case("WinNT")))
+        Ok(registry("ProductType", product)?
+            .is_some_and(|product_type| !product_type.eq_ignore_ascii_case("WinNT")))
     }
 
     fn driver_start_type(&self, driver: &str) -> Result<Option<u32>, BitLockerError> {
@@ -264,10 +269,12 @@ impl EncryptableVolumes for Wmi {
 
     fn bus_type(&self, volume: &str) -> Result<Option<u16>, BitLockerError> {
         let storage = WMIConnection::with_namespace_path(STORAGE_NAMESPACE)?;
-        let has_volume =
-            |one: &Partition| one.paths.iter().flatten().any(|it| it.eq_ignore_ascii_case(volume));
+        let has_volume = |partition: &Partition| {
+            partition.paths.iter().flatten().any(|path| path.eq_ignore_ascii_case(volume))
+        };
         let partition = storage.query::<Partition>()?.into_iter().find(has_volume);
         let Some(number) = partition.and_then(|partition| partition.disk) else { return Ok(None) };
+
         let disk = storage.query::<Disk>()?.into_iter().find(|disk| disk.number == Some(number));
         Ok(disk.and_then(|disk| disk.bus_type))
     }
@@ -301,6 +308,7 @@ impl EncryptableVolumes for Wmi {
             Variant::Null | Variant::Empty => Vec::new(),
             _ => return Err(wrong_type("VolumeKeyProtectorID")),
         };
+
         let text = |id| match id {
             Variant::String(id) => Ok(id),
             _ => Err(wrong_type("VolumeKeyProtectorID")),
@@ -334,6 +342,7 @@ impl EncryptableVolumes for Wmi {
         let Variant::Array(bytes) = answer.get("KeyPackage")? else {
             return Err(wrong_type("KeyPackage"));
         };
+
         let byte = |byte| match byte {
             Variant::UI1(byte) => Ok(byte),
             _ => Err(wrong_type("KeyPackage")),

@@ -10,7 +10,13 @@ layer! {
     /// All keys of the configuration.
     Layer {
         /// Server addresses as host:port; the agent fails over between them.
-        #[arg(long, env = "HOLDFAST_AGENT_SERVERS", value_delimiter = ',', global = true, value_name = "HOST:PORT,...")]
+        #[arg(
+            long,
+            env = "HOLDFAST_AGENT_SERVERS",
+            value_delimiter = ',',
+            global = true,
+            value_name = "HOST:PORT,..."
+        )]
         servers: Vec<String>,
         /// CA certificate (PEM) that server certificates, the escrow key and receipts must chain
         /// to.
@@ -31,17 +37,34 @@ layer! {
         #[arg(long, env = "HOLDFAST_AGENT_HOST_NAME", global = true, value_name = "NAME")]
         host_name: String,
         /// Users of this device, each as name, domain\name or name@domain.
-        #[arg(long, env = "HOLDFAST_AGENT_USERS", value_delimiter = ',', global = true, value_name = "USER,...")]
+        #[arg(
+            long,
+            env = "HOLDFAST_AGENT_USERS",
+            value_delimiter = ',',
+            global = true,
+            value_name = "USER,..."
+        )]
         users: Vec<String>,
         /// Set-up file whose token the agent uses whenever it has to enrol. Only its owner may have
         /// access.
         #[arg(long, env = "HOLDFAST_AGENT_TOKEN_FILE", global = true, value_name = "FILE")]
         token_file: PathBuf,
         /// Block devices and files to protect. Unencrypted volumes are encrypted in place.
-        #[arg(long, env = "HOLDFAST_AGENT_VOLUMES", value_delimiter = ',', global = true, value_name = "PATH,...")]
+        #[arg(
+            long,
+            env = "HOLDFAST_AGENT_VOLUMES",
+            value_delimiter = ',',
+            global = true,
+            value_name = "PATH,..."
+        )]
         volumes: Vec<PathBuf>,
         /// Whether the system's own encrypted volumes are managed without being listed.
-        #[arg(long, env = "HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES", global = true, value_name = "BOOL")]
+        #[arg(
+            long,
+            env = "HOLDFAST_AGENT_MANAGE_SYSTEM_VOLUMES",
+            global = true,
+            value_name = "BOOL"
+        )]
         manage_system_volumes: bool,
         /// Whether LUKS2 volumes are bound for network unlock, if the servers permit it.
         #[arg(long, env = "HOLDFAST_AGENT_NETWORK_UNLOCK", global = true, value_name = "BOOL")]
@@ -59,11 +82,23 @@ layer! {
     /// Reporting schedule.
     ReportLayer {
         /// Interval between compliance reports, in seconds.
-        #[arg(id = "report-every-s", long = "report-every-s", env = "HOLDFAST_AGENT_REPORT_EVERY_S", global = true, value_name = "SECONDS")]
+        #[arg(
+            id = "report-every-s",
+            long = "report-every-s",
+            env = "HOLDFAST_AGENT_REPORT_EVERY_S",
+            global = true,
+            value_name = "SECONDS"
+        )]
         every_s: u64,
         /// Maximum random delay, in seconds, before the agent first contacts the servers after it
         /// starts.
-        #[arg(id = "report-jitter-s", long = "report-jitter-s", env = "HOLDFAST_AGENT_REPORT_JITTER_S", global = true, value_name = "SECONDS")]
+        #[arg(
+            id = "report-jitter-s",
+            long = "report-jitter-s",
+            env = "HOLDFAST_AGENT_REPORT_JITTER_S",
+            global = true,
+            value_name = "SECONDS"
+        )]
         jitter_s: u64,
     }
 }
@@ -72,16 +107,40 @@ layer! {
     /// Recovery keys and the agent's own keys.
     KeysLayer {
         /// Interval, in seconds, between checks that the escrowed keys still unlock their volumes.
-        #[arg(id = "keys-verify-interval-s", long = "keys-verify-interval-s", env = "HOLDFAST_AGENT_KEYS_VERIFY_INTERVAL_S", global = true, value_name = "SECONDS")]
+        #[arg(
+            id = "keys-verify-interval-s",
+            long = "keys-verify-interval-s",
+            env = "HOLDFAST_AGENT_KEYS_VERIFY_INTERVAL_S",
+            global = true,
+            value_name = "SECONDS"
+        )]
         verify_interval_s: u64,
         /// Age in days at which a recovery key is rotated; no rotation by age by default.
-        #[arg(id = "keys-rotate-after-days", long = "keys-rotate-after-days", env = "HOLDFAST_AGENT_KEYS_ROTATE_AFTER_DAYS", global = true, value_name = "DAYS")]
+        #[arg(
+            id = "keys-rotate-after-days",
+            long = "keys-rotate-after-days",
+            env = "HOLDFAST_AGENT_KEYS_ROTATE_AFTER_DAYS",
+            global = true,
+            value_name = "DAYS"
+        )]
         rotate_after_days: u64,
         /// How the agent encrypts the keys that it stores: auto, tpm2, host, or never (store none).
-        #[arg(id = "keys-seal-with", long = "keys-seal-with", env = "HOLDFAST_AGENT_KEYS_SEAL_WITH", global = true, value_name = "MEANS")]
+        #[arg(
+            id = "keys-seal-with",
+            long = "keys-seal-with",
+            env = "HOLDFAST_AGENT_KEYS_SEAL_WITH",
+            global = true,
+            value_name = "MEANS"
+        )]
         seal_with: String,
         /// TPM2 device, as for systemd-creds --tpm2-device.
-        #[arg(id = "keys-tpm2-device", long = "keys-tpm2-device", env = "HOLDFAST_AGENT_KEYS_TPM2_DEVICE", global = true, value_name = "DEVICE")]
+        #[arg(
+            id = "keys-tpm2-device",
+            long = "keys-tpm2-device",
+            env = "HOLDFAST_AGENT_KEYS_TPM2_DEVICE",
+            global = true,
+            value_name = "DEVICE"
+        )]
         tpm2_device: String,
     }
 }
@@ -90,7 +149,13 @@ layer! {
     /// LUKS2 volumes.
     Luks2Layer {
         /// Path of the cryptsetup program.
-        #[arg(id = "luks2-cryptsetup", long = "luks2-cryptsetup", env = "HOLDFAST_AGENT_LUKS2_CRYPTSETUP", global = true, value_name = "FILE")]
+        #[arg(
+            id = "luks2-cryptsetup",
+            long = "luks2-cryptsetup",
+            env = "HOLDFAST_AGENT_LUKS2_CRYPTSETUP",
+            global = true,
+            value_name = "FILE"
+        )]
         cryptsetup: PathBuf,
     }
 }
@@ -99,10 +164,22 @@ layer! {
     /// Logging.
     LogLayer {
         /// Log format: text or json.
-        #[arg(id = "log-format", long = "log-format", env = "HOLDFAST_AGENT_LOG_FORMAT", global = true, value_name = "FORMAT")]
+        #[arg(
+            id = "log-format",
+            long = "log-format",
+            env = "HOLDFAST_AGENT_LOG_FORMAT",
+            global = true,
+            value_name = "FORMAT"
+        )]
         format: LogFormat,
         /// Log level such as info, or a filter such as info,holdfast_agent=debug.
-        #[arg(id = "log-level", long = "log-level", env = "HOLDFAST_AGENT_LOG_LEVEL", global = true, value_name = "LEVEL")]
+        #[arg(
+            id = "log-level",
+            long = "log-level",
+            env = "HOLDFAST_AGENT_LOG_LEVEL",
+            global = true,
+            value_name = "LEVEL"
+        )]
         level: String,
     }
 }

@@ -30,12 +30,11 @@ pub(super) struct UserChannel {
 
 impl UserChannel {
     pub(super) fn new(inbox: mpsc::Receiver<UserTask>, prompts: SharedPrompts) -> Self {
-        let (seat_attempts, other_attempts) = Default::default();
         Self {
             inbox,
             prompts,
-            seat_attempts,
-            other_attempts,
+            seat_attempts: AttemptLimiter::default(),
+            other_attempts: AttemptLimiter::default(),
             refreshed_at: None,
             is_offline: false,
         }
@@ -46,10 +45,12 @@ impl UserChannel {
         if schedule.calling {
             self.is_offline = !agent.has_reached_servers();
         }
+
         let is_shown = |prompt: &&Prompt| !(self.is_offline && prompt.kind.needs_servers());
         let shown = agent.prompts().iter().filter(is_shown).cloned();
         let (passphrases, mut prompts): (Vec<_>, Vec<_>) =
             shown.partition(|prompt| prompt.kind.sets_passphrase());
+
         // One new passphrase covers all volumes that the boot needs, so the user is asked once.
         prompts.extend(passphrases.into_iter().min_by_key(|prompt| prompt.kind));
         *self.prompts.lock() = prompts;
@@ -74,21 +75,24 @@ impl UserChannel {
         // A new PIN is not a guess at a secret, and a recovery password cannot be guessed.
         let is_pin = matches!(request, UserRequest::Answer { kind, .. } if kind.is_pin());
         let is_limited = has_secret && !is_pin && peer == Peer::User;
-        let (is_at_seat, author) = (author.is_some(), author.unwrap_or(Author::Unknown));
-        let outcome =
-            match (if is_limited { self.attempts(is_at_seat).check() } else { Ok(()) }, request) {
-                (Err(error), _) => Err(error),
-                (_, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat) => {
-                    Ok(self.refresh(agent, schedule).await)
-                }
-                (_, UserRequest::Answer { kind, volume }) => {
-                    agent.answer(kind, volume, answer, author).await
-                }
-                (_, UserRequest::PlanPassphrase) => agent.plan_passphrase(answer).await,
-                (_, UserRequest::SetPassphrase { remove_slots }) => {
-                    agent.set_passphrase(answer, &remove_slots, author).await
-                }
-            };
+        let is_at_seat = author.is_some();
+        let author = author.unwrap_or(Author::Unknown);
+
+        let admission = if is_limited { self.attempts(is_at_seat).check() } else { Ok(()) };
+        let outcome = match (admission, request) {
+            (Err(error), _) => Err(error),
+            (_, UserRequest::List | UserRequest::Refresh | UserRequest::CheckSeat) => {
+                Ok(self.refresh(agent, schedule).await)
+            }
+            (_, UserRequest::Answer { kind, volume }) => {
+                agent.answer(kind, volume, answer, author).await
+            }
+            (_, UserRequest::PlanPassphrase) => agent.plan_passphrase(answer).await,
+            (_, UserRequest::SetPassphrase { remove_slots }) => {
+                agent.set_passphrase(answer, &remove_slots, author).await
+            }
+        };
+
         // Every failure of the test counts: cryptsetup also fails if it is short of memory, which a
         // user can arrange. An answer to no pending prompt is not tested.
         if is_limited
@@ -96,8 +100,13 @@ impl UserChannel {
             && !matches!(error.exit(), Exit::Unavailable | Exit::NotFound)
         {
             self.attempts(is_at_seat).record_failure();
-            tracing::warn!(%error, event = "agent.user_secret_refused", "a user's answer was refused");
+            tracing::warn!(
+                %error,
+                event = "agent.user_secret_refused",
+                "a user's answer was refused"
+            );
         }
+
         // The servers also learn at once why Windows has refused a PIN.
         let is_done = matches!(outcome, Ok(Reply::Done | Reply::PassphraseSet(_)))
             || is_pin && outcome.as_ref().is_err_and(|error| error.exit() == Exit::Failed);
@@ -106,6 +115,7 @@ impl UserChannel {
             // The rate limit is against repeated requests, not against the check for a next prompt.
             self.refreshed_at = None;
         }
+
         // The client may have stopped waiting for the response.
         drop(reply.send(outcome));
         if is_done {
@@ -126,6 +136,7 @@ impl UserChannel {
             self.report(agent, schedule).await;
             self.refreshed_at = Some(Instant::now());
         }
+
         Reply::Prompts(self.prompts.lock().clone())
     }
 

@@ -39,7 +39,9 @@ impl Worker {
         work: impl FnOnce() -> F + Send + 'static,
     ) -> Result<Self, CliError> {
         let runtime = super::runtime()?;
-        let (handle, (cancel, cancelled)) = (runtime.handle().clone(), oneshot::channel());
+        let handle = runtime.handle().clone();
+        let (cancel, cancelled) = oneshot::channel();
+
         let thread = tokio::task::spawn_blocking(move || {
             let work = Box::pin(work());
             let ended = runtime.block_on(async {
@@ -51,6 +53,7 @@ impl Worker {
             runtime.shutdown_timeout(PENDING_CALL_TIMEOUT);
             ended
         });
+
         Ok(Self { runtime: handle, thread, cancel })
     }
 
@@ -83,11 +86,13 @@ async fn watchdog(
     loop {
         let mut probe = runtime.spawn(async {});
         if timeout(stall_timeout, &mut probe).await.is_err() {
-            let what = "a file operation does not return, so no key is escrowed and no report is sent: check the disk of the state directory, and the kernel log";
-            set_fault(status, Component::Watchdog, Some(what.to_owned()));
+            let problem = "a file operation does not return, so no key is escrowed and no report \
+                 is sent: check the disk of the state directory, and the kernel log";
+            set_fault(status, Component::Watchdog, Some(problem.to_owned()));
             // The probe fails only if the work has ended, which the caller handles.
             drop(probe.await);
         }
+
         set_fault(status, Component::Watchdog, None);
         tokio::time::sleep(interval).await;
     }
@@ -99,7 +104,8 @@ mod tests {
 
     #[tokio::test]
     async fn blocked_thread_is_a_fault_until_it_continues_and_does_not_prevent_a_stop() {
-        let (status, short) = (SharedStatus::default(), Duration::from_millis(10));
+        let status = SharedStatus::default();
+        let short = Duration::from_millis(10);
         let (release, released) = std::sync::mpsc::channel::<()>();
         let (block_again, blocks_again) = oneshot::channel::<()>();
         let worker = Worker::start(move || async move {
@@ -109,11 +115,13 @@ mod tests {
             Ok(Exit::Ok)
         });
         let worker = worker.unwrap();
+
         let wait_for_faults = async |count: usize| {
             while status.lock().faults.len() != count {
                 tokio::time::sleep(short).await;
             }
         };
+
         let steps = async {
             wait_for_faults(1).await;
             release.send(()).unwrap();
@@ -125,6 +133,7 @@ mod tests {
             done = timeout(STALL_TIMEOUT, steps) => done.unwrap(),
             never = watchdog(&worker.runtime, &status, short, short * 10) => match never {},
         }
+
         timeout(STALL_TIMEOUT, worker.stop()).await.unwrap();
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use holdfast_client::{ClientError, with_causes};
@@ -38,7 +38,8 @@ const RETRY_BACKOFF: Backoff =
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The fault of a server's host that is set up for network unlock.
-const HOSTS_SERVER: &str = "this host is a Holdfast server, which must boot without the cluster: remove network_unlock from the agent's configuration";
+const HOSTS_SERVER: &str = "this host is a Holdfast server, which must boot without the cluster: \
+     remove network_unlock from the agent's configuration";
 /// The remark on the binding of a data volume if the root volume is encrypted.
 const KEY_FILE_ADVICE: &str =
     "prefer a key file on the encrypted root volume, which needs no network";
@@ -58,20 +59,33 @@ enum BindingError {
     Postponed,
 }
 
+/// The time of the next attempt, and the backoff for further failures.
+#[derive(Clone)]
+struct NextAttempt {
+    at: Instant,
+    backoff: Backoff,
+}
+
+/// A secret that a user has supplied for one volume.
+pub(super) struct SuppliedSecret {
+    pub(super) path: PathBuf,
+    pub(super) secret: UnlockSecret,
+}
+
 /// The state of network unlock between rounds. Its loss only changes when the next test runs.
 #[derive(Default)]
 pub(super) struct BindingMemory {
     /// The orders at the end of the last pass. No step relies on them.
     last_orders: Option<UnlockOrders>,
     /// The time of each binding's next test, and the backoff for its failures.
-    tests: BTreeMap<BindingId, (Instant, Backoff)>,
+    tests: BTreeMap<BindingId, NextAttempt>,
     /// When a failed pass is repeated, and the backoff for further failures.
-    retry: Option<(Instant, Backoff)>,
+    retry: Option<NextAttempt>,
     /// True if the next pass tests every binding.
     pub(super) tests_all: bool,
     /// The secret that `protect` has supplied for the next round. Without an admin key, the agent
     /// may have no other.
-    pub(super) supplied: Option<(PathBuf, UnlockSecret)>,
+    pub(super) supplied: Option<SuppliedSecret>,
 }
 
 impl BindingMemory {
@@ -81,19 +95,19 @@ impl BindingMemory {
 
     /// Returns true if the round must send a report, to get the orders for a retry.
     pub(super) fn needs_report(&self) -> bool {
-        self.retry.as_ref().is_some_and(|(at, _)| *at <= Instant::now())
+        self.retry.as_ref().is_some_and(|retry| retry.at <= Instant::now())
     }
 
     /// Makes the next pass repeat the failed tests.
     pub(super) fn end_backoff(&mut self) {
-        self.tests.retain(|_, (_, backoff)| backoff.failures() == 0);
+        self.tests.retain(|_, test| test.backoff.failures() == 0);
     }
 }
 
 /// The state of one pass over all volumes.
 struct Pass {
     orders: UnlockOrders,
-    supplied: Option<(PathBuf, UnlockSecret)>,
+    supplied: Option<SuppliedSecret>,
     stop_at: Instant,
     /// True if the operating system volume is encrypted, so that it can hold key files.
     is_root_encrypted: bool,
@@ -157,33 +171,43 @@ async fn resolve_servers(addresses: &[String], problems: &mut Vec<String>) -> Ve
     if addresses.is_empty() {
         problems.push("no server has published its address yet".to_owned());
     }
+
     let mut servers = Vec::new();
     for address in addresses {
         let resolve = async {
             let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
             let port = port.ok_or_else(|| "it has no port".to_owned())?;
-            let found = net::resolve(net::host_of(address)).await.map_err(|it| it.to_string())?;
-            Ok::<_, String>(found.iter().map(|one| SocketAddr::new(one.ip(), port)).collect())
+            let resolved =
+                net::resolve(net::host_of(address)).await.map_err(|error| error.to_string())?;
+            Ok::<_, String>(
+                resolved.iter().map(|socket| SocketAddr::new(socket.ip(), port)).collect(),
+            )
         };
-        servers.push(resolve.await.unwrap_or_else(|why| {
-            problems.push(format!("{address:?} can't be resolved: {why}"));
+        servers.push(resolve.await.unwrap_or_else(|reason| {
+            problems.push(format!("{address:?} can't be resolved: {reason}"));
             Vec::new()
         }));
     }
+
     servers
 }
 
 /// Describes each server of a binding that accepts no connection. The test with clevis passes as
 /// long as one server answers.
 async fn unreachable_servers(volume: &Volume, id: BindingId) -> Vec<String> {
-    let urls =
-        volume.bindings().into_iter().find(|one| one.id == id).and_then(|it| it.urls.clone());
+    let urls = volume
+        .bindings()
+        .into_iter()
+        .find(|binding| binding.id == id)
+        .and_then(|binding| binding.urls.clone());
+
     let mut failed = Vec::new();
     for server in urls.map(|urls| urls.servers).unwrap_or_default() {
         if !matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await, Ok(Ok(_))) {
             failed.push(format!("the machine cannot reach {server}"));
         }
     }
+
     failed
 }
 
@@ -192,25 +216,31 @@ async fn unreachable_servers(volume: &Volume, id: BindingId) -> Vec<String> {
 fn is_changeable(volume: &Volume) -> bool {
     matches!(volume.state, VolumeState::Protected | VolumeState::Locked)
         && !volume.is_managed_by_snapd()
-        && volume.protectors.iter().any(|one| {
-            one.slot.is_some() && one.binding().is_none() && one.kind != ProtectorType::AdminKey
+        && volume.protectors.iter().any(|protector| {
+            protector.slot.is_some()
+                && protector.binding().is_none()
+                && protector.kind != ProtectorType::AdminKey
         })
 }
 
 impl Agent {
     /// Returns the volumes for a report, in which a binding counts as a foreign one unless marking
     /// this device as lost revokes it. Until the first orders arrive, the token's URLs decide.
-    pub(super) fn with_foreign_bindings(&self, found: &[Volume]) -> Vec<Volume> {
-        let (mut volumes, orders) = (found.to_vec(), self.bindings.last_orders.as_ref());
+    pub(super) fn with_foreign_bindings(&self, discovered: &[Volume]) -> Vec<Volume> {
+        let mut volumes = discovered.to_vec();
+        let orders = self.bindings.last_orders.as_ref();
         for protector in volumes.iter_mut().flat_map(|volume| &mut volume.protectors) {
             if let Some(binding) = protector.binding()
                 && let Some(urls) = &binding.urls
                 && (urls.device != self.profile.device.id
-                    || orders.is_some_and(|it| it.bindings.iter().all(|one| one.id != binding.id)))
+                    || orders.is_some_and(|orders| {
+                        orders.bindings.iter().all(|listed| listed.id != binding.id)
+                    }))
             {
                 protector.kind = ProtectorType::Network;
             }
         }
+
         volumes
     }
 
@@ -218,27 +248,29 @@ impl Agent {
     /// header may have been changed.
     pub(super) async fn reconcile_bindings(
         &mut self,
-        done: Option<&(Vec<VolumeReport>, Vec<Volume>)>,
+        reconciled: Option<&(Vec<VolumeReport>, Vec<Volume>)>,
     ) -> bool {
-        let (orders, supplied) = (self.link.take_unlock_orders(), self.bindings.supplied.take());
+        let orders = self.link.take_unlock_orders();
+        let supplied = self.bindings.supplied.take();
         if !platform::Provider::HAS_NETWORK_UNLOCK {
             return false;
         }
+
         let orders = orders.filter(|orders| orders.device == self.profile.device.id);
-        let (Some(orders), Some((reports, found))) = (orders, done) else {
+        let (Some(orders), Some((reports, volumes))) = (orders, reconciled) else {
             if self.bindings.needs_report() {
                 self.schedule_retry();
             }
             return false;
         };
 
-        let is_root_encrypted = found.iter().any(|volume| {
+        let is_root_encrypted = volumes.iter().any(|volume| {
             volume.kind == VolumeKind::OperatingSystem && volume.depends_on_unlock_methods()
         });
         let stop_at = Instant::now() + PASS_TIME_LIMIT;
         let outcome = PassOutcome::default();
         let mut pass = Pass { orders, supplied, stop_at, is_root_encrypted, outcome };
-        if let Err(error) = self.run_pass(&mut pass, reports, found).await {
+        if let Err(error) = self.run_pass(&mut pass, reports, volumes).await {
             pass.outcome.failures.push(error.to_string());
         }
 
@@ -248,26 +280,32 @@ impl Agent {
         } else {
             self.schedule_retry();
         }
+
         let faults = [failures, conflicts].concat();
         self.fault(Component::NetworkUnlock, (!faults.is_empty()).then(|| faults.join("; ")));
         self.status.lock().network_unlock_notes = notes;
 
-        let summary = |one: &ListedBinding| {
-            let path = found.iter().find(|volume| volume.id == Some(one.volume))?.path.clone();
-            let (binding_id, cause) =
-                (one.id.to_string(), one.cause.replace(char::is_control, " "));
-            Some(BindingSummary { path, binding_id, status: one.status, cause })
+        let summary = |listed: &ListedBinding| {
+            let path = volumes.iter().find(|volume| volume.id == Some(listed.volume))?.path.clone();
+            let binding_id = listed.id.to_string();
+            let cause = listed.cause.replace(char::is_control, " ");
+            Some(BindingSummary { path, binding_id, status: listed.status, cause })
         };
         self.status.lock().network_unlock =
             pass.orders.bindings.iter().filter_map(summary).collect();
-        self.bindings.tests.retain(|id, _| pass.orders.bindings.iter().any(|one| one.id == *id));
-        (self.bindings.last_orders, self.bindings.tests_all) = (Some(pass.orders), false);
+        self.bindings
+            .tests
+            .retain(|id, _| pass.orders.bindings.iter().any(|listed| listed.id == *id));
+
+        self.bindings.last_orders = Some(pass.orders);
+        self.bindings.tests_all = false;
         has_changed
     }
 
     fn schedule_retry(&mut self) {
-        let (at, backoff) = self.bindings.retry.get_or_insert((Instant::now(), RETRY_BACKOFF));
-        *at = Instant::now() + backoff.next_delay();
+        let first = NextAttempt { at: Instant::now(), backoff: RETRY_BACKOFF };
+        let retry = self.bindings.retry.get_or_insert(first);
+        retry.at = Instant::now() + retry.backoff.next_delay();
     }
 
     /// Takes all possible steps, and records the results in the pass.
@@ -275,27 +313,28 @@ impl Agent {
         &mut self,
         pass: &mut Pass,
         reports: &[VolumeReport],
-        found: &[Volume],
+        volumes: &[Volume],
     ) -> Result<(), VolumeError> {
         let servers = self.servers_to_bind(pass).await?;
 
-        for volume in found.iter().filter(|volume| is_changeable(volume)) {
+        for volume in volumes.iter().filter(|volume| is_changeable(volume)) {
             let Some(id) = volume.id else { continue };
             let report = reports.iter().find(|report| report.volume_id == Some(id));
             let present = volume.bindings();
-            let mut urls = present.iter().filter_map(|one| one.urls.as_ref());
+            let mut urls = present.iter().filter_map(|binding| binding.urls.as_ref());
             let is_own = report.is_some()
                 || pass.orders.of_volume(id).next().is_some()
-                || urls.any(|it| it.device == pass.orders.device) && !volume.is_foreign;
+                || urls.any(|token| token.device == pass.orders.device) && !volume.is_foreign;
             if !is_own {
                 continue;
             }
 
             let servers = servers.as_deref();
-            if let Err(error) = self.reconcile_volume(pass, (volume, id), report, servers).await {
+            if let Err(error) = self.reconcile_volume(pass, volume, id, report, servers).await {
                 pass.outcome.failures.push(format!("{}: {error}", volume.path.display()));
             }
         }
+
         Ok(())
     }
 
@@ -324,7 +363,8 @@ impl Agent {
     async fn reconcile_volume(
         &mut self,
         pass: &mut Pass,
-        (volume, id): (&Volume, VolumeId),
+        volume: &Volume,
+        id: VolumeId,
         report: Option<&VolumeReport>,
         servers: Option<&[Vec<SocketAddr>]>,
     ) -> Result<(), BindingError> {
@@ -336,7 +376,7 @@ impl Agent {
                 BindingBlocker::of(volume, &self.link.rules(), needs_several)
             }
         };
-        let may_create = blocker.is_none() && report.is_some_and(|it| it.protected);
+        let may_create = blocker.is_none() && report.is_some_and(|report| report.protected);
         let goal = match servers {
             None => BindingGoal::Unbound,
             Some(servers) if may_create => BindingGoal::Bound(servers),
@@ -347,25 +387,27 @@ impl Agent {
         let mut stepped = Ok(());
         if next_step(id, &present, &pass.orders, goal).is_some() {
             let plan = VolumePlan { goal, blocker };
-            stepped = self.take_binding_steps(pass, (volume, id), plan).await;
+            stepped = self.take_binding_steps(pass, &volume.path, id, plan).await;
         }
 
         if let Some(blocker) = blocker {
-            let mut urls = present.iter().filter_map(|one| one.urls.as_ref());
+            let mut urls = present.iter().filter_map(|binding| binding.urls.as_ref());
             let is_bound = pass.orders.of_volume(id).next().is_some()
-                || urls.any(|it| it.device != pass.orders.device);
+                || urls.any(|token| token.device != pass.orders.device);
             pass.outcome.record_blocker(volume, blocker, is_bound);
         }
+
         stepped
     }
 
     async fn take_binding_steps(
         &mut self,
         pass: &mut Pass,
-        (found, id): (&Volume, VolumeId),
+        path: &Path,
+        id: VolumeId,
         plan: VolumePlan<'_>,
     ) -> Result<(), BindingError> {
-        let (path, mut is_assessed) = (&found.path, false);
+        let mut is_assessed = false;
         for _ in 0..MAX_STEPS {
             let volume = self.finder.inspect(path).await?;
             if volume.id != Some(id) || !is_changeable(&volume) {
@@ -374,6 +416,7 @@ impl Agent {
             if self.reconciler.other_owner(&volume).is_some() {
                 return Ok(());
             }
+
             match next_step(id, &volume.bindings(), &pass.orders, plan.goal) {
                 Some(BindingStep::Revoke(binding)) => {
                     self.report_binding(pass, binding, BindingStatus::Removed, "").await?;
@@ -386,10 +429,14 @@ impl Agent {
                     let removed = self.finder.remove_binding(path, binding).await;
                     self.reconciler.finish_unlock_change(path).await;
                     removed?;
-                    tracing::info!(path = %path.display(), %binding, "removed a binding for network unlock");
+                    tracing::info!(
+                        path = %path.display(),
+                        %binding,
+                        "removed a binding for network unlock"
+                    );
                 }
                 Some(BindingStep::Create(servers)) => {
-                    self.create_binding(pass, (&volume, id), servers).await?;
+                    self.create_binding(pass, &volume, id, servers).await?;
                 }
                 Some(BindingStep::Assess(listed)) if !is_assessed => {
                     self.assess_binding(pass, &volume, &listed, plan.blocker).await?;
@@ -398,6 +445,7 @@ impl Agent {
                 Some(BindingStep::Assess(_)) | None => return Ok(()),
             }
         }
+
         Err(BindingError::Postponed)
     }
 
@@ -405,23 +453,28 @@ impl Agent {
     async fn create_binding(
         &mut self,
         pass: &mut Pass,
-        (volume, id): (&Volume, VolumeId),
+        volume: &Volume,
+        id: VolumeId,
         servers: BTreeSet<SocketAddr>,
     ) -> Result<(), BindingError> {
         pass.check_time()?;
-        let (path, device) = (&volume.path, pass.orders.device);
+        let path = &volume.path;
+        let device = pass.orders.device;
         let urls = TokenUrls { device, servers };
         self.finder.check_binding_capacity(path, &urls).await?;
-        let supplied = pass.supplied.take_if(|(of, _)| of == path);
+
+        let supplied = pass.supplied.take_if(|supplied| supplied.path == *path);
         let unlock = match (self.reconciler.unlock_secret(volume, id).await, supplied) {
             (Ok(secret), _) => secret,
-            (Err(_), Some((_, secret))) => {
+            (Err(_), Some(SuppliedSecret { secret, .. })) => {
                 self.finder.test_secret(path, &secret).await.map(|()| secret)?
             }
             (Err(error), None) => self.finder.find_local_secret(path).await?.ok_or(error)?,
         };
+
         let key = self.link.create_binding(device, id).await?;
         pass.orders.record_creation(id, key.thumbprint());
+
         // What another program has changed during the call must not be attributed to the agent.
         let current = self.finder.inspect(path).await?;
         self.reconciler.begin_unlock_change(&current, Change::AddBinding, Author::Agent).await?;
@@ -429,7 +482,12 @@ impl Agent {
         let added = self.finder.add_binding(path, &unlock, &key, &urls).await;
         self.reconciler.finish_unlock_change(path).await;
         added?;
-        tracing::info!(path = %path.display(), binding = %key.thumbprint(), "added a binding for network unlock");
+
+        tracing::info!(
+            path = %path.display(),
+            binding = %key.thumbprint(),
+            "added a binding for network unlock"
+        );
         Ok(())
     }
 
@@ -443,12 +501,15 @@ impl Agent {
     ) -> Result<(), BindingError> {
         let interval = Duration::from_secs(self.config.keys.verify_interval_s);
         let mut failure = (!listed.status.is_tested()).then(|| listed.cause.clone());
+
         // A start of the agent repeats no passed test, because each test causes an audit record.
         let first = Instant::now() + if failure.is_none() { interval } else { Duration::ZERO };
         let known = self.bindings.tests.get(&listed.id).cloned();
         // The servers have another result than the last one after a restore or a lost response.
-        let known = known.filter(|(_, backoff)| (backoff.failures() > 0) == failure.is_some());
-        let (mut due, mut backoff) = known.unwrap_or((first, RETRY_BACKOFF));
+        let known = known.filter(|test| (test.backoff.failures() > 0) == failure.is_some());
+        let NextAttempt { at: mut due, mut backoff } =
+            known.unwrap_or(NextAttempt { at: first, backoff: RETRY_BACKOFF });
+
         let is_due = self.bindings.tests_all || due <= Instant::now();
         if is_due {
             pass.check_time()?;
@@ -481,7 +542,8 @@ impl Agent {
         if (status, &cause) != (listed.status, &listed.cause) {
             self.report_binding(pass, listed.id, status, &cause).await?;
         }
-        self.bindings.tests.insert(listed.id, (due, backoff));
+
+        self.bindings.tests.insert(listed.id, NextAttempt { at: due, backoff });
         if status.is_tested() { Ok(()) } else { Err(BindingError::Test(cause)) }
     }
 
@@ -509,7 +571,12 @@ impl Agent {
     ) -> Result<(), ClientError> {
         self.link.report_binding(pass.orders.device, binding, status, cause).await?;
         pass.orders.record_status(binding, status, cause);
-        tracing::info!(%binding, %status, cause, "reported the status of a binding for network unlock");
+        tracing::info!(
+            %binding,
+            %status,
+            cause,
+            "reported the status of a binding for network unlock"
+        );
         Ok(())
     }
 }

@@ -26,6 +26,7 @@ impl Agent {
         &mut self,
     ) -> (Option<Certificate>, Option<DeliveryError>) {
         let certified = self.ensure_certificate_for(&self.identify_machine()).await;
+
         // The servers, or a command in the meantime, may have changed the device id.
         let machine = self.identify_machine();
         if machine.device() != self.machine.device() {
@@ -33,6 +34,7 @@ impl Agent {
             self.reconciler.set_device_id(machine.device());
         }
         self.machine = machine;
+
         certified
     }
 
@@ -53,6 +55,7 @@ impl Agent {
             // No server was called, so any previous fault is assumed to persist.
             return (self.known_certificate(machine), None);
         }
+
         let unanswered = match &certified {
             Err(
                 EnrolmentError::Servers(error) | EnrolmentError::Expired { unanswered: error, .. },
@@ -62,6 +65,7 @@ impl Agent {
             }
             Ok(_) | Err(_) => None,
         };
+
         let (certificate, fault) = match certified {
             Ok(Some(certificate)) => {
                 let removed = enrolment::remove_pending_setup(&self.config.state_dir);
@@ -75,6 +79,7 @@ impl Agent {
             // The certificate that could not be renewed yet is still valid.
             Err(error) => (self.known_certificate(machine), Some(error.to_string())),
         };
+
         self.fault(Component::Certificate, fault);
         (certificate, unanswered)
     }
@@ -98,12 +103,13 @@ impl Agent {
             status.fault(Component::Certificate, None, SystemClock.now());
         }
         drop(status);
+
         self.publish_certificate(known.as_ref());
     }
 
     fn missing_certificate_reason(&self, machine: &Machine) -> String {
-        if let Some(why) = machine.identity_conflict() {
-            return why;
+        if let Some(conflict) = machine.identity_conflict() {
+            return conflict;
         }
         match self.known_certificate(machine) {
             Some(old) => expired_message(old.not_after),
@@ -137,18 +143,19 @@ impl Agent {
         known: Certificate,
         now: Timestamp,
     ) -> Result<Option<Certificate>, EnrolmentError> {
-        let ended = now >= known.not_after;
+        let has_expired = now >= known.not_after;
         let error = match self.renew(machine, &known).await {
             Err(EnrolmentError::Servers(error)) => error,
             renewed => return renewed,
         };
+
         match error {
             cause @ ClientError::IdentityRefused { .. } => {
                 self.renew_expired(machine, &known, cause, now).await
             }
             // If some servers reject the certificate and another one is down, the error reports the
             // unreachable server.
-            cause @ ClientError::Unreachable { .. } if ended => {
+            cause @ ClientError::Unreachable { .. } if has_expired => {
                 self.renew_expired(machine, &known, cause, now).await
             }
             // This certificate cannot be renewed. If there is no token, an administrator must
@@ -167,9 +174,9 @@ impl Agent {
         }
     }
 
-    /// Renews a certificate that may have expired, after an ordinary renewal has failed with `cause`. A
-    /// token is used only once the servers have refused the renewal, because an enrolment creates a
-    /// new device.
+    /// Renews a certificate that may have expired, after an ordinary renewal has failed with
+    /// `cause`. A token is used only once the servers have refused the renewal, because an
+    /// enrolment creates a new device.
     async fn renew_expired(
         &self,
         machine: &Machine,
@@ -177,21 +184,24 @@ impl Agent {
         cause: ClientError,
         now: Timestamp,
     ) -> Result<Option<Certificate>, EnrolmentError> {
-        let (at, ended) = (known.not_after, now >= known.not_after);
+        let at = known.not_after;
+        let has_expired = now >= known.not_after;
+
         // Keep at most one connection open, and none that uses the expired certificate.
         self.link.disconnect();
         let error = match enrolment::renew_expired(&self.config, known).await {
-            Ok(got) => {
+            Ok(renewed) => {
                 self.link.certificate_replaced();
-                tracing::info!(until = got.not_after_ms, "the expired certificate is renewed");
+                tracing::info!(until = renewed.not_after_ms, "the expired certificate is renewed");
                 return enrolment::certificate(&self.config, machine);
             }
             Err(EnrolmentError::Servers(error)) => error,
             Err(error) => return Err(error),
         };
+
         let is_final =
             is_withdrawn(&error) || ErrorReason::is_among(error.reason(), &NOT_RENEWABLE);
-        if error.has_reason(ErrorReason::RenewalTooLate) || (ended && is_final) {
+        if error.has_reason(ErrorReason::RenewalTooLate) || (has_expired && is_final) {
             // A denied device must not come back as a new one without an administrator.
             let enrolled = match error.has_reason(ErrorReason::CertificateDenied) {
                 true => Ok(None),
@@ -199,15 +209,16 @@ impl Agent {
             };
             let token_refusal = match enrolled {
                 Ok(None) => None,
-                Err(why @ EnrolmentError::Servers(ClientError::Refused(_))) => {
-                    Some(why.to_string())
+                Err(refusal @ EnrolmentError::Servers(ClientError::Refused(_))) => {
+                    Some(refusal.to_string())
                 }
                 enrolled => return enrolled,
             };
             let refusal = Box::new(error);
             return Err(EnrolmentError::NotRenewable { at, refusal, token_refusal });
         }
-        Err(match ended {
+
+        Err(match has_expired {
             true if error.has_reason(ErrorReason::CertificateNotExpired) => {
                 EnrolmentError::ClockAhead(now)
             }
@@ -222,10 +233,11 @@ impl Agent {
         old: &Certificate,
     ) -> Result<Option<Certificate>, EnrolmentError> {
         let client = self.link.client()?;
-        let got = enrolment::renew(&self.config, &client, old).await?;
+        let renewed = enrolment::renew(&self.config, &client, old).await?;
+
         self.link.disconnect();
         self.link.certificate_replaced();
-        tracing::info!(until = got.not_after_ms, "the device's certificate is renewed");
+        tracing::info!(until = renewed.not_after_ms, "the device's certificate is renewed");
         enrolment::certificate(&self.config, machine)
     }
 
@@ -239,12 +251,14 @@ impl Agent {
         if machine.enrolled.is_some() && self.status.lock().volumes.iter().any(encrypting) {
             return Err(EnrolmentError::Encrypting);
         }
+
         // Keep at most one connection open, and none that uses the previous certificate.
         self.link.disconnect();
-        let (machine, got) = enrolment::enrol(&self.config, machine, &token).await?;
+        let (machine, enrolled) = enrolment::enrol(&self.config, machine, &token).await?;
+
         self.link.certificate_replaced();
         self.link.block_certificate(None);
-        tracing::info!(device = %got.device, "the device is enrolled");
+        tracing::info!(device = %enrolled.device, "the device is enrolled");
         enrolment::certificate(&self.config, &machine)
     }
 }
@@ -318,12 +332,14 @@ mod tests {
         before.fault(Component::Certificate, Some("not enrolled".to_owned()), SystemClock.now());
         before.write(&config.state_dir).unwrap();
         let agent = agent_since(&mut config, 1);
+
         let shown = |agent: &Agent| {
             let view = StatusView { running: true, status: agent.status.lock().clone() };
             view.text_output().as_str().to_owned()
         };
         let text = shown(&agent);
         assert!(text.contains("yes, until") && !text.contains("not enrolled"), "{text}");
+
         *agent.status.lock() = Status::default();
         let text = shown(&agent);
         assert!(text.contains("not known yet") && !text.contains("enrol "), "{text}");
@@ -333,6 +349,7 @@ mod tests {
     async fn agent_does_not_enrol_again_while_a_volume_is_being_encrypted() {
         let (_dir, mut config) = config();
         let agent = agent_since(&mut config, 999);
+
         let file = SetupFile {
             servers: vec!["keys.example.org:443".parse().unwrap()],
             node_ca: TestCa::new("node").authority(),
@@ -341,11 +358,13 @@ mod tests {
         let path = enrolment::pending_setup_path(&config.state_dir);
         write(&path, &file.expose_text());
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+
         let volume = serde_json::json!({
             "path": "/dev/sda2", "status": ProtectionStatus::Encrypting, "since_ms": 0,
             "summary": "", "finished": false, "opened_by": [], "findings": [], "version": 1,
         });
         agent.status.lock().volumes.push(serde_json::from_value(volume).unwrap());
+
         let refusal = agent.enrol_by_file(&Machine::from(DEVICE)).await.err();
         assert!(matches!(refusal, Some(EnrolmentError::Encrypting)), "{refusal:?}");
     }
@@ -356,6 +375,7 @@ mod tests {
         let agent = agent_since(&mut config, 999);
         agent.fault(Component::Certificate, Some("refused".to_owned()));
         agent.link.defer_calls(Some("reports are spread over time"));
+
         let (certificate, _) = agent.ensure_certificate_for(&Machine::from(DEVICE)).await;
         assert!(certificate.unwrap().renewable_from < SystemClock.now());
         assert_eq!(agent.status.lock().faults.first().unwrap().what, "refused");
@@ -366,6 +386,7 @@ mod tests {
         let (_dir, mut config) = config();
         let agent = agent_since(&mut config, 1);
         let original = Machine::from(DEVICE);
+
         let (certificate, _) = agent.ensure_certificate_for(&original).await;
         assert_eq!(certificate.map(|certificate| certificate.device), Some(DEVICE));
         assert!(agent.link.client().is_ok() && agent.status.lock().faults.is_empty());
@@ -391,6 +412,7 @@ mod tests {
         config.servers = vec![UNREACHABLE_ADDRESS.to_owned()];
         let agent = agent_with(&mut config, |order| order.valid_from(days_ago(99)).expired());
         let device = Machine::from(DEVICE);
+
         let (certificate, unanswered) = agent.ensure_certificate_for(&device).await;
         assert_eq!(certificate, None);
         assert!(unanswered.unwrap().message.contains(UNREACHABLE_ADDRESS));
@@ -406,7 +428,8 @@ mod tests {
         let (_dir, mut config) = config();
         config.servers = vec![UNREACHABLE_ADDRESS.to_owned()];
         let mut agent = agent_since(&mut config, 999);
-        let rest = agent.round(false).await.unwrap();
-        assert!(rest.delivery_error.unwrap().message.contains(UNREACHABLE_ADDRESS));
+
+        let outcome = agent.round(false).await.unwrap();
+        assert!(outcome.delivery_error.unwrap().message.contains(UNREACHABLE_ADDRESS));
     }
 }

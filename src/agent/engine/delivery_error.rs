@@ -28,10 +28,11 @@ impl Agent {
 
     /// Records a fault if the servers reject this device's reports permanently: they then know
     /// nothing about its volumes, and request no rotations.
-    pub(super) fn update_report_fault(&self, taken: Option<Result<(), &str>>) {
-        if let Some(taken) = taken {
-            let what = |why| format!("the servers refuse the compliance report permanently: {why}");
-            self.fault(Component::Report, taken.err().map(what));
+    pub(super) fn update_report_fault(&self, outcome: Option<Result<(), &str>>) {
+        if let Some(outcome) = outcome {
+            let describe =
+                |reason| format!("the servers refuse the compliance report permanently: {reason}");
+            self.fault(Component::Report, outcome.err().map(describe));
         }
     }
 
@@ -39,11 +40,14 @@ impl Agent {
     pub(super) fn update_spool_fault(&self) {
         let damaged = spool_status(self.reconciler.spool()).damaged;
         let more = damaged.len().saturating_sub(1);
-        let what = damaged.first().map(|first| {
+        let problem = damaged.first().map(|first| {
             let more = if more == 0 { String::new() } else { format!(" (and {more} more files)") };
-            format!("{first}{more}; it is never sent, and a newer one takes its place: check it, then remove it")
+            format!(
+                "{first}{more}; it is never sent, and a newer one takes its place: check it, then \
+                 remove it"
+            )
         });
-        self.fault(Component::Spool, what);
+        self.fault(Component::Spool, problem);
     }
 
     /// Returns the error that a retry may resolve, with the longest delay that the servers
@@ -55,16 +59,22 @@ impl Agent {
         pause: Option<Duration>,
     ) -> Option<DeliveryError> {
         let waiting = reports.iter().find_map(|report| match &report.waiting {
-            WaitReason::Escrow(why) => Some(why.clone().unwrap_or_default()),
+            WaitReason::Escrow(reason) => Some(reason.clone().unwrap_or_default()),
             _ => None,
         });
+
         let known = self.reconciler.delivery_error().cloned().or_else(|| waiting.map(unavailable));
         known.map(|known| DeliveryError { retry_after: known.retry_after.max(pause), ..known })
     }
 }
 
-pub(super) const fn unavailable(what: String) -> DeliveryError {
-    DeliveryError { kind: ErrorKind::Unavailable, message: what, retry_after: None, partial: false }
+pub(super) const fn unavailable(message: String) -> DeliveryError {
+    DeliveryError {
+        kind: ErrorKind::Unavailable,
+        message,
+        retry_after: None,
+        partial: false,
+    }
 }
 
 #[cfg(test)]
@@ -85,10 +95,12 @@ mod tests {
         let status = Arc::clone(&agent.status);
         let fault =
             || status.lock().faults.iter().find(|fault| fault.of == Component::Spool).cloned();
+
         agent.round(false).await.unwrap();
-        let what = fault().unwrap().what;
-        assert!(what.contains(file.to_str().unwrap()), "{what}");
+        let problem = fault().unwrap().what;
+        assert!(problem.contains(file.to_str().unwrap()), "{problem}");
         assert!(!status.lock().is_healthy(), "`status --check` says so");
+
         std::fs::remove_file(&file).unwrap();
         agent.round(false).await.unwrap();
         assert_eq!(fault(), None);
@@ -99,16 +111,19 @@ mod tests {
         let (_dir, config) = config();
         let agent = Agent::open(&config, SharedStatus::default()).unwrap();
         let faults = || agent.status.lock().faults.clone();
-        let away = unavailable("nobody is there".to_owned());
-        agent.update_delivery_fault(Some(&away));
+
+        let unreachable = unavailable("nobody is there".to_owned());
+        agent.update_delivery_fault(Some(&unreachable));
         assert!(faults().is_empty(), "that is no fault of this machine");
-        let what = "version 2 of the key of volume 7: the receipt doesn't verify".to_owned();
-        let refused = DeliveryError { message: what, partial: true, ..away.clone() };
-        for delivery_error in [&refused, &away] {
+
+        let message = "version 2 of the key of volume 7: the receipt doesn't verify".to_owned();
+        let refused = DeliveryError { message, partial: true, ..unreachable.clone() };
+        for delivery_error in [&refused, &unreachable] {
             agent.update_delivery_fault(Some(delivery_error));
             assert!(matches!(&faults()[..], [fault] if fault.what == refused.message));
             assert!(!agent.status.lock().is_healthy());
         }
+
         agent.update_delivery_fault(None);
         assert!(faults().is_empty());
     }
@@ -118,11 +133,13 @@ mod tests {
         let (_dir, config) = config();
         let agent = Agent::open(&config, SharedStatus::default()).unwrap();
         let faults = || agent.status.lock().faults.clone();
-        for taken in [Some(Err("volumes[1].volume_id: is listed before")), None] {
-            agent.update_report_fault(taken);
+
+        for outcome in [Some(Err("volumes[1].volume_id: is listed before")), None] {
+            agent.update_report_fault(outcome);
             assert!(matches!(&faults()[..], [fault] if fault.what.contains("is listed before")));
             assert!(!agent.status.lock().is_healthy(), "`status --check` says so");
         }
+
         agent.update_report_fault(Some(Ok(())));
         assert!(faults().is_empty());
     }
@@ -134,6 +151,7 @@ mod tests {
         known.write(&config.state_dir).unwrap();
         // This file prevents the spool directory from being created.
         write(&config.state_dir.join("spool"), "");
+
         let status = SharedStatus::default();
         assert!(Agent::open(&config, Arc::clone(&status)).is_err());
         assert_eq!(*status.lock(), known);

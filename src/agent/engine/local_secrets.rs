@@ -13,10 +13,11 @@ use crate::volume::{Change, UnlockSecret, Volume, VolumeProvider as _, VolumeSta
 impl Agent {
     /// Returns the configured volumes and, unless that is turned off, the system's and those that
     /// the policy requires.
-    pub(super) fn wanted_volumes(&self, found: &[Volume]) -> Vec<PathBuf> {
+    pub(super) fn wanted_volumes(&self, volumes: &[Volume]) -> Vec<PathBuf> {
         let mut wanted = self.config.volumes.clone();
         if self.config.manage_system_volumes {
-            wanted.extend(self.finder.system_volumes(found));
+            wanted.extend(self.finder.system_volumes(volumes));
+
             // A system volume that cannot be inspected now must not vanish from the status.
             let was_encrypted = |path: &&PathBuf| {
                 let mut records = self.reconciler.volume_store().records();
@@ -25,10 +26,12 @@ impl Agent {
             let is_unknown = |volume: &&Volume| {
                 matches!(volume.state, VolumeState::Unknown(_)) && !volume.mount_points.is_empty()
             };
-            let unknown = found.iter().filter(is_unknown).map(|volume| &volume.path);
+            let unknown = volumes.iter().filter(is_unknown).map(|volume| &volume.path);
             wanted.extend(unknown.filter(was_encrypted).cloned());
-            wanted.extend(self.finder.required_volumes(found, &self.link.rules()));
+
+            wanted.extend(self.finder.required_volumes(volumes, &self.link.rules()));
         }
+
         wanted
     }
 
@@ -47,27 +50,32 @@ impl Agent {
         paths: &[&Path],
     ) -> Result<Vec<VolumeReport>, ReconcileError> {
         let reports = self.reconciler.round(paths).await?;
-        let (mut has_found, mut fault) = (false, None);
-        for report in reports.iter().filter(|it| matches!(it.waiting, WaitReason::Person(_))) {
+
+        let mut has_new_secret = false;
+        let mut fault = None;
+        for report in
+            reports.iter().filter(|report| matches!(report.waiting, WaitReason::Person(_)))
+        {
             let find = async {
                 let volume = self.finder.inspect(&report.path).await?;
                 if !self.lacks_secret(report, &volume) {
                     return Ok(None);
                 }
-                let found = self.finder.find_local_secret(&volume.path).await;
-                found.map(|secret| secret.map(|secret| (volume, secret)))
+                let secret = self.finder.find_local_secret(&volume.path).await;
+                secret.map(|secret| secret.map(|secret| (volume, secret)))
             };
             match find.await {
                 Ok(Some((volume, secret))) => {
                     self.reconciler.unlocks().hold_local_secret(&volume, secret);
-                    has_found = true;
+                    has_new_secret = true;
                 }
                 Ok(None) => {}
                 Err(error) => fault = Some(format!("no local secret can be read: {error}")),
             }
         }
         self.fault(Component::Secrets, fault);
-        let reports = if has_found { self.reconciler.round(paths).await? } else { reports };
+        let reports = if has_new_secret { self.reconciler.round(paths).await? } else { reports };
+
         let tracked = match self.finder.installer_secret() {
             Ok(Some(secret)) => self.remove_installer_secret(&reports, &secret).await,
             Ok(None) => self.test_new_slots(&reports).await,
@@ -76,6 +84,7 @@ impl Agent {
         let describe =
             |error| format!("the installer's secret can't be tested or removed: {error}");
         self.fault(Component::Installer, tracked.err().map(describe));
+
         Ok(reports)
     }
 
@@ -93,9 +102,10 @@ impl Agent {
         reports: &[VolumeReport],
         secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
-        let (mut protected, mut waiting) = (Vec::new(), Vec::new());
-        let of_another = WaitReason::OtherSystem(OtherOwner::Active);
-        for report in reports.iter().filter(|report| report.waiting != of_another) {
+        let mut protected = Vec::new();
+        let mut waiting = Vec::new();
+        let owned_by_another = WaitReason::OtherSystem(OtherOwner::Active);
+        for report in reports.iter().filter(|report| report.waiting != owned_by_another) {
             if report.protected
                 && matches!(report.waiting, WaitReason::Nothing | WaitReason::Tpm(_))
             {
@@ -108,9 +118,11 @@ impl Agent {
                 waiting.push(report.path.as_path());
             }
         }
+
         if protected.is_empty() {
             return Ok(());
         }
+
         self.reconciler.unlocks().save_installer_secret(secret).await?;
         self.finder.remove_installer_secret(&protected, &waiting).await
     }
@@ -127,6 +139,7 @@ impl Agent {
         if !unlocks.has_installer_secret()? {
             return Ok(());
         }
+
         let mut outcome = Ok(());
         for VolumeReport { path, .. } in reports.iter().filter(|report| report.protected) {
             let test = async {
@@ -141,6 +154,7 @@ impl Agent {
             // The failure of one volume must not leave the others untested.
             outcome = outcome.and(test.await);
         }
+
         outcome
     }
 }

@@ -28,6 +28,13 @@ use crate::volume::{
     Volume, VolumeProvider as _, VolumeState, without_line_end,
 };
 
+/// A recovery key that the user typed, with the fingerprint of the slot that it opened.
+#[derive(Clone, Copy)]
+struct TypedKey {
+    id: ProtectorId,
+    slot: Fingerprint,
+}
+
 /// A volume that the user's secrets may apply to, and the results of their tests.
 struct Candidate {
     volume: Volume,
@@ -35,8 +42,8 @@ struct Candidate {
     is_managed: bool,
     /// The user's secret that unlocks the volume.
     secret: Option<UnlockSecret>,
-    /// The recovery key that the user typed, with the fingerprint of the slot that it opened.
-    key: Option<(ProtectorId, Fingerprint)>,
+    /// The user's recovery key that unlocks the volume.
+    key: Option<TypedKey>,
     /// The slots that the typed passphrases unlock.
     typed_slots: BTreeSet<u8>,
     /// The reason why a secret could not be tested.
@@ -88,6 +95,7 @@ impl Agent {
     /// not. Fails with [`Exit::Denied`] if one of the secrets unlocks no volume.
     pub(crate) async fn plan_passphrase(&self, answer: Answer) -> Result<Reply, CliError> {
         let plan = self.plan(answer.secret, answer.more_secrets).await?;
+
         let planned = |target: &Target| PlannedVolume {
             id: target.id,
             name: name_of(&target.volume),
@@ -109,22 +117,26 @@ impl Agent {
         let new = secret_of(answer.new_secret)?;
         let mut plan = self.plan(answer.secret, answer.more_secrets).await?;
         let copies = self.slots_of_new_passphrase(&plan, &new).await?;
+
         let changed = async {
             for target in &plan.targets {
                 self.begin_unlock_change(&target.volume, Change::UserPassphrase, author.clone())
                     .await?;
             }
-            self.replace(&plan, (&new, &copies), confirmed).await.map_err(|error| {
+            self.replace(&plan, &new, &copies, confirmed).await.map_err(|error| {
                 CliError::failed(format!(
-                    "the passphrase was not replaced on every disk: {error}. Keep the recovery key and both passphrases, and run holdfast-agent set-passphrase again"
+                    "the passphrase was not replaced on every disk: {error}. Keep the recovery \
+                     key and both passphrases, and run holdfast-agent set-passphrase again"
                 ))
             })
         };
         let changed = changed.await;
+
         for target in &plan.targets {
             self.reconciler.finish_unlock_change(&target.volume.path).await;
         }
         let removed = changed?;
+
         let mut outcome = PassphraseOutcome {
             volumes: plan.targets.iter().map(|target| name_of(&target.volume)).collect(),
             removed,
@@ -138,14 +150,22 @@ impl Agent {
             // An agent without an admin key needs a secret for the next recovery key.
             if target.unlock.origin() == UnlockOrigin::RecoveryKey {
                 self.supply(&target.volume, target.unlock).await?;
-            } else if target.volume.protectors.iter().all(|it| it.kind != ProtectorType::AdminKey) {
+            } else if target
+                .volume
+                .protectors
+                .iter()
+                .all(|protector| protector.kind != ProtectorType::AdminKey)
+            {
                 self.supply(&target.volume, new.duplicate()).await?;
             }
         }
+
         for id in plan.rotations.into_iter().filter(|_| !plan.may_be_repeated) {
             let requested = self.reconciler.request_rotation(id);
-            outcome.rotates_keys |= requested.map_err(|it| CliError::failed(it.to_string()))?;
+            outcome.rotates_keys |=
+                requested.map_err(|error| CliError::failed(error.to_string()))?;
         }
+
         Ok(Reply::PassphraseSet(outcome))
     }
 
@@ -161,6 +181,7 @@ impl Agent {
                 "the new passphrase must differ from the installer's, which other people know",
             )
         };
+
         // A credential that can't be read now must not block the user. A later round tests the
         // new slot, and reports the fault until it can.
         if let Ok(Some(installer)) = self.installer_secret().await {
@@ -169,26 +190,29 @@ impl Agent {
                 return Err(refusal());
             }
         }
-        let mut all = Vec::new();
+
+        let mut copies_by_target = Vec::new();
         for Target { volume, slots, .. } in &plan.targets {
-            let found = self.finder.match_secret(&volume.path, new).await;
-            let copies = match found.map_err(volume_cli_error)? {
+            let matched = self.finder.match_secret(&volume.path, new).await;
+            let copies = match matched.map_err(volume_cli_error)? {
                 Some(SecretMatch::Passphrase(copies)) => copies,
                 Some(SecretMatch::RecoveryKey(..)) | None => BTreeSet::new(),
             };
             if !(copies.is_disjoint(&slots.known) && copies.is_disjoint(&slots.unexamined)) {
                 return Err(refusal());
             }
-            all.push(&copies & &slots.removable);
+            copies_by_target.push(&copies & &slots.removable);
         }
-        Ok(all)
+
+        Ok(copies_by_target)
     }
 
     /// Changes the volumes. Returns the number of removed slots that held another passphrase.
     async fn replace(
         &self,
         plan: &Plan,
-        (new, copies): (&UnlockSecret, &[BTreeSet<u8>]),
+        new: &UnlockSecret,
+        copies: &[BTreeSet<u8>],
         confirmed: &[(VolumeId, u8)],
     ) -> Result<usize, VolumeError> {
         for (target, copies) in plan.targets.iter().zip(copies) {
@@ -197,6 +221,7 @@ impl Agent {
             self.finder.add_passphrase(path, &target.unlock, new, &target.slots).await?;
             self.finder.remove_passphrases(path, &target.slots, copies).await?;
         }
+
         let mut removed = 0;
         for (target, copies) in plan.targets.iter().zip(copies) {
             let mut old = plan.offered(target);
@@ -206,6 +231,7 @@ impl Agent {
             self.finder.remove_passphrases(&target.volume.path, &target.slots, &old).await?;
             removed += old.len();
         }
+
         Ok(removed)
     }
 
@@ -214,9 +240,17 @@ impl Agent {
         for typed in [first].into_iter().chain(more) {
             self.test_on_all(&mut candidates, &typed_secret(typed)?).await?;
         }
-        let is_for_boot = candidates.iter().any(|it| it.is_needed_at_boot && it.secret.is_some());
-        candidates.retain(|it| it.secret.is_some() || (is_for_boot && it.is_needed_at_boot));
-        let has_boot_key = candidates.iter().any(|it| it.is_needed_at_boot && self.is_own_key(it));
+
+        let is_for_boot = candidates
+            .iter()
+            .any(|candidate| candidate.is_needed_at_boot && candidate.secret.is_some());
+        candidates.retain(|candidate| {
+            candidate.secret.is_some() || (is_for_boot && candidate.is_needed_at_boot)
+        });
+        let has_boot_key = candidates
+            .iter()
+            .any(|candidate| candidate.is_needed_at_boot && self.is_own_key(candidate));
+
         let mut plan = Plan { has_boot_key, ..Plan::default() };
         for candidate in candidates {
             let store = self.reconciler.volume_store();
@@ -231,6 +265,7 @@ impl Agent {
                     plan.rotations.insert(record.volume);
                 }
             }
+
             let is_supported = !matches!(candidate.volume.state, VolumeState::Unsupported(_));
             let may_be_included = is_supported && candidate.is_managed;
             match self.target(candidate, has_boot_key).await {
@@ -241,7 +276,12 @@ impl Agent {
                 }
             }
         }
-        match plan.left_out.iter().find(|it| plan.targets.is_empty() && !it.needs_secret) {
+
+        match plan
+            .left_out
+            .iter()
+            .find(|left_out| plan.targets.is_empty() && !left_out.needs_secret)
+        {
             Some(first) => Err(CliError::new(Exit::Conflict, first.to_string())),
             None => Ok(plan),
         }
@@ -249,12 +289,14 @@ impl Agent {
 
     /// Returns the volumes that the boot needs, in boot order, and then the other managed ones.
     async fn candidates(&self) -> Vec<Candidate> {
-        let found = self.discover(None).await;
-        let boot = self.finder.boot_order(&found.volumes);
-        let system = self.finder.system_volumes(&found.volumes);
+        let discovered = self.discover(None).await;
+        let boot = self.finder.boot_order(&discovered.volumes);
+        let system = self.finder.system_volumes(&discovered.volumes);
+
         let mut candidates = Vec::new();
-        for volume in found.volumes.into_iter().filter(|it| !it.is_managed_by_snapd()) {
-            let is_managed = found.paths.contains(&volume.path);
+        for volume in discovered.volumes.into_iter().filter(|volume| !volume.is_managed_by_snapd())
+        {
+            let is_managed = discovered.paths.contains(&volume.path);
             // The boot may need a volume that can't be inspected now.
             let is_unknown = matches!(volume.state, VolumeState::Unknown(_))
                 && volume.kind != VolumeKind::RemovableData;
@@ -263,6 +305,7 @@ impl Agent {
                 Some(id) => boot.contains(&id),
                 None => system.contains(&volume.path) || (is_managed && is_unknown),
             };
+
             if is_needed_at_boot || (is_managed && volume.id.is_some()) {
                 candidates.push(Candidate {
                     volume,
@@ -275,8 +318,10 @@ impl Agent {
                 });
             }
         }
-        let position = |it: &Candidate| boot.iter().position(|id| Some(*id) == it.volume.id);
-        candidates.sort_by_key(|it| position(it).unwrap_or(usize::MAX));
+
+        let position =
+            |candidate: &Candidate| boot.iter().position(|id| Some(*id) == candidate.volume.id);
+        candidates.sort_by_key(|candidate| position(candidate).unwrap_or(usize::MAX));
         candidates
     }
 
@@ -286,8 +331,9 @@ impl Agent {
         candidates: &mut [Candidate],
         secret: &UnlockSecret,
     ) -> Result<(), CliError> {
-        let (mut is_accepted, mut failure) = (false, None);
-        for candidate in candidates.iter_mut().filter(|it| it.is_managed) {
+        let mut is_accepted = false;
+        let mut failure = None;
+        for candidate in candidates.iter_mut().filter(|candidate| candidate.is_managed) {
             let volume = &candidate.volume;
             // A data disk keeps its passphrase when the user changes the same one for the boot.
             let is_in_scope = secret.origin() == UnlockOrigin::RecoveryKey
@@ -296,8 +342,11 @@ impl Agent {
             if !is_in_scope || volume.id.is_none() {
                 continue;
             }
+
             match self.finder.match_secret(&volume.path, secret).await {
-                Ok(Some(SecretMatch::RecoveryKey(id, slot))) => candidate.key = Some((id, slot)),
+                Ok(Some(SecretMatch::RecoveryKey(id, slot))) => {
+                    candidate.key = Some(TypedKey { id, slot })
+                }
                 Ok(Some(SecretMatch::Passphrase(slots))) => candidate.typed_slots.extend(slots),
                 Ok(None) => continue,
                 Err(error) => {
@@ -306,13 +355,16 @@ impl Agent {
                     continue;
                 }
             }
+
             is_accepted = true;
             // A recovery key is preferred, because the rotation can use it too.
             if candidate.secret.is_none() || secret.origin() == UnlockOrigin::RecoveryKey {
                 candidate.secret = Some(secret.duplicate());
             }
         }
-        let wrong = "this is not a current recovery key or startup passphrase of this computer: check it, or get the current key from the help desk or the self-service portal";
+
+        let wrong = "this is not a current recovery key or startup passphrase of this computer: \
+             check it, or get the current key from the help desk or the self-service portal";
         if is_accepted {
             return Ok(());
         }
@@ -324,7 +376,7 @@ impl Agent {
     fn is_own_key(&self, candidate: &Candidate) -> bool {
         let record = candidate.volume.id.and_then(|id| self.reconciler.volume_store().get(id));
         let verification = record.and_then(|record| record.verification.as_ref());
-        verification.zip(candidate.key).is_some_and(|(verified, (id, slot))| {
+        verification.zip(candidate.key).is_some_and(|(verified, TypedKey { id, slot })| {
             verified.protector == id && verified.fingerprint == hex::encode(slot.as_bytes())
         })
     }
@@ -337,32 +389,40 @@ impl Agent {
     ) -> Result<Option<Target>, LeftOut> {
         let Candidate { volume, is_managed, secret, typed_slots, failure, .. } = candidate;
         let name = name_of(&volume);
-        let left_out =
-            |why: String, needs_secret| LeftOut { name: name.clone(), why, needs_secret };
+        let left_out = |reason: String, needs_secret| LeftOut {
+            name: name.clone(),
+            why: reason,
+            needs_secret,
+        };
         let failed = |error: VolumeError| left_out(error.to_string(), false);
+
         let slots = self.finder.passphrase_slots(&volume.path).await.map_err(failed)?;
         // A volume without a key of this system may belong to another system.
         let record = volume.id.and_then(|id| self.reconciler.volume_store().get(id));
-        let may_use_own_secret = has_boot_key && record.is_some_and(|it| it.verification.is_some());
+        let may_use_own_secret =
+            has_boot_key && record.is_some_and(|record| record.verification.is_some());
         let is_needed = slots.is_under_passphrase && (may_use_own_secret || !slots.has_key_file);
         if !is_needed && secret.is_none() {
             return Ok(None);
         }
+
         let Some(id) = volume.id.filter(|_| is_managed) else {
-            let why = "the agent does not manage it: use cryptsetup luksChangeKey";
-            return Err(left_out(why.to_owned(), false));
+            let reason = "the agent does not manage it: use cryptsetup luksChangeKey";
+            return Err(left_out(reason.to_owned(), false));
         };
+
         self.finder.check_passphrase_capacity(&volume.path).await.map_err(failed)?;
         let unlock = match (secret, failure) {
             (Some(secret), _) => secret,
             (None, Some(error)) => return Err(failed(error)),
             (None, None) if may_use_own_secret => {
-                self.own_secret(&volume).await.map_err(|why| left_out(why, true))?
+                self.own_secret(&volume).await.map_err(|reason| left_out(reason, true))?
             }
             (None, None) => {
                 return Err(left_out("what you entered does not unlock it".to_owned(), true));
             }
         };
+
         let obsolete = &typed_slots | &slots.known;
         Ok(Some(Target { id, volume, unlock, slots, obsolete }))
     }
@@ -376,21 +436,24 @@ impl Agent {
             }
             Ok::<_, VolumeError>(secret)
         };
-        let why = match stored.await {
+        let reason = match stored.await {
             Ok(Some(secret)) => return Ok(secret),
             Ok(None) => "the agent has no key of its own for it".to_owned(),
             Err(error) => format!("the agent's own key can't be used ({error})"),
         };
+
         let local = self.finder.find_local_secret(&volume.path).await;
-        local.map_err(|error| error.to_string())?.ok_or(why)
+        local.map_err(|error| error.to_string())?.ok_or(reason)
     }
 }
 
 /// Returns the description of an old passphrase that had to be removed and could not be.
 fn kept_slot(target: &Target) -> Option<LeftOut> {
     let slot = target.obsolete.difference(&target.slots.removable).next()?;
-    let why = format!(
-        "it has the new passphrase, but the old one stays in key slot {slot}, because the key in /etc/crypttab may need that slot: an administrator has to remove it (cryptsetup luksKillSlot)"
+    let reason = format!(
+        "it has the new passphrase, but the old one stays in key slot {slot}, because the key in \
+         /etc/crypttab may need that slot: an administrator has to remove it (cryptsetup \
+         luksKillSlot)"
     );
-    Some(LeftOut { name: name_of(&target.volume), why, needs_secret: false })
+    Some(LeftOut { name: name_of(&target.volume), why: reason, needs_secret: false })
 }

@@ -27,9 +27,9 @@ impl Agent {
             && self.reconciler.delivery_error().is_none()
     }
 
-    pub(super) async fn update_prompts(&mut self, reports: &[VolumeReport], found: &[Volume]) {
+    pub(super) async fn update_prompts(&mut self, reports: &[VolumeReport], volumes: &[Volume]) {
         let mut prompts: Vec<_> =
-            reports.iter().filter_map(|report| self.prompt_for(report, found)).collect();
+            reports.iter().filter_map(|report| self.prompt_for(report, volumes)).collect();
 
         for prompt in prompts.iter_mut().filter(|prompt| prompt.kind.is_pin()) {
             match self.finder.min_pin_digits(&prompt.path).await {
@@ -38,12 +38,13 @@ impl Agent {
                 Err(error) => tracing::info!(%error, "the prompt states the default PIN length"),
             }
         }
+
         self.prompts = prompts;
     }
 
     /// Returns the question for users about the volume of a report, if there is one.
-    fn prompt_for(&self, report: &VolumeReport, found: &[Volume]) -> Option<Prompt> {
-        let volume = found.iter().find(|volume| volume.path == report.path)?;
+    fn prompt_for(&self, report: &VolumeReport, volumes: &[Volume]) -> Option<Prompt> {
+        let volume = volumes.iter().find(|volume| volume.path == report.path)?;
         let id = volume.id?;
         let prompt = |kind, until_ms| Prompt {
             kind,
@@ -66,7 +67,7 @@ impl Agent {
         let until_ms = record.and_then(|record| self.reconciler.deferred_until(record));
         let until_ms = until_ms.or_else(|| self.reconciler.earlier_key_deferred_until(volume));
         let has_passphrase =
-            volume.protectors.iter().any(|one| one.kind == ProtectorType::Passphrase);
+            volume.protectors.iter().any(|protector| protector.kind == ProtectorType::Passphrase);
 
         // The policy can also defer the rotation of a key with which the user can set nothing.
         let kind = if until_ms.is_some() && platform::Provider::ENFORCES_POLICY {
@@ -95,15 +96,17 @@ impl Agent {
         author: Author,
     ) -> Result<Reply, CliError> {
         let gone = || CliError::new(Exit::NotFound, "the agent no longer needs this answer");
-        let prompt = self.prompts.iter().find(|one| one.kind == kind && one.volume == id);
+        let prompt = self.prompts.iter().find(|prompt| prompt.kind == kind && prompt.volume == id);
         let path = prompt.ok_or_else(gone)?.path.clone();
         let volume = self.finder.inspect(&path).await.map_err(volume_cli_error)?;
         if volume.id != Some(id) {
             return Err(gone());
         }
+
         if kind.is_pin() {
             return self.set_pin(&volume, answer, author).await;
         }
+
         let secret = typed_secret(answer.secret)?;
         let tested = match kind {
             PromptKind::CurrentPassphrase => self.finder.test_secret(&path, &secret).await,
@@ -121,6 +124,7 @@ impl Agent {
             }
             error => volume_cli_error(error),
         })?;
+
         self.supply(&volume, secret.duplicate()).await?;
         self.prompts.retain(|prompt| prompt.volume != id);
         self.answer_for_other_volumes(&secret).await?;
@@ -141,6 +145,7 @@ impl Agent {
                 self.prompts.retain(|other| *other != prompt);
             }
         }
+
         Ok(())
     }
 
@@ -154,21 +159,25 @@ impl Agent {
     ) -> Result<Reply, CliError> {
         let pin = Secret::new(std::mem::take(&mut *answer.secret));
         let typed = answer.more_secrets.pop().map(secret_of).transpose()?;
-        let key = typed.and_then(|it| it.recovery_key(ProtectorKind::BitLockerRecoveryPassword));
+        let key =
+            typed.and_then(|secret| secret.recovery_key(ProtectorKind::BitLockerRecoveryPassword));
+
         self.begin_unlock_change(volume, Change::RequestedUnlockMethod, author).await?;
-        let set = self.reconciler.set_pin(&volume.path, pin, key).await;
+        let outcome = self.reconciler.set_pin(&volume.path, pin, key).await;
         self.reconciler.finish_unlock_change(&volume.path).await;
+
         if let Err(ReconcileError::Volume(
             error @ (VolumeError::InvalidPin(_) | VolumeError::GuessablePin),
-        )) = &set
+        )) = &outcome
         {
             return Err(CliError::usage(error.to_string()));
         }
-        if let Err(ReconcileError::Volume(error @ VolumeError::WrongRecoveryPassword)) = &set {
+        if let Err(ReconcileError::Volume(error @ VolumeError::WrongRecoveryPassword)) = &outcome {
             return Err(CliError::new(Exit::Denied, error.to_string()));
         }
+
         self.prompts.retain(|prompt| Some(prompt.volume) != volume.id);
-        set.map(|()| Reply::Done).map_err(|error| CliError::failed(error.to_string()))
+        outcome.map(|()| Reply::Done).map_err(|error| CliError::failed(error.to_string()))
     }
 
     /// Fails with [`VolumeError::WrongSecret`] unless the secret unlocks a changed slot.
@@ -179,6 +188,7 @@ impl Agent {
     ) -> Result<(), VolumeError> {
         self.reconciler.check_change(volume, Change::Repair).await?;
         self.finder.reclaim_changed_slot(&volume.path, secret).await?;
+
         let after = self.finder.inspect(&volume.path).await?;
         if after.changed_keys().count() < volume.changed_keys().count() {
             return Ok(());
@@ -205,8 +215,8 @@ impl Agent {
         author: Author,
     ) -> Result<(), CliError> {
         self.reconciler.begin_unlock_change(volume, change, author).await.map_err(|error| {
-            let what = format!("{} was not changed: {error}", volume.path.display());
-            CliError::new(Exit::Unavailable, what)
+            let message = format!("{} was not changed: {error}", volume.path.display());
+            CliError::new(Exit::Unavailable, message)
         })
     }
 }
@@ -221,6 +231,12 @@ pub(super) fn typed_secret(typed: Typed) -> Result<UnlockSecret, CliError> {
 /// Returns the name by which a user knows a volume.
 pub(super) fn name_of(volume: &Volume) -> String {
     let path = volume.path.display();
-    let at = volume.mount_points.iter().min_by_key(|at| (!at.is_absolute(), at.as_os_str().len()));
-    at.map_or_else(|| path.to_string(), |at| format!("{} ({path})", at.display()))
+    let mount_point = volume
+        .mount_points
+        .iter()
+        .min_by_key(|mount_point| (!mount_point.is_absolute(), mount_point.as_os_str().len()));
+    mount_point.map_or_else(
+        || path.to_string(),
+        |mount_point| format!("{} ({path})", mount_point.display()),
+    )
 }

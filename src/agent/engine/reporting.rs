@@ -20,10 +20,11 @@ impl Agent {
         report: bool,
     ) -> Result<(Vec<VolumeReport>, Vec<Volume>), ReconcileError> {
         let rules = self.link.rules();
-        let (reports, found) = self.reconcile_managed(report).await?;
-        let required = |rules| self.finder.required_volumes(&found, rules);
+        let (reports, volumes) = self.reconcile_managed(report).await?;
+
+        let required = |rules| self.finder.required_volumes(&volumes, rules);
         if required(&rules) == required(&self.link.rules()) {
-            return Ok((reports, found));
+            return Ok((reports, volumes));
         }
         self.reconcile_managed(false).await
     }
@@ -40,57 +41,68 @@ impl Agent {
         let DiscoveredVolumes { paths, volumes, .. } = self.discover(None).await;
         self.reconciler.set_unrequested(self.managed.unrequested(&self.config.volumes, &volumes));
         let paths: Vec<&Path> = paths.iter().map(PathBuf::as_path).collect();
+
         self.reconciler.report_follows = report;
         self.reconciler.postpones_encryption =
             report || self.reconciler.last_report_outcome().is_none();
         let reports = self.round_with_local_secrets(&paths).await;
-        (self.reconciler.report_follows, self.reconciler.postpones_encryption) = (false, false);
+        self.reconciler.report_follows = false;
+        self.reconciler.postpones_encryption = false;
         let mut reports = reports?;
-        let is_postponed = reports.iter().any(|one| one.waiting == WaitReason::Report);
+
+        let is_postponed = reports.iter().any(|report| report.waiting == WaitReason::Report);
         // Only the response to a report shows whether another system relies on a key.
-        let is_unconfirmed = WaitReason::OtherSystem(OtherOwner::Unconfirmed);
+        let unconfirmed = WaitReason::OtherSystem(OtherOwner::Unconfirmed);
         let report = report
             || (self.reconciler.last_report_outcome().is_none()
-                && reports.iter().any(|one| one.waiting == is_unconfirmed));
+                && reports.iter().any(|report| report.waiting == unconfirmed));
+
         // Discover again, because the round may have changed the volumes.
-        let mut found = self.discover(None).await.volumes;
+        let mut volumes = self.discover(None).await.volumes;
         if report || is_postponed {
-            self.spool_report(&found, &reports).await?;
+            self.spool_report(&volumes, &reports).await?;
             // If no server accepted a key just now, none will accept the report either: leave it in
             // the spool.
             if is_postponed || self.reconciler.delivery_error().is_none_or(|error| error.partial) {
                 reports = self.round_with_local_secrets(&paths).await?;
             }
         }
+
         // The report was made before the encryption started.
         if is_postponed && is_encrypting(&reports) {
-            found = self.discover(None).await.volumes;
-            self.spool_report(&found, &reports).await?;
+            volumes = self.discover(None).await.volumes;
+            self.spool_report(&volumes, &reports).await?;
             reports = self.reconciler.round(&paths).await?;
         }
+
         // The servers derive the status of a key and the verdict from the latest report, so a
         // milestone must not wait for the next scheduled one.
-        if self.reported.as_ref().is_some_and(|reported| *reported != milestones(&reports, &found))
+        if self
+            .reported
+            .as_ref()
+            .is_some_and(|reported| *reported != milestones(&reports, &volumes))
         {
-            found = self.discover(None).await.volumes;
-            self.spool_report(&found, &reports).await?;
+            volumes = self.discover(None).await.volumes;
+            self.spool_report(&volumes, &reports).await?;
             if self.reconciler.delivery_error().is_none_or(|error| error.partial) {
                 reports = self.reconciler.round(&paths).await?;
             }
         }
-        Ok((reports, found))
+
+        Ok((reports, volumes))
     }
 
     async fn spool_report(
         &mut self,
-        found: &[Volume],
+        discovered: &[Volume],
         reports: &[VolumeReport],
     ) -> Result<(), ReconcileError> {
         self.logins.refresh().await;
-        let volumes = self.with_foreign_bindings(found);
+        let volumes = self.with_foreign_bindings(discovered);
         let mut report = compliance(&self.profile, &self.logins.logins(), &volumes, reports);
-        set_boot_order(&mut report, &self.finder.boot_order(found));
-        self.reported = Some(milestones(reports, found));
+        set_boot_order(&mut report, &self.finder.boot_order(discovered));
+
+        self.reported = Some(milestones(reports, discovered));
         Ok(self.reconciler.put_report(report)?)
     }
 }
@@ -108,11 +120,17 @@ pub(super) struct Milestone {
 }
 
 /// The milestones of the managed volumes, and the ids of their findings.
-pub(super) type Milestones = (BTreeSet<Milestone>, BTreeSet<u64>);
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Milestones {
+    volumes: BTreeSet<Milestone>,
+    findings: BTreeSet<u64>,
+}
 
-fn milestones(reports: &[VolumeReport], found: &[Volume]) -> Milestones {
-    let managed = found.iter().filter(|volume| reports.iter().any(|it| it.path == volume.path));
+fn milestones(reports: &[VolumeReport], volumes: &[Volume]) -> Milestones {
+    let managed =
+        volumes.iter().filter(|volume| reports.iter().any(|report| report.path == volume.path));
     let findings = managed.flat_map(reported_findings).map(|finding| finding.id);
+
     let milestone = |report: &VolumeReport| Milestone {
         key: report.key_id,
         is_protected: report.protected || report.key_lost,
@@ -120,6 +138,11 @@ fn milestones(reports: &[VolumeReport], found: &[Volume]) -> Milestones {
         failure_code: report.waiting.failure().map(|failure| failure.code),
         protectors: platform::Provider::ENFORCES_POLICY.then(|| report.opened_by.clone()),
     };
-    let is_news = |one: &Milestone| one.key.is_some() || one.failure_code.is_some();
-    (reports.iter().map(milestone).filter(is_news).collect(), findings.collect())
+
+    let is_news =
+        |milestone: &Milestone| milestone.key.is_some() || milestone.failure_code.is_some();
+    Milestones {
+        volumes: reports.iter().map(milestone).filter(is_news).collect(),
+        findings: findings.collect(),
+    }
 }

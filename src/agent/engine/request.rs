@@ -6,6 +6,7 @@ use holdfast_client::console::{CliError, Exit};
 use holdfast_core::domain::{ExemptionSubject, User, UserDomains, VolumeId};
 use serde::{Deserialize, Serialize};
 
+use super::bindings::SuppliedSecret;
 use super::{Agent, DiscoveredVolumes, RoundOutcome, volume_cli_error};
 use crate::VolumeError;
 use crate::reconciler::UnlockInput;
@@ -81,8 +82,9 @@ impl Agent {
                 return Ok(None);
             }
         }
-        let done = self.round(reports).await;
-        done.map(Some).map_err(|error| CliError::failed(error.to_string()))
+
+        let outcome = self.round(reports).await;
+        outcome.map(Some).map_err(|error| CliError::failed(error.to_string()))
     }
 
     async fn request_exemption(&self, user: Option<String>, reason: &str) -> Result<(), CliError> {
@@ -94,6 +96,7 @@ impl Agent {
                 users.push(login.user);
             }
         }
+
         let is_match = |user: &User, requested: &User| {
             let domains = UserDomains::default();
             domains.finds(requested, user) || domains.finds(user, requested)
@@ -101,20 +104,23 @@ impl Agent {
         users.retain(|user| requested.as_ref().is_none_or(|requested| is_match(user, requested)));
         if users.is_empty() {
             return Err(CliError::usage(
-                "an exemption can only be requested for users that this machine reports: let them log in at the console or list them in the configuration (`users`), and run `holdfast-agent report`",
+                "an exemption can only be requested for users that this machine reports: let them \
+                 log in at the console or list them in the configuration (`users`), and run \
+                 `holdfast-agent report`",
             ));
         }
+
         let client = self.link.client()?;
-        let asked = async {
+        let send_requests = async {
             for user in users {
                 let subject = ExemptionSubject::User(user);
                 client.request_exemption(&subject, Some(device.id), reason).await?;
             }
             Ok(())
         };
-        let asked: Result<_, CliError> = asked.await;
+        let outcome: Result<_, CliError> = send_requests.await;
         self.link.disconnect();
-        asked
+        outcome
     }
 
     async fn add_managed_volume(
@@ -130,13 +136,17 @@ impl Agent {
         if let Some(copy) = duplicate.filter(|duplicate| !duplicate.is_same_storage) {
             return Err(CliError::new(Exit::Conflict, copy.to_string()));
         }
+
         // A secret supplied for a file applies to the loop device through which the file is in use.
-        let volume = duplicate.and_then(|one| volumes.iter().find(|volume| volume.path == one.of));
+        let volume = duplicate
+            .and_then(|duplicate| volumes.iter().find(|volume| volume.path == duplicate.of));
         let volume = volume.unwrap_or(&named);
+
         if take_over {
             let saved = self.reconciler.take_over(volume);
             saved.map_err(|error| CliError::failed(error.to_string()))?;
         }
+
         if let Some(secret) =
             input.secret.as_ref().filter(|_| volume.changed_keys().next().is_some())
         {
@@ -148,13 +158,19 @@ impl Agent {
             };
             reclaimed.map_err(volume_cli_error)?;
         }
+
         if input.tpm2 {
             self.reconciler.request_tpm_repair(volume);
         }
+
         let secret = input.secret.as_ref().filter(|_| self.config.network_unlock);
-        let supplied = secret.map(|secret| (volume.path.clone(), secret.duplicate()));
+        let supplied = secret.map(|secret| SuppliedSecret {
+            path: volume.path.clone(),
+            secret: secret.duplicate(),
+        });
         self.reconciler.unlocks().supply(volume, input).await.map_err(volume_cli_error)?;
         self.reconciler.try_again();
+
         self.managed
             .add(&named.path, named.id)
             .map_err(|error| CliError::failed(error.to_string()))?;
@@ -170,14 +186,16 @@ impl Agent {
             }
             None => self.reconciler.volume_store().records().map(|record| record.volume).collect(),
         };
-        let mut ordered = false;
+
+        let mut is_requested = false;
         for volume in volumes {
-            let taken = self.reconciler.request_rotation(volume);
-            ordered |= taken.map_err(|error| CliError::failed(error.to_string()))?;
+            let requested = self.reconciler.request_rotation(volume);
+            is_requested |= requested.map_err(|error| CliError::failed(error.to_string()))?;
         }
-        let none = || {
+
+        let no_key = || {
             CliError::new(Exit::NotFound, "the agent manages no key there that could be rotated")
         };
-        if ordered { Ok(()) } else { Err(none()) }
+        if is_requested { Ok(()) } else { Err(no_key()) }
     }
 }

@@ -18,15 +18,19 @@ impl Agent {
         if let Some(outage) = self.reconciler.delivery_error().filter(|error| !error.partial) {
             return Err(outage.clone());
         }
+
         while let Some((volume, change)) = self.reconciler.next_unlock_change() {
             let request_id = change.request_id.clone();
             let sent = self.link.report_unlock_change(change).await;
             sent.map_err(|error| DeliveryError::of(NAME, &error))?;
+
             self.reconciler.unlock_change_delivered(volume, &request_id).map_err(|error| {
-                let (kind, message) = (ErrorKind::Internal, format!("{NAME}: {error}"));
+                let kind = ErrorKind::Internal;
+                let message = format!("{NAME}: {error}");
                 DeliveryError { kind, message, retry_after: None, partial: true }
             })?;
         }
+
         Ok(())
     }
 }

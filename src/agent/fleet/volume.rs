@@ -26,8 +26,14 @@ pub(super) const PATH: &str = "/dev/paper";
 #[derive(Debug, Clone)]
 pub(super) struct SimulatedVolume {
     id: VolumeId,
-    /// The recovery keys, each with the fingerprint of its key slot.
-    keys: Arc<Mutex<Vec<(KeyName, Fingerprint)>>>,
+    keys: Arc<Mutex<Vec<KeySlot>>>,
+}
+
+/// A recovery key in the simulated header.
+#[derive(Debug)]
+struct KeySlot {
+    name: KeyName,
+    fingerprint: Fingerprint,
 }
 
 impl SimulatedVolume {
@@ -37,21 +43,23 @@ impl SimulatedVolume {
 
     fn slot(&self, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
         let keys = self.keys.lock();
-        let slot = keys.iter().find(|(name, _)| name.id == id);
-        slot.map(|(_, slot)| *slot).ok_or_else(|| VolumeError::NotAgentKey { id, path: path() })
+        let slot = keys.iter().find(|slot| slot.name.id == id);
+        slot.map(|slot| slot.fingerprint)
+            .ok_or_else(|| VolumeError::NotAgentKey { id, path: path() })
     }
 
     fn volume(&self) -> Volume {
         let passphrase =
             Protector { kind: ProtectorType::Passphrase, own: None, slot: Some(0), identity: None };
-        let own = |(name, _): &(KeyName, Fingerprint)| Protector {
+        let recovery_key = |slot: &KeySlot| Protector {
             kind: ProtectorType::RecoveryKey,
-            own: Some((*name, KeyStatus::Present)),
+            own: Some((slot.name, KeyStatus::Present)),
             slot: Some(31),
             identity: None,
         };
         let mut protectors = vec![passphrase];
-        protectors.extend(self.keys.lock().iter().map(own));
+        protectors.extend(self.keys.lock().iter().map(recovery_key));
+
         Volume {
             path: path(),
             id: Some(self.id),
@@ -104,7 +112,7 @@ impl VolumeProvider for SimulatedVolume {
         key: &RecoveryKey,
         name: KeyName,
     ) -> Result<(), VolumeError> {
-        self.keys.lock().push((name, fingerprint(key)));
+        self.keys.lock().push(KeySlot { name, fingerprint: fingerprint(key) });
         Ok(())
     }
 
@@ -133,7 +141,7 @@ impl VolumeProvider for SimulatedVolume {
         _: &KeyVerification,
         _: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        self.keys.lock().retain(|(name, _)| name.id != old);
+        self.keys.lock().retain(|slot| slot.name.id != old);
         Ok(())
     }
 

@@ -27,19 +27,22 @@ impl Luks2 {
         if self.tool.is_encrypting(volume.id)? {
             return Err(VolumeError::Busy { path: volume.disk.path });
         }
+
         let head = moved_head_if_unencrypted(&volume)?;
         let path = volume.disk.path.clone();
         let Some(name) = read_label(&volume.header.subsystem) else {
             let is = "being encrypted by another program";
             return Err(VolumeError::WrongState { path, is });
         };
+
         let opened = path.clone();
         let probe = move || file_system_at(&File::open(opened)?, head.offset);
         let file_system = self.blocking(&path, probe).await?;
         let Some(file_system) = file_system else {
             return Err(VolumeError::Damaged { path });
         };
-        let note = IntentRecord {
+
+        let intent = IntentRecord {
             path: path.clone(),
             file_system: hex::encode(file_system.uuid),
             volume: volume.id,
@@ -47,7 +50,8 @@ impl Luks2 {
             version: name.version,
             back: Some((head.offset, head.bytes)),
         };
-        let attempt = self.start_attempt(note).await?;
+        let attempt = self.start_attempt(intent).await?;
+
         self.restore_head(&path, head, volume.disk.is_file).await?;
         self.remove_attempt(attempt).await
     }
@@ -59,7 +63,8 @@ impl Luks2 {
         head: MovedHead,
         is_file: bool,
     ) -> Result<(), VolumeError> {
-        let (opened, busy) = (path.to_owned(), path.to_owned());
+        let opened = path.to_owned();
+        let busy = path.to_owned();
         let copied = self.blocking(path, move || copy_back(&opened, head, is_file)).await;
         copied.map_err(|error| match error {
             VolumeError::Io { source, .. } if source.kind() == io::ErrorKind::ResourceBusy => {
@@ -79,6 +84,7 @@ fn moved_head_if_unencrypted(volume: &Luks2Volume) -> Result<MovedHead, VolumeEr
     if !volume.disk.users.is_empty() {
         return Err(VolumeError::Busy { path: volume.disk.path.clone() });
     }
+
     let head = volume.metadata.moved_head().filter(|_| volume.metadata.is_all_plain());
     head.ok_or_else(|| wrong("encrypted in part"))
 }
@@ -93,19 +99,22 @@ fn copy_back(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
         options.custom_flags(i32::try_from(rustix::fs::OFlags::EXCL.bits()).unwrap_or(0));
     }
     let volume = options.open(path)?;
-    let mut at = head.bytes;
-    while at > 0 {
-        let bytes = CHUNK_BYTES.min(at);
-        at = at.saturating_sub(bytes);
+
+    let mut offset = head.bytes;
+    while offset > 0 {
+        let bytes = CHUNK_BYTES.min(offset);
+        offset = offset.saturating_sub(bytes);
         let length = usize::try_from(bytes).map_err(io::Error::other)?;
-        let chunk = header::read(&volume, head.offset.saturating_add(at), length)?;
+        let chunk = header::read(&volume, head.offset.saturating_add(offset), length)?;
         if chunk.len() != length {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        if at == 0 {
+
+        if offset == 0 {
             volume.sync_data()?;
         }
-        volume.write_all_at(&chunk, at)?;
+        volume.write_all_at(&chunk, offset)?;
     }
+
     volume.sync_all()
 }

@@ -16,6 +16,7 @@ use holdfast_core::domain::{BindingId, ProtectorId, ProtectorKind, RecoveryKey};
 use serde_json::{Value, json};
 
 pub(super) use self::boot::ImageCache;
+use super::keys::KeyPlacement;
 use super::local_secrets::{CLEVIS, clevis_passphrase};
 use super::metadata::{Metadata, Token};
 use super::token::{has_marker, marker_iterations};
@@ -65,10 +66,11 @@ pub(super) fn stored(metadata: &Metadata) -> Vec<StoredBinding> {
         let id: BindingId = fields.get("binding_id")?.as_str()?.parse().ok()?;
         let is_own = |slot: &u8| {
             let mut others = metadata.tokens().iter().filter(|(other, _)| *other != number);
-            metadata.keyslots().get(slot).is_some_and(|it| has_marker(it, marker_id(id)))
-                && others.all(|(_, other)| other.slots().all(|it| it != *slot))
+            metadata.keyslots().get(slot).is_some_and(|keyslot| has_marker(keyslot, marker_id(id)))
+                && others.all(|(_, other)| other.slots().all(|used| used != *slot))
         };
         let urls = || TokenUrls::read(token.rest.get("jwe")?, id);
+
         let (slot, urls) = match (token.kind.as_str(), metadata.slots_of(*number).as_slice()) {
             (PLACEHOLDER_TYPE, []) => {
                 (u8::try_from(fields.get("slot")?.as_u64()?).ok().filter(is_own), None)
@@ -79,6 +81,7 @@ pub(super) fn stored(metadata: &Metadata) -> Vec<StoredBinding> {
         };
         Some(StoredBinding { binding: Binding { id, urls }, token: *number, slot })
     };
+
     metadata.tokens().iter().filter_map(read).collect()
 }
 
@@ -87,8 +90,9 @@ fn generate(key: &Point, urls: &TokenUrls, slot: u8) -> Result<(RecoveryKey, Val
     let passphrase = RecoveryKey::generate(ProtectorKind::Luks2RecoveryKey, &mut system_rng());
     let jwe = token::encrypt(passphrase.expose_secret().as_bytes(), key, urls, &mut system_rng());
     let jwe = jwe.map_err(|error| VolumeError::io("the clevis token", io::Error::other(error)))?;
-    let (slots, fields) =
-        ([slot.to_string()], json!({ "binding_id": key.thumbprint().to_string() }));
+
+    let slots = [slot.to_string()];
+    let fields = json!({ "binding_id": key.thumbprint().to_string() });
     Ok((passphrase, json!({ "type": "clevis", "keyslots": slots, "jwe": jwe, "holdfast": fields })))
 }
 
@@ -104,11 +108,12 @@ fn token_bytes(urls: &TokenUrls) -> Result<usize, VolumeError> {
 
 impl Luks2Volume {
     /// Returns the slot and the token number for another binding, or why none can be added.
-    pub(super) fn place_binding(&self, urls: &TokenUrls) -> Result<(u8, u8), VolumeError> {
+    pub(super) fn place_binding(&self, urls: &TokenUrls) -> Result<KeyPlacement, VolumeError> {
         let program = format!("{CLEVIS}-luks-pass");
         if let Err(error) = Path::new(&program).metadata() {
             return Err(VolumeError::io(format!("install clevis-luks: {program}"), error));
         }
+
         let placement = self.find_placement(token_bytes(urls)? + RESERVED_BYTES)?;
         let path = self.disk.path.clone();
         if self.metadata.free_slots().0 <= RESERVED_SLOTS {
@@ -116,12 +121,12 @@ impl Luks2Volume {
         } else if self.metadata.free_tokens().count() <= usize::from(RESERVED_SLOTS) {
             Err(VolumeError::NoFreeToken { path })
         } else {
-            Ok((placement.slot, placement.token))
+            Ok(placement)
         }
     }
 
     fn binding(&self, id: BindingId) -> Option<StoredBinding> {
-        stored(&self.metadata).into_iter().find(|one| one.binding.id == id)
+        stored(&self.metadata).into_iter().find(|stored| stored.binding.id == id)
     }
 }
 
@@ -132,7 +137,7 @@ impl Luks2 {
             for file in files {
                 match file.symlink_metadata() {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    found => return found.map(|_| true),
+                    metadata => return metadata.map(|_| true),
                 }
             }
             Ok(false)
@@ -147,12 +152,15 @@ impl Luks2 {
         key: &Point,
         urls: &TokenUrls,
     ) -> Result<(), VolumeError> {
-        let (path, id) = (&volume.disk.path, key.thumbprint());
-        let (slot, number) = volume.place_binding(urls)?;
+        let path = &volume.disk.path;
+        let id = key.thumbprint();
+        let KeyPlacement { slot, token: number } = volume.place_binding(urls)?;
         let (passphrase, token) = generate(key, urls, slot)?;
+
         let fields = json!({ "binding_id": id.to_string(), "slot": slot });
         let placeholder = json!({ "type": PLACEHOLDER_TYPE, "keyslots": [], "holdfast": fields });
         self.tool.write_token(path, number, &placeholder, false).await?;
+
         let new = NewSlot { slot, iterations: marker_iterations(marker_id(id)) };
         self.tool.add_key(path, unlock, passphrase.expose_secret().as_bytes(), Some(&new)).await?;
         // Clevis names no slot, so cryptsetup would first run the costly derivation of the user's.
@@ -168,6 +176,7 @@ impl Luks2 {
         volume.not_converting()?;
         let path = &volume.disk.path;
         let Some(StoredBinding { token, slot, .. }) = volume.binding(id) else { return Ok(()) };
+
         if let Some(slot) = slot {
             if volume.metadata.opening_slots().iter().all(|other| *other == slot) {
                 let is = "without another key slot";
@@ -175,6 +184,7 @@ impl Luks2 {
             }
             self.tool.kill_slot_unchecked(path, slot).await?;
         }
+
         self.tool.remove_token(path, token).await
     }
 
@@ -185,12 +195,14 @@ impl Luks2 {
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
         let gone = || VolumeError::WrongState { path: path.clone(), is: "no longer bound" };
-        let slot = volume.binding(id).and_then(|one| one.slot).ok_or_else(gone)?;
-        let secret = clevis_passphrase(path, slot).await.map_err(|why| {
-            let what =
+        let slot = volume.binding(id).and_then(|stored| stored.slot).ok_or_else(gone)?;
+
+        let secret = clevis_passphrase(path, slot).await.map_err(|reason| {
+            let context =
                 "clevis recovers no passphrase; check network_unlock.networks and the firewall";
-            VolumeError::io(what, io::Error::other(why))
+            VolumeError::io(context, io::Error::other(reason))
         })?;
+
         self.tool.test_secret(path, Some(slot), secret.expose_secret()).await
     }
 }
@@ -226,8 +238,9 @@ mod tests {
             "tokens": { "0": token }, "segments": {}, "digests": {},
             "config": { "json_size": "12288", "keyslots_size": "0" },
         });
-        let found = stored(&Metadata::parse(header.to_string().as_bytes()).unwrap()).pop();
-        found.map(|one| (one.slot, one.binding.urls.is_some()))
+
+        let binding = stored(&Metadata::parse(header.to_string().as_bytes()).unwrap()).pop();
+        binding.map(|stored| (stored.slot, stored.binding.urls.is_some()))
     }
 
     #[test]
@@ -246,10 +259,12 @@ mod tests {
         let marker = marker_iterations(marker_id(id));
         let fields = json!({ "binding_id": id.to_string(), "slot": 29 });
         let placeholder = json!({ "type": PLACEHOLDER_TYPE, "keyslots": [], "holdfast": fields });
+
         assert_eq!(read(&placeholder, 1000), Some((None, false)));
         assert_eq!(read(&placeholder, marker), Some((Some(29), false)));
         assert_eq!(read(&token, marker), Some((Some(29), true)));
         assert_eq!(read(&token, 1000), None);
+
         token["keyslots"] = json!([]);
         assert_eq!(read(&token, 1000), Some((None, false)));
     }
@@ -260,6 +275,7 @@ mod tests {
             let root = tempfile::tempdir().unwrap();
             let luks2 = Luks2::new(Luks2Options { root: root.path().into(), ..Default::default() });
             assert!(!luks2.has_server_files().await.unwrap());
+
             std::fs::create_dir_all(root.path().join(file)).unwrap();
             assert!(luks2.has_server_files().await.unwrap());
         }

@@ -1,7 +1,7 @@
 //! Reads from the metadata of a BitLocker volume whether its protection is on.
 //!
-//! `cryptsetup bitlkDump` prints only text, and omits the conversion state. The offsets are those of
-//! libbde's "BitLocker Drive Encryption (BDE) format specification", for Windows 7 and later.
+//! `cryptsetup bitlkDump` prints only text, and omits the conversion state. The offsets are those
+//! of libbde's "BitLocker Drive Encryption (BDE) format specification", for Windows 7 and later.
 
 /// The signature in the first sector and in each copy of the metadata.
 pub(super) const MAGIC: &[u8] = b"-FVE-FS-";
@@ -22,16 +22,17 @@ pub(super) fn metadata_offset(first_sector: &[u8]) -> Option<u64> {
     Some(u64::from_le_bytes(*first_sector.get(176..)?.first_chunk()?))
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<usize> {
-    Some(u16::from_le_bytes(*bytes.get(at..)?.first_chunk()?).into())
+fn word(bytes: &[u8], offset: usize) -> Option<usize> {
+    Some(u16::from_le_bytes(*bytes.get(offset..)?.first_chunk()?).into())
 }
 
 /// Returns whether the volume is completely encrypted and has no clear key; `None` if the metadata
 /// is malformed.
 pub(super) fn is_protected(block: &[u8]) -> Option<bool> {
     let metadata = block.get(BLOCK_HEADER_BYTES..).filter(|_| block.starts_with(MAGIC))?;
-    let (mut entries, mut protectors) =
-        (metadata.get(METADATA_HEADER_BYTES..word(metadata, 0)?)?, vec![]);
+    let mut entries = metadata.get(METADATA_HEADER_BYTES..word(metadata, 0)?)?;
+
+    let mut protectors = vec![];
     while !entries.is_empty() {
         let (entry, rest) = entries.split_at_checked(word(entries, 0)?)?;
         if word(entry, 2)? == PROTECTOR_ENTRY {
@@ -39,6 +40,7 @@ pub(super) fn is_protected(block: &[u8]) -> Option<bool> {
         }
         entries = rest;
     }
+
     let present_and_next_state = [word(block, 12)?, word(block, 14)?];
     Some(
         present_and_next_state == [ENCRYPTED; 2]

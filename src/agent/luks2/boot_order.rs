@@ -31,12 +31,13 @@ fn boot_mounts(fstab: &Path) -> io::Result<Vec<BootMount>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         read => read?,
     };
+
     let mount = |line: &str| {
         let mut fields = line.split_whitespace();
         let source = fields.next().filter(|source| !source.starts_with('#'))?.to_owned();
         let point = fields.next()?.replace("\\040", " ").into();
         let mut options = fields.nth(1).unwrap_or_default().split(',');
-        let is_deferred = options.any(|one| matches!(one, "noauto" | "x-systemd.automount"));
+        let is_deferred = options.any(|option| matches!(option, "noauto" | "x-systemd.automount"));
         (!is_deferred).then_some(BootMount { source, point })
     };
     Ok(String::from_utf8_lossy(&table).lines().filter_map(mount).collect())
@@ -44,23 +45,32 @@ fn boot_mounts(fstab: &Path) -> io::Result<Vec<BootMount>> {
 
 fn or_empty<T>(path: &Path, table: io::Result<Vec<T>>) -> Vec<T> {
     table.unwrap_or_else(|error| {
-        tracing::warn!(path = %path.display(), %error, event = "agent.boot_order_incomplete", "a boot configuration file can't be read: one call to the help desk may not cover every volume that the boot needs");
+        tracing::warn!(
+            path = %path.display(),
+            %error,
+            event = "agent.boot_order_incomplete",
+            "a boot configuration file can't be read: one call to the help desk may not cover \
+             every volume that the boot needs"
+        );
         Vec::new()
     })
 }
 
 /// Returns true if the volume holds a part of the system, whatever unlocks it.
 fn holds_system(volume: &Volume) -> bool {
-    let is_system = |at: &PathBuf| {
-        crypttab::SYSTEM_MOUNT_POINTS.iter().any(|directory| at == Path::new(directory))
-            || at.starts_with(ZFS_KEY_STORE)
+    let is_system = |mount_point: &PathBuf| {
+        crypttab::SYSTEM_MOUNT_POINTS.iter().any(|directory| mount_point == Path::new(directory))
+            || mount_point.starts_with(ZFS_KEY_STORE)
     };
     volume.kind == VolumeKind::OperatingSystem || volume.mount_points.iter().any(is_system)
 }
 
 fn stage(volume: &Volume, entry: Option<&Entry>) -> Stage {
-    let holds = |directory: &str| volume.mount_points.iter().any(|at| at == Path::new(directory));
+    let holds = |directory: &str| {
+        volume.mount_points.iter().any(|mount_point| mount_point == Path::new(directory))
+    };
     let has = |option| entry.is_some_and(|entry| entry.option(option).is_some());
+
     if volume.kind == VolumeKind::OperatingSystem {
         Stage::Root
     } else if holds("/boot") {
@@ -74,32 +84,37 @@ fn stage(volume: &Volume, entry: Option<&Entry>) -> Stage {
 
 /// Returns the ids of the volumes that the boot needs, by stage and then in the order of crypttab.
 /// fstab is read from the directory of `table`.
-pub(super) fn of(table: &Path, found: &[Volume]) -> Vec<VolumeId> {
+pub(super) fn of(table: &Path, volumes: &[Volume]) -> Vec<VolumeId> {
     let fstab = table.with_file_name("fstab");
     let entries = or_empty(table, crypttab::read(table));
     let mounts = or_empty(&fstab, boot_mounts(&fstab));
+
     let mut needed = Vec::new();
-    for volume in found {
+    for volume in volumes {
         let Some(id) = volume.id else { continue };
         let line = entries.iter().position(|entry| entry.is_for(&volume.path, volume.id));
         let entry = line.and_then(|line| entries.get(line));
+
         // A removable disk is a part of the boot only if the boot waits for it.
         let is_unlocked = entry.is_some_and(|entry| {
             let is_optional =
                 volume.kind == VolumeKind::RemovableData && entry.option("nofail").is_some();
             entry.option("noauto").is_none() && !is_optional
         });
+
         // A mount at boot pulls in its mapping in spite of `noauto` in crypttab.
         let is_mounted = mounts.iter().any(|mount| {
             let mapping = mount.source.strip_prefix("/dev/mapper/");
             volume.mount_points.contains(&mount.point)
                 || entry.is_some_and(|entry| mapping == Some(entry.name.as_str()))
         });
+
         if holds_system(volume) || is_unlocked || is_mounted {
             let line = line.unwrap_or(usize::MAX);
             needed.push((stage(volume, entry), line, &volume.mount_points, id));
         }
     }
+
     needed.sort();
     needed.into_iter().map(|(.., id)| id).collect()
 }
@@ -111,24 +126,24 @@ mod tests {
     use crate::testing::volume as id;
     use crate::volume::VolumeState;
 
-    fn volume(number: u8, kind: VolumeKind, at: &[&str]) -> Volume {
+    fn volume(number: u8, kind: VolumeKind, mount_points: &[&str]) -> Volume {
         let path = PathBuf::from(format!("/dev/vd{number}"));
         let bare = Volume::bare(&path, Some(id(number)), VolumeState::Protected);
-        Volume { kind, mount_points: at.iter().map(PathBuf::from).collect(), ..bare }
+        Volume { kind, mount_points: mount_points.iter().map(PathBuf::from).collect(), ..bare }
     }
 
-    fn order(lines: &[(u8, &str)], fstab: &str, found: &[Volume]) -> Vec<VolumeId> {
+    fn order(lines: &[(u8, &str)], fstab: &str, volumes: &[Volume]) -> Vec<VolumeId> {
         let dir = tempfile::tempdir().unwrap();
         let line = |(n, options): &(u8, &str)| format!("c{n} UUID={} none {options}\n", id(*n));
         write(&dir.path().join("crypttab"), &lines.iter().map(line).collect::<String>());
         write(&dir.path().join("fstab"), fstab);
-        of(&dir.path().join("crypttab"), found)
+        of(&dir.path().join("crypttab"), volumes)
     }
 
     #[test]
     fn volumes_are_ordered_by_stage_and_then_as_in_crypttab() {
         use VolumeKind::{FixedData, OperatingSystem};
-        let found = [
+        let volumes = [
             volume(1, FixedData, &["/var"]),
             volume(2, FixedData, &["/home"]),
             volume(3, FixedData, &["/srv"]),
@@ -137,7 +152,8 @@ mod tests {
             volume(6, FixedData, &["/boot"]),
         ];
         let lines = [(3, "luks"), (2, "luks"), (4, "luks,initramfs"), (5, "luks"), (6, "luks")];
-        assert_eq!(order(&lines, "", &found), [6, 5, 4, 3, 2, 1].map(id));
+
+        assert_eq!(order(&lines, "", &volumes), [6, 5, 4, 3, 2, 1].map(id));
     }
 
     #[test]
@@ -156,9 +172,10 @@ mod tests {
             (RemovableData, &["/media/stick"], "luks", "", true),
             (RemovableData, &["/media/stick"], "luks,nofail", "", false),
         ] {
-            let found = order(&[(1, options)], fstab, &[volume(1, kind, at)]);
-            assert_eq!(found.len(), usize::from(is_needed), "{options}; {fstab}");
+            let needed = order(&[(1, options)], fstab, &[volume(1, kind, at)]);
+            assert_eq!(needed.len(), usize::from(is_needed), "{options}; {fstab}");
         }
+
         assert_eq!(order(&[], "", &[volume(1, FixedData, &["/mnt/other-system"])]), []);
     }
 }

@@ -49,6 +49,7 @@ impl Entry {
         if let Some(uuid) = self.source.strip_prefix("UUID=") {
             return id.is_some() && uuid.to_lowercase().parse().ok() == id;
         }
+
         let resolve = |(tag, dir): &(&str, &str)| {
             self.source.strip_prefix(tag).map(|value| Path::new(dir).join(value))
         };
@@ -58,7 +59,8 @@ impl Entry {
 
     /// Returns an option's value, which is empty for a flag; `None` if the option is absent.
     pub(super) fn option(&self, name: &str) -> Option<&str> {
-        let mut options = self.options.iter().map(|one| one.split_once('=').unwrap_or((one, "")));
+        let mut options =
+            self.options.iter().map(|option| option.split_once('=').unwrap_or((option, "")));
         options.find(|(key, _)| *key == name).map(|(_, value)| value)
     }
 
@@ -73,19 +75,25 @@ impl Entry {
     /// read, such as a file on a USB stick or the output of a script.
     pub(super) fn key(&self) -> io::Result<Option<UnlockSecret>> {
         // Calamares names cat as the keyscript, which only prints the key file.
-        if self.option("keyscript").is_some_and(|it| !["/bin/cat", "/usr/bin/cat"].contains(&it)) {
+        if self
+            .option("keyscript")
+            .is_some_and(|script| !["/bin/cat", "/usr/bin/cat"].contains(&script))
+        {
             return Err(io::Error::other("it comes from a keyscript"));
         }
+
         let Some(path) = self.key_file() else { return Ok(None) };
         let number = |name| self.option(name).map_or(Ok(0), str::parse::<u64>);
         let number = |name| number(name).map_err(io::Error::other);
         let offset = number("keyfile-offset")?;
         let size = Some(number("keyfile-size")?).filter(|size| *size > 0).unwrap_or(u64::MAX);
+
         access(&path, move |path| {
             // Opening a FIFO would block, and a device such as /dev/urandom has no end.
             if !path.metadata()?.is_file() {
                 return Err(io::Error::other("it is not a regular file"));
             }
+
             let mut file = File::open(path)?;
             file.seek(SeekFrom::Start(offset))?;
             read_key_file(file.take(size)).map(Some)
@@ -130,6 +138,7 @@ pub(super) fn names_key_file(crypttab: &Path, file: &Path) -> io::Result<bool> {
             Ok(_) | Err(_) => {}
         }
     }
+
     Ok(false)
 }
 
@@ -144,26 +153,38 @@ fn is_system_directory(path: &Path) -> bool {
 
 /// Returns true if a volume holds a part of the system, or the home directory of a user.
 pub(super) fn holds_system_directory(volume: &Volume) -> bool {
-    let is_home =
-        |at: &Path| ["/home", "/var/home"].map(|it| Some(Path::new(it))).contains(&at.parent());
-    volume.mount_points.iter().any(|at| is_system_directory(at) || is_home(at))
+    let is_home = |mount_point: &Path| {
+        ["/home", "/var/home"]
+            .map(|directory| Some(Path::new(directory)))
+            .contains(&mount_point.parent())
+    };
+    volume
+        .mount_points
+        .iter()
+        .any(|mount_point| is_system_directory(mount_point) || is_home(mount_point))
 }
 
 /// Returns true if crypttab lists a volume or its image file, or cannot be read.
 pub(super) fn lists(crypttab: &Path, volume: &Volume, file: Option<&Path>) -> bool {
-    let is_its = |entry: &Entry| {
+    let is_match = |entry: &Entry| {
         entry.is_for(&volume.path, volume.id) || file.is_some_and(|file| entry.is_for(file, None))
     };
-    read(crypttab).ok().is_none_or(|entries| entries.iter().any(is_its))
+    read(crypttab).ok().is_none_or(|entries| entries.iter().any(is_match))
 }
 
 /// Returns the paths of the LUKS volumes that the system uses or unlocks at boot. crypttab is
 /// only one way to unlock a volume, beside the kernel command line, ZFS, Stratis and others.
-pub(super) fn system_volumes(crypttab: &Path, found: &[Volume]) -> Vec<PathBuf> {
+pub(super) fn system_volumes(crypttab: &Path, volumes: &[Volume]) -> Vec<PathBuf> {
     let entries = read(crypttab).unwrap_or_else(|error| {
-        tracing::warn!(path = %crypttab.display(), %error, event = "agent.crypttab_unreadable", "crypttab can't be read: only mounted system volumes are managed by default");
+        tracing::warn!(
+            path = %crypttab.display(),
+            %error,
+            event = "agent.crypttab_unreadable",
+            "crypttab can't be read: only mounted system volumes are managed by default"
+        );
         Vec::new()
     });
+
     let is_system = |volume: &&Volume| {
         let points = &volume.mount_points;
         let is_open =
@@ -176,18 +197,20 @@ pub(super) fn system_volumes(crypttab: &Path, found: &[Volume]) -> Vec<PathBuf> 
         let unlocks = |entry: &Entry| {
             entry.option("noauto").is_none() && entry.is_for(&volume.path, volume.id)
         };
+
         volume.kind == VolumeKind::OperatingSystem
             || points.iter().any(|at| is_system_directory(at))
             || ((is_fixed || is_open) && entries.iter().any(unlocks))
             || (is_fixed && is_open && !may_be_foreign)
     };
+
     // A LUKS volume that the agent cannot protect is included, so that the status shows why.
     let is_luks = |volume: &&Volume| {
         volume.id.is_some()
             || matches!(volume.state, VolumeState::Unsupported(_) | VolumeState::Damaged)
     };
-    let own = found.iter().filter(|volume| !volume.is_foreign);
-    own.filter(is_luks).filter(is_system).map(|volume| volume.path.clone()).collect()
+    let local = volumes.iter().filter(|volume| !volume.is_foreign);
+    local.filter(is_luks).filter(is_system).map(|volume| volume.path.clone()).collect()
 }
 
 #[cfg(test)]
@@ -200,14 +223,17 @@ mod tests {
     fn only_encrypted_volumes_of_the_system_are_managed_by_default() {
         let dir = tempfile::tempdir().unwrap();
         let table = dir.path().join("crypttab");
-        let (upper, third, fourth) = (id(2).to_string().to_uppercase(), id(3), id(4));
+        let upper = id(2).to_string().to_uppercase();
+        let third = id(3);
+        let fourth = id(4);
         let lines = format!("a UUID=\"{upper}\"\nb UUID={third} none noauto\n#c UUID={fourth}\n");
         write(&table, &lines);
+
         let volume = |number, state| {
             Volume::bare(Path::new(&format!("/dev/vd{number}")), Some(id(number)), state)
         };
         let root = |volume| Volume { kind: VolumeKind::OperatingSystem, ..volume };
-        let found = [
+        let volumes = [
             root(volume(1, VolumeState::Protected)),
             volume(2, VolumeState::Locked),
             volume(3, VolumeState::Locked),
@@ -217,8 +243,9 @@ mod tests {
             volume(7, VolumeState::Protected),
             Volume { kind: VolumeKind::RemovableData, ..volume(8, VolumeState::Protected) },
         ];
+
         assert_eq!(
-            system_volumes(&table, &found),
+            system_volumes(&table, &volumes),
             ["/dev/vd1", "/dev/vd2", "/dev/vd5", "/dev/vd7"].map(Path::new)
         );
     }
@@ -233,6 +260,7 @@ mod tests {
             entry.key().map(|key| key.map(|key| key.expose_secret().to_vec()))
         };
         let file = file.display();
+
         assert_eq!(key(&format!("{file} luks")).unwrap().unwrap(), b"0123456789\n");
         let part = key(&format!("{file} keyfile-offset=2,keyfile-size=3"));
         assert_eq!(part.unwrap().unwrap(), b"234");

@@ -40,11 +40,13 @@ pub(super) async fn run(
 ) -> Result<ProcessOutput, RunError> {
     let output = open_locked(log).map_err(RunError::Pipe)?;
     let mut watch = OutputWatcher::new(log, call.deadline, line).map_err(RunError::Pipe)?;
+
     let mut command = command(call);
     command.stdout(output.try_clone().map_err(RunError::Pipe)?).stderr(output);
     let mut child = command.spawn().map_err(RunError::Start)?;
     // From now on, only the child process holds the lock.
     drop(command);
+
     let mut guard = TerminateOnDrop(group(&child));
     let input =
         child.stdin.take().ok_or_else(|| RunError::Pipe(io::ErrorKind::BrokenPipe.into()))?;
@@ -54,6 +56,7 @@ pub(super) async fn run(
     };
     let (status, terminated) = watch.until(ended, guard.0).await?;
     guard.0 = None;
+
     if terminated {
         Err(RunError::TimedOut)
     } else {
@@ -72,15 +75,17 @@ pub(super) async fn wait_for_earlier(
     if !is_locked(log).map_err(RunError::Pipe)? {
         return Ok(());
     }
+
     let ended = async {
         while is_locked(log).map_err(RunError::Pipe)? {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     };
+
     let mut watch = OutputWatcher::new(log, stall_timeout, line).map_err(RunError::Pipe)?;
     // Skip the output that was written earlier.
-    watch.at = watch.file.metadata().map_err(RunError::Pipe)?.len();
+    watch.offset = watch.file.metadata().map_err(RunError::Pipe)?.len();
     watch.until(ended, None).await.map(drop)
 }
 
@@ -103,6 +108,7 @@ fn open_locked(log: &Path) -> io::Result<File> {
     if let Some(directory) = log.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
+
     let file = File::options().create(true).append(true).mode(0o600).open(log)?;
     file.try_lock()?;
     file.set_len(0)?;
@@ -121,7 +127,8 @@ impl Drop for TerminateOnDrop {
 /// A reader that follows cryptsetup's output file, passes on progress lines and detects stalls.
 struct OutputWatcher<'a> {
     file: File,
-    at: u64,
+    /// The position in the file up to which the output has been read.
+    offset: u64,
     /// The output read since the last newline.
     partial_line: Vec<u8>,
     messages: Vec<u8>,
@@ -134,10 +141,11 @@ struct OutputWatcher<'a> {
 impl<'a> OutputWatcher<'a> {
     fn new(log: &Path, stall_timeout: Duration, line: LineHandler<'a>) -> io::Result<Self> {
         let file = File::options().read(true).write(true).open(log)?;
-        let (partial_line, messages) = (Vec::new(), Vec::new());
+        let partial_line = Vec::new();
+        let messages = Vec::new();
         Ok(Self {
             file,
-            at: 0,
+            offset: 0,
             partial_line,
             messages,
             line,
@@ -157,6 +165,7 @@ impl<'a> OutputWatcher<'a> {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut terminated = None;
+
         loop {
             tokio::select! {
                 ended = &mut ended => {
@@ -165,6 +174,7 @@ impl<'a> OutputWatcher<'a> {
                 }
                 _ = ticks.tick() => {}
             }
+
             self.read()?;
             match terminated {
                 None if self.last_output_at.elapsed() >= self.stall_timeout => {
@@ -179,23 +189,26 @@ impl<'a> OutputWatcher<'a> {
 
     fn read(&mut self) -> Result<(), RunError> {
         let length = self.file.metadata().map_err(RunError::Pipe)?.len();
-        if length.saturating_sub(self.at) > MAX_UNREAD_BYTES {
+        if length.saturating_sub(self.offset) > MAX_UNREAD_BYTES {
             return Err(RunError::OutputTooLarge);
         }
+
         let mut buffer = vec![0; 16 * 1024];
         loop {
-            let read = self.file.read_at(&mut buffer, self.at).map_err(RunError::Pipe)?;
+            let read = self.file.read_at(&mut buffer, self.offset).map_err(RunError::Pipe)?;
             let Some(bytes) = buffer.get(..read).filter(|bytes| !bytes.is_empty()) else { break };
-            self.at = self.at.saturating_add(read as u64);
+            self.offset = self.offset.saturating_add(read as u64);
             self.last_output_at = Instant::now();
             bytes.iter().for_each(|byte| self.take_byte(*byte));
         }
-        if self.at > MAX_UNREAD_BYTES {
+
+        if self.offset > MAX_UNREAD_BYTES {
             // The program appends, so it continues at the new end. A progress line written in
             // between is lost, but the next one supersedes it.
             self.file.set_len(0).map_err(RunError::Pipe)?;
-            self.at = 0;
+            self.offset = 0;
         }
+
         Ok(())
     }
 
@@ -204,6 +217,7 @@ impl<'a> OutputWatcher<'a> {
         if byte != b'\n' && self.partial_line.len() < MAX_MESSAGE_BYTES {
             return;
         }
+
         let line = std::mem::take(&mut self.partial_line);
         if line.starts_with(b"{") {
             (self.line)(&line);

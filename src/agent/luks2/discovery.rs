@@ -22,16 +22,22 @@ const FIXED_MOUNT_POINTS: [&str; 4] = ["/home", "/var", "/var/home", disks::SWAP
 impl Luks2 {
     pub(super) async fn list_volumes(&self) -> Result<Vec<Volume>, VolumeError> {
         self.tool.check().await?;
-        let (kernel, table) = (self.options.kernel.clone(), self.options.crypttab.clone());
+        let kernel = self.options.kernel.clone();
+        let table = self.options.crypttab.clone();
         let list = move || disks::list(&kernel, &crypttab::random_keys(&table));
         let inventory = self.quick_read(&self.options.kernel.sys, list).await?;
+
         let mut volumes = Vec::new();
         for disk in inventory.disks.into_iter().filter(|disk| disk.role != Role::Internal) {
-            let (path, kind, mut mounts) = (disk.path.clone(), kind(&disk), disk.mounts.clone());
+            let path = disk.path.clone();
+            let kind = kind(&disk);
+            let mut mounts = disk.mounts.clone();
             // A disk that cannot be read may hold data, and needs a name in the report.
-            mounts
-                .extend(disk.is_unassessed.then(|| disks::unmounted_name(&path.to_string_lossy())));
+            if disk.is_unassessed {
+                mounts.push(disks::unmounted_name(&path.to_string_lossy()));
+            }
             let bytes = disk.bytes;
+
             let examined = match self.probe_disk(disk).await {
                 Ok(probed) if probed.is_snapd_save_volume() => continue,
                 Ok(probed) => self.examine(probed).await,
@@ -43,6 +49,7 @@ impl Luks2 {
             };
             volumes.push(examined.unwrap_or_else(failed));
         }
+
         for storage in inventory.unknown {
             // Such storage has no device, so it is named after its first mount point.
             let path = storage.mounts.first().cloned().unwrap_or_default();
@@ -50,12 +57,14 @@ impl Luks2 {
             let kind = if is_root { VolumeKind::OperatingSystem } else { VolumeKind::FixedData };
             volumes.push(unknown(&path, kind, storage.mounts, storage.why));
         }
+
         for file in &self.options.files {
             let failed = |error: VolumeError| {
                 unknown(file, VolumeKind::FixedData, Vec::new(), error.to_string())
             };
             volumes.push(self.inspect(file).await.unwrap_or_else(failed));
         }
+
         Ok(volumes)
     }
 
@@ -76,14 +85,16 @@ impl Luks2 {
             is_foreign: false,
             slots: Slots::default(),
         };
+
         match &probed.content {
             Content::Luks1(header) => describe_luks1(&mut volume, disk, header),
             Content::BitLocker { .. } => {
                 volume.state = VolumeState::Unsupported(Unsupported::BitLocker)
             }
             Content::Ext(_) | Content::Other if disk.unlocked => {
-                let why = "dm-crypt is built on it, but it has no LUKS header for a recovery key";
-                volume.state = VolumeState::Unknown(why.to_owned());
+                let reason =
+                    "dm-crypt is built on it, but it has no LUKS header for a recovery key";
+                volume.state = VolumeState::Unknown(reason.to_owned());
             }
             Content::Ext(_) | Content::Other => {
                 volume.state = VolumeState::Plain { blocker: probed.blocker() };
@@ -102,6 +113,7 @@ impl Luks2 {
                 }
             }
         }
+
         let is_of_windows = matches!(probed.content, Content::BitLocker { is_protected: true });
         let is_nested = disk.is_nested && disk.role != Role::Plaintext;
         volume.is_foreign = !crypttab::holds_system_directory(&volume)
@@ -112,6 +124,7 @@ impl Luks2 {
                         &volume,
                         disk.backing_file.as_deref(),
                     )));
+
         self.name_unmounted_data(disk, &mut volume).await;
         Ok(volume)
     }
@@ -126,15 +139,15 @@ impl ProbedDisk {
 
     /// Returns what prevents an unencrypted volume from being encrypted in place, if anything.
     pub(super) fn blocker(&self) -> Option<EncryptionBlocker> {
-        let may = self.disk.bytes.saturating_sub(REDUCE_BYTES);
+        let max_bytes = self.disk.bytes.saturating_sub(REDUCE_BYTES);
         match &self.content {
             _ if !self.disk.users.is_empty() => {
                 Some(EncryptionBlocker::InUse(self.disk.users.join(", ")))
             }
             _ if self.disk.read_only => Some(EncryptionBlocker::ReadOnly),
             Content::Ext(file_system) if !file_system.clean => Some(EncryptionBlocker::NotClean),
-            Content::Ext(file_system) if file_system.bytes > may => {
-                Some(EncryptionBlocker::NoSpace { has: file_system.bytes, may })
+            Content::Ext(file_system) if file_system.bytes > max_bytes => {
+                Some(EncryptionBlocker::NoSpace { has: file_system.bytes, may: max_bytes })
             }
             Content::Ext(_) => None,
             _ => Some(EncryptionBlocker::FileSystem),
@@ -164,14 +177,15 @@ pub(super) fn luks1(disk: &Disk, header: &Luks1Header) -> Unsupported {
 
 fn describe_luks1(volume: &mut Volume, disk: &Disk, header: &Luks1Header) {
     let is_null = header.cipher.contains("cipher_null");
-    let why = if is_null { Unsupported::NullCipher } else { luks1(disk, header) };
+    let reason = if is_null { Unsupported::NullCipher } else { luks1(disk, header) };
     let passphrase = |(slot, hash): &(u8, [u8; 32])| Protector {
         kind: ProtectorType::Passphrase,
         own: None,
         slot: Some(*slot),
         identity: Some(Fingerprint::new(*hash)),
     };
-    volume.state = VolumeState::Unsupported(why);
+
+    volume.state = VolumeState::Unsupported(reason);
     volume.id = header.uuid.parse().ok();
     volume.cipher = Some(header.cipher.clone());
     volume.key_bits = header.key_bytes.and_then(|bytes| bytes.checked_mul(8));
@@ -195,24 +209,26 @@ fn describe(volume: &mut Volume, disk: &Disk, header: &Header, metadata: &Metada
         (None, None) if disk.unlocked => VolumeState::Protected,
         (None, None) => VolumeState::Locked,
     };
+
     volume.volume_key_hash = metadata.volume_key_hash();
     volume.cipher = metadata.cipher().map(str::to_owned);
     volume.key_bits = metadata.key_bytes().and_then(|bytes| bytes.checked_mul(8));
     volume.protectors = own::protectors(metadata, header);
     super::exposure::note_null_cipher_slots(volume, metadata);
+
     let used = u8::try_from(metadata.keyslots().len()).unwrap_or(metadata::MAX_SLOTS);
     volume.slots = Slots { used, free: metadata.free_slots().0 };
 }
 
 /// Returns the description of a volume whose state could not be determined.
-fn unknown(path: &Path, kind: VolumeKind, mount_points: Vec<PathBuf>, why: String) -> Volume {
+fn unknown(path: &Path, kind: VolumeKind, mount_points: Vec<PathBuf>, reason: String) -> Volume {
     Volume {
         path: path.to_owned(),
         id: None,
         kind,
         bytes: 0,
         mount_points,
-        state: VolumeState::Unknown(why),
+        state: VolumeState::Unknown(reason),
         cipher: None,
         key_bits: None,
         protectors: Vec::new(),

@@ -68,8 +68,8 @@ pub(super) struct Disk {
     pub(super) holds_boot: bool,
     /// True if no mount accounts for the disk's content, and nothing beneath the disk encrypts it.
     pub(super) is_unassessed: bool,
-    /// True if the disk is an image in a file, or lies inside encrypted volumes. The storage beneath
-    /// the disk then has a verdict of its own.
+    /// True if the disk is an image in a file, or lies inside encrypted volumes. The storage
+    /// beneath the disk then has a verdict of its own.
     pub(super) is_nested: bool,
     /// The file behind a loop device.
     pub(super) backing_file: Option<PathBuf>,
@@ -114,10 +114,13 @@ impl<'a> Usage<'a> {
                 usage.follow_mount(graph, mount, &mount.point);
             }
         }
+
         for (name, pool) in graph.pool_members() {
             usage.users.entry(name).or_default().push(format!("a member of ZFS pool {pool}"));
         }
+
         usage.follow_root_without_disk(graph);
+
         let swap = Path::new(SWAP);
         for area in swap_areas {
             if let SwapArea::File(path) = area
@@ -133,6 +136,7 @@ impl<'a> Usage<'a> {
                 usage.add_unknown("the device of a swap area was not found".to_owned(), swap);
             }
         }
+
         usage
     }
 
@@ -141,6 +145,7 @@ impl<'a> Usage<'a> {
     fn follow_root_without_disk(&mut self, graph: &'a Graph) {
         let root: &'a Path = Path::new("/");
         let Some(mount) = graph.mount_of(root) else { return };
+
         let states = SYSTEM_STATE_DIRECTORIES.into_iter().map(Path::new);
         for directory in mount.layers().chain(states) {
             if !self.has_assigned(root)
@@ -149,6 +154,7 @@ impl<'a> Usage<'a> {
                 self.follow_mount(graph, state, root);
             }
         }
+
         if !self.has_assigned(root) {
             let name = &mount.file_system;
             self.add_unknown(
@@ -171,9 +177,9 @@ impl<'a> Usage<'a> {
                 devices.into_iter().for_each(|device| self.follow_device(graph, device, point));
             }
             (Storage::Devices, None) => {
-                let why = mount.dataset().and_then(|name| graph.devices_of_dataset(name).err());
-                let usual = || format!("the devices of a {name} mount were not found");
-                self.add_unknown(why.unwrap_or_else(usual), point);
+                let reason = mount.dataset().and_then(|name| graph.devices_of_dataset(name).err());
+                let fallback = || format!("the devices of a {name} mount were not found");
+                self.add_unknown(reason.unwrap_or_else(fallback), point);
             }
             (Storage::Unknown, devices) => {
                 // The file system may have further devices, or encryption of its own. An encrypted
@@ -183,12 +189,13 @@ impl<'a> Usage<'a> {
                         self.mounts.entry(volume).or_default().insert(point);
                     }
                 }
+
                 if !graph.is_encrypted(mount) {
-                    let why = format!(
+                    let reason = format!(
                         "the agent cannot tell whether {name} file systems are encrypted: move the \
                          data to a supported file system on LUKS2, or exempt it"
                     );
-                    self.add_unknown(why, point);
+                    self.add_unknown(reason, point);
                 }
             }
         }
@@ -203,8 +210,8 @@ impl<'a> Usage<'a> {
         }
     }
 
-    fn add_unknown(&mut self, why: String, point: &'a Path) {
-        self.unknown.entry(why).or_default().insert(point);
+    fn add_unknown(&mut self, reason: String, point: &'a Path) {
+        self.unknown.entry(reason).or_default().insert(point);
     }
 }
 
@@ -222,6 +229,7 @@ fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
     let usage = Usage::of(graph, swap_areas);
     let unlocked_volumes = graph.unlocked_volumes();
     let boot = graph.mount_of(Path::new(BOOT_DIRECTORY)).map(|mount| &mount.point);
+
     let describe = |(name, device): (&String, &Device)| {
         let name = name.as_str();
         let is_helper = |holder: &String| {
@@ -229,6 +237,7 @@ fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
         };
         let has_helper_devices = device.holders.iter().any(is_helper);
         let unlocked = has_helper_devices || unlocked_volumes.contains(name);
+
         let mounts = usage.mounts.get(name).map(owned).unwrap_or_default();
         let mut users = usage.users.get(name).cloned().unwrap_or_default();
         users.extend(device.holders.iter().map(|holder| format!("{holder} is built on it")));
@@ -237,6 +246,7 @@ fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
             (false, true) => Role::Candidate,
             (false, false) => Role::Internal,
         };
+
         let may_be_a_volume =
             device.layer == Layer::Transparent && device.bytes > 0 && !device.is_partitioned;
         (may_be_a_volume || !mounts.is_empty()).then(|| Disk {
@@ -259,11 +269,12 @@ fn inventory(graph: &Graph, swap_areas: &[SwapArea]) -> Inventory {
             has_helper_devices,
         })
     };
+
     let unknown = usage.unknown.iter();
     Inventory {
         disks: graph.devices.iter().filter_map(describe).collect(),
         unknown: unknown
-            .map(|(why, at)| UnknownStorage { mounts: owned(at), why: why.clone() })
+            .map(|(reason, points)| UnknownStorage { mounts: owned(points), why: reason.clone() })
             .collect(),
     }
 }
@@ -275,15 +286,17 @@ pub(super) fn look_up(
     path: &Path,
 ) -> io::Result<Disk> {
     let path = path.canonicalize()?;
-    let about = path.metadata()?;
+    let metadata = path.metadata()?;
     let graph = Graph::read(kernel, random_keys)?;
     let disks = inventory(&graph, &read_swap_areas(&kernel.proc)?).disks;
+
     match disks.into_iter().find(|disk| disk.path == path) {
         Some(disk) => Ok(disk),
-        None if about.is_file() => Ok(file(&graph, path, &about)),
-        None if about.file_type().is_block_device() => {
-            let why = "is empty (a loop device without a file, a drive without a medium), divided into partitions, or the unlocked mapping of an encrypted volume";
-            Err(io::Error::new(io::ErrorKind::InvalidInput, why))
+        None if metadata.is_file() => Ok(file(&graph, path, &metadata)),
+        None if metadata.file_type().is_block_device() => {
+            let problem = "is empty (a loop device without a file, a drive without a medium), \
+                 divided into partitions, or the unlocked mapping of an encrypted volume";
+            Err(io::Error::new(io::ErrorKind::InvalidInput, problem))
         }
         None => {
             Err(io::Error::new(io::ErrorKind::InvalidInput, "is neither a block device nor a file"))
@@ -291,15 +304,16 @@ pub(super) fn look_up(
     }
 }
 
-fn file(graph: &Graph, path: PathBuf, about: &std::fs::Metadata) -> Disk {
-    let loops = graph.devices.iter().filter(|(_, one)| one.backing_path.as_ref() == Some(&path));
+fn file(graph: &Graph, path: PathBuf, metadata: &std::fs::Metadata) -> Disk {
+    let loops =
+        graph.devices.iter().filter(|(_, device)| device.backing_path.as_ref() == Some(&path));
     Disk {
         users: loops.map(|(name, _)| name.clone()).collect(),
         path,
-        bytes: about.len(),
+        bytes: metadata.len(),
         role: Role::Candidate,
         removable: false,
-        read_only: about.permissions().readonly(),
+        read_only: metadata.permissions().readonly(),
         is_file: true,
         mounts: Vec::new(),
         unlocked: false,
@@ -317,6 +331,7 @@ pub(crate) fn is_encrypted_at_rest(kernel: &KernelPaths, path: &Path) -> io::Res
     let Some(path) = path.ancestors().find_map(|path| path.canonicalize().ok()) else {
         return Ok(false);
     };
+
     let graph = Graph::read(kernel, &[])?;
     Ok(graph.mount_of(&path).is_some_and(|mount| graph.is_encrypted(mount)))
 }

@@ -78,11 +78,13 @@ impl Luks2 {
         if key.kind() != ProtectorKind::Luks2RecoveryKey {
             return Err(VolumeError::WrongKind);
         }
+
         self.tool.check().await?;
         self.recover_attempts(path).await?;
         let probed = self.probe_path(path).await?;
         let file_system = encryptable_file_system(&probed)?;
         let path = &probed.disk.path;
+
         let intent = IntentRecord {
             path: path.clone(),
             file_system: hex::encode(file_system.uuid),
@@ -92,6 +94,7 @@ impl Luks2 {
             back: None,
         };
         let attempt = self.start_attempt(intent).await?;
+
         let label = label(plan.key);
         let header = NewHeader {
             volume: plan.volume,
@@ -105,6 +108,7 @@ impl Luks2 {
             drop(self.recover_attempts(path).await);
             return Err(error);
         }
+
         let verification = self.verify_slot_key(path, key, plan.key).await?;
         self.remove_attempt(attempt).await?;
         Ok(verification)
@@ -121,11 +125,13 @@ impl Luks2 {
             // An encryption that an earlier agent started keeps running without it.
             self.tool.await_encryption(volume, progress).await?;
         }
+
         let Some(id) = self.encrypting(path).await? else {
             // cryptsetup may have been killed after its last write; only the tokens are missing
             // then.
             return self.recover_volume(path).await.map(drop);
         };
+
         let probed = self.probe_path(path).await?;
         let path = &probed.disk.path;
         if probed.disk.has_helper_devices {
@@ -135,6 +141,7 @@ impl Luks2 {
             // cryptsetup cannot detect the loop device, or what is mounted from it.
             return Err(VolumeError::Busy { path: path.clone() });
         }
+
         // Tests the key, and completes the hotzone that a killed encryption was working on, which
         // may have been the last one.
         self.tool.repair(path, unlock).await?;
@@ -143,14 +150,19 @@ impl Luks2 {
             if volume.metadata.finished().is_some() {
                 self.finish(&volume).await?;
             } else {
-                let (of, is_file) = ((id, path.as_path()), probed.disk.is_file);
-                self.tool.resume_encryption(of, is_file, unlock, progress).await?;
+                let target = (id, path.as_path());
+                let is_file = probed.disk.is_file;
+                self.tool.resume_encryption(target, is_file, unlock, progress).await?;
             }
         }
+
         if self.encrypting(path).await?.is_some() {
-            let why = "cryptsetup reported success, but the header shows that the encryption is incomplete".to_owned();
+            let why = "cryptsetup reported success, but the header shows that the encryption is \
+                 incomplete"
+                .to_owned();
             return Err(VolumeError::UnexpectedToolOutput { what: "encrypt the volume", why });
         }
+
         self.recover_volume(path).await.map(drop)
     }
 
@@ -174,32 +186,35 @@ impl Luks2 {
         intent: IntentRecord,
     ) -> Result<HeaderAttempt, VolumeError> {
         let directory = self.options.work_dir.join(intent.volume.to_string());
-        let (above, inside) = (self.options.work_dir.clone(), directory.clone());
+        let work_dir = self.options.work_dir.clone();
+        let attempt_dir = directory.clone();
         let json = serde_json::to_vec(&intent).map_err(io::Error::other);
-        let make = move || {
+
+        let create = move || {
             // A directory without an intent record is left over from a finished attempt. Remove it,
             // because cryptsetup refuses an existing header file.
-            if StdFs.exists(&inside)? && !StdFs.exists(&inside.join(INTENT_FILE))? {
-                StdFs.remove_dir_all(&inside)?;
+            if StdFs.exists(&attempt_dir)? && !StdFs.exists(&attempt_dir.join(INTENT_FILE))? {
+                StdFs.remove_dir_all(&attempt_dir)?;
             }
-            DirBuilder::new().recursive(true).mode(0o700).create(&inside)?;
-            StdFs.write_atomically(&inside.join(INTENT_FILE), &json?)?;
-            StdFs.sync_dir(&above)
+            DirBuilder::new().recursive(true).mode(0o700).create(&attempt_dir)?;
+            StdFs.write_atomically(&attempt_dir.join(INTENT_FILE), &json?)?;
+            StdFs.sync_dir(&work_dir)
         };
-        self.blocking(&directory, make).await?;
+
+        self.blocking(&directory, create).await?;
         Ok(HeaderAttempt { directory, intent })
     }
 
     /// Deletes the work directory of a header attempt. Its intent record is durably removed first,
     /// because no recovery touches the volume without it.
     pub(super) async fn remove_attempt(&self, attempt: HeaderAttempt) -> Result<(), VolumeError> {
-        let above = self.options.work_dir.clone();
-        let inside = attempt.directory.clone();
+        let work_dir = self.options.work_dir.clone();
+        let attempt_dir = attempt.directory.clone();
         let remove = move || {
-            StdFs.remove_file(&inside.join(INTENT_FILE))?;
-            StdFs.sync_dir(&inside)?;
-            StdFs.remove_dir_all(&inside)?;
-            StdFs.sync_dir(&above)
+            StdFs.remove_file(&attempt_dir.join(INTENT_FILE))?;
+            StdFs.sync_dir(&attempt_dir)?;
+            StdFs.remove_dir_all(&attempt_dir)?;
+            StdFs.sync_dir(&work_dir)
         };
         self.blocking(&attempt.directory, remove).await
     }
@@ -210,9 +225,11 @@ impl Luks2 {
         &self,
         path: &Path,
     ) -> Result<Vec<RecoveryOutcome>, VolumeError> {
-        let (work_dir, of) = (self.options.work_dir.clone(), path.to_owned());
-        let find = move || Ok((attempts(&work_dir)?, of.canonicalize()?));
+        let work_dir = self.options.work_dir.clone();
+        let requested = path.to_owned();
+        let find = move || Ok((attempts(&work_dir)?, requested.canonicalize()?));
         let (attempts, path) = self.quick_read(path, find).await?;
+
         let mut recovered = Vec::new();
         for mut attempt in attempts {
             if attempt.intent.path != path {
@@ -221,9 +238,11 @@ impl Luks2 {
                 }
                 attempt.intent.path.clone_from(&path);
             }
+
             recovered.extend(self.recover_attempt(&attempt).await?);
             self.remove_attempt(attempt).await?;
         }
+
         Ok(recovered)
     }
 
@@ -232,8 +251,15 @@ impl Luks2 {
     /// error is inconclusive, so the attempt is kept for the next start.
     async fn has_moved(&self, attempt: &HeaderAttempt, path: &Path) -> bool {
         self.find_moved(attempt, path).await.unwrap_or_else(|error| {
-            let (path, was) = (path.display(), attempt.intent.path.display());
-            tracing::warn!(%path, %was, %error, event = "agent.interrupted_encryption_unmatched", "can't tell whether this is the volume whose encryption was interrupted");
+            let path = path.display();
+            let was = attempt.intent.path.display();
+            tracing::warn!(
+                %path,
+                %was,
+                %error,
+                event = "agent.interrupted_encryption_unmatched",
+                "can't tell whether this is the volume whose encryption was interrupted"
+            );
             false
         })
     }
@@ -246,19 +272,22 @@ impl Luks2 {
             None => self.head_of(&saved).await?,
         };
         let Some(head) = head else { return Ok(false) };
-        let (intent, here) = (attempt.intent.clone(), path.to_owned());
+
+        let intent = attempt.intent.clone();
+        let candidate = path.to_owned();
         let probe = move || {
             let is_at = |path: &Path| match File::open(path) {
                 Ok(volume) => match compare(&volume, head, &intent) {
                     // The device is too small to be that volume.
                     Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-                    found => Ok(found? != HeadState::Foreign),
+                    state => Ok(state? != HeadState::Foreign),
                 },
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
                 Err(error) => Err(error),
             };
-            Ok(is_at(&here)? && !is_at(&intent.path)?)
+            Ok(is_at(&candidate)? && !is_at(&intent.path)?)
         };
+
         self.blocking(path, probe).await
     }
 
@@ -277,11 +306,13 @@ impl Luks2 {
                 None => return never_begun,
             },
         };
+
         let path = &attempt.intent.path;
         let probed = self.probe_path(path).await?;
         if self.has_progressed(&probed, attempt.intent.volume).await? {
             return Ok(None);
         }
+
         let intent = attempt.intent.clone();
         let probe = move || compare(&File::open(&intent.path)?, head, &intent);
         match self.blocking(path, probe).await? {
@@ -318,7 +349,7 @@ impl Luks2 {
                 match self.tool.metadata(&probed.disk.path).await {
                     // The header is only partly written.
                     Err(VolumeError::ToolFailed { .. }) => Ok(false),
-                    Ok(now) => Ok(now.conversion().is_none() || !now.is_all_plain()),
+                    Ok(metadata) => Ok(metadata.conversion().is_none() || !metadata.is_all_plain()),
                     Err(error) => Err(error),
                 }
             }
@@ -356,6 +387,7 @@ fn encryptable_file_system(probed: &ProbedDisk) -> Result<FileSystem, VolumeErro
         Content::Ext(file_system) => Some(*file_system),
         Content::Other => None,
     };
+
     match (probed.blocker(), file_system) {
         (None, Some(file_system)) => Ok(file_system),
         (blocker, _) => Err(VolumeError::Blocked {
@@ -365,9 +397,10 @@ fn encryptable_file_system(probed: &ProbedDisk) -> Result<FileSystem, VolumeErro
     }
 }
 
-/// Reads the superblock of the file system that starts at offset `at`.
-pub(crate) fn file_system_at(volume: &File, at: u64) -> io::Result<Option<FileSystem>> {
-    let superblock = header::read(volume, at.saturating_add(SUPERBLOCK_OFFSET), SUPERBLOCK_BYTES)?;
+/// Reads the superblock of the file system that starts at `offset`.
+pub(crate) fn file_system_at(volume: &File, offset: u64) -> io::Result<Option<FileSystem>> {
+    let superblock =
+        header::read(volume, offset.saturating_add(SUPERBLOCK_OFFSET), SUPERBLOCK_BYTES)?;
     Ok(FileSystem::read(&superblock))
 }
 
@@ -376,6 +409,7 @@ fn attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
     if !StdFs.exists(work_dir)? {
         return Ok(Vec::new());
     }
+
     let mut attempts = Vec::new();
     for name in StdFs.read_dir(work_dir)? {
         let directory = work_dir.join(name);
@@ -390,11 +424,15 @@ fn attempts(work_dir: &Path) -> io::Result<Vec<HeaderAttempt>> {
             // The record's disk is unknown, so it must not block other disks. A disk's actual state
             // is read from the disk itself.
             Err(error) => tracing::warn!(
-                path = %file.display(), %error,
-                event = "agent.encryption_record_damaged", "the record of an interrupted encryption is damaged, and was not changed: remove it once all disks can be read"
+                path = %file.display(),
+                %error,
+                event = "agent.encryption_record_damaged",
+                "the record of an interrupted encryption is damaged, and was not changed: remove \
+                 it once all disks can be read"
             ),
         }
     }
+
     Ok(attempts)
 }
 
@@ -415,22 +453,25 @@ enum HeadState {
 }
 
 fn compare(volume: &File, head: MovedHead, intent: &IntentRecord) -> io::Result<HeadState> {
-    let superblock =
-        |at: u64| header::read(volume, at.saturating_add(SUPERBLOCK_OFFSET), SUPERBLOCK_BYTES);
+    let superblock = |offset: u64| {
+        header::read(volume, offset.saturating_add(SUPERBLOCK_OFFSET), SUPERBLOCK_BYTES)
+    };
     let copied = superblock(head.offset)?;
     let file_system = FileSystem::read(&copied);
     if file_system.is_none_or(|copied| hex::encode(copied.uuid) != intent.file_system) {
         return Ok(HeadState::Foreign);
     }
+
     if is_copied(volume, head)? {
         return Ok(HeadState::Intact);
     }
-    let now = superblock(0)?;
+
+    let current = superblock(0)?;
     // Mounting, checking or creating a file system writes its superblock. A partly written header
     // has either not reached the superblock or has zeroed it.
-    if now == copied || header::first_uuid(volume)? == Some(intent.volume.to_string()) {
+    if current == copied || header::first_uuid(volume)? == Some(intent.volume.to_string()) {
         Ok(HeadState::Torn)
-    } else if FileSystem::read(&now).is_some() {
+    } else if FileSystem::read(&current).is_some() {
         Ok(HeadState::Used)
     } else {
         Ok(HeadState::Foreign)
@@ -439,16 +480,18 @@ fn compare(volume: &File, head: MovedHead, intent: &IntentRecord) -> io::Result<
 
 /// Returns true if the start of the volume equals its copy.
 fn is_copied(volume: &File, head: MovedHead) -> io::Result<bool> {
-    let mut at = 0_u64;
-    while at < head.bytes {
-        let here = header::read(volume, at, CHUNK_BYTES)?;
-        let there = header::read(volume, head.offset.saturating_add(at), CHUNK_BYTES)?;
-        let rest =
-            usize::try_from(head.bytes.saturating_sub(at)).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
-        if here.get(..rest) != there.get(..rest) {
+    let mut offset = 0_u64;
+    while offset < head.bytes {
+        let original = header::read(volume, offset, CHUNK_BYTES)?;
+        let copy = header::read(volume, head.offset.saturating_add(offset), CHUNK_BYTES)?;
+        let rest = usize::try_from(head.bytes.saturating_sub(offset))
+            .unwrap_or(CHUNK_BYTES)
+            .min(CHUNK_BYTES);
+        if original.get(..rest) != copy.get(..rest) {
             return Ok(false);
         }
-        at = at.saturating_add(CHUNK_BYTES as u64);
+        offset = offset.saturating_add(CHUNK_BYTES as u64);
     }
+
     Ok(true)
 }

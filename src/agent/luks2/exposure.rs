@@ -64,7 +64,8 @@ pub(super) fn note_null_cipher_slots(volume: &mut Volume, metadata: &Metadata) {
     for slot in metadata.opening_slots() {
         if metadata.slot_cipher(slot).is_some_and(|cipher| cipher.contains("null")) {
             let text = format!(
-                "key slot {slot} stores the volume key unencrypted (cipher_null): remove the slot (cryptsetup luksKillSlot)"
+                "key slot {slot} stores the volume key unencrypted (cipher_null): remove the slot \
+                 (cryptsetup luksKillSlot)"
             );
             volume.add_finding(Finding::exposed(Some(slot), text));
         }
@@ -76,58 +77,69 @@ impl Luks2 {
     pub(super) async fn examine_unlock_methods(&self, volumes: &mut [Volume]) {
         self.examinations.tests.lock().retain_slots_of(volumes);
         let saved = self.load_memory();
+
         self.find_exposures(volumes).await;
         // A remembered key exposes no other volume, so that its dismissal ends all of its effects.
         self.examinations.memory.lock().add_remembered_findings(volumes);
+
         self.save_memory(&saved);
     }
 
     async fn find_exposures(&self, volumes: &mut [Volume]) {
         let stop_at = Instant::now() + TEST_TIME_LIMIT;
+
         for volume in volumes.iter_mut().filter(|volume| needs_examination(volume)) {
             if let Err(error) = self.examine_tokens(volume).await {
                 note_failure(volume, &error.to_string());
             }
             volume.note_unknown_protectors();
         }
+
         if !volumes.iter().any(needs_examination) {
             return;
         }
+
         // The first search ignores the findings, and therefore finds the keys on plain volumes.
         let without_findings = |volume: &Volume| Volume { findings: Vec::new(), ..volume.clone() };
         let mut known: Vec<Volume> = volumes.iter().map(without_findings).collect();
-        // The header of an attached disk chooses the cost of its tests, and must not use up the time
-        // for the volumes that the system uses.
-        let (used, attached): (Vec<_>, Vec<_>) = volumes
-            .iter_mut()
-            .filter(|volume| needs_examination(volume))
-            .partition(|it| it.kind != VolumeKind::RemovableData && !it.mount_points.is_empty());
+
+        // The header of an attached disk chooses the cost of its tests, and must not use up the
+        // time for the volumes that the system uses.
+        let (used, attached): (Vec<_>, Vec<_>) =
+            volumes.iter_mut().filter(|volume| needs_examination(volume)).partition(|volume| {
+                volume.kind != VolumeKind::RemovableData && !volume.mount_points.is_empty()
+            });
         for mut group in [used, attached].into_iter().filter(|group| !group.is_empty()) {
             for volume in &mut group {
-                if let Err(why) = self.try_empty_passphrase(volume, stop_at).await {
-                    note_failure(volume, &why);
+                if let Err(reason) = self.try_empty_passphrase(volume, stop_at).await {
+                    note_failure(volume, &reason);
                 }
             }
             self.try_stored_keys(&known, group, stop_at).await;
         }
+
         // A volume with an exposed key exposes the keys that are stored on it. A volume that has a
         // finding already gets no such finding, which would hide the cause behind its effect.
-        let readable =
-            |all: &[Volume]| all.iter().filter(|it| it.is_readable_without_secret()).count();
+        let readable = |volumes: &[Volume]| {
+            volumes.iter().filter(|volume| volume.is_readable_without_secret()).count()
+        };
         while readable(volumes) != readable(&known) {
             known = volumes.to_vec();
-            let others = volumes.iter_mut().filter(|it| !it.is_readable_without_secret());
+            let others = volumes.iter_mut().filter(|volume| !volume.is_readable_without_secret());
             self.try_stored_keys(&known, others.collect(), stop_at).await;
         }
     }
 
     async fn examine_tokens(&self, volume: &mut Volume) -> Result<(), VolumeError> {
-        let has_token = |one: &Protector| one.is_regular() && one.kind != ProtectorType::Passphrase;
+        let has_token = |protector: &Protector| {
+            protector.is_regular() && protector.kind != ProtectorType::Passphrase
+        };
         if volume.protectors.iter().any(has_token) {
             let metadata = self.tool.metadata(&volume.path).await?;
             let sys = self.options.kernel.sys.clone();
             let read = move || Ok(tokens::has_tpm(&sys).then(|| has_secure_boot(&sys)));
             let has_secure_boot = self.quick_read(Path::new("the firmware"), read).await?;
+
             tokens::examine(volume, &metadata, has_secure_boot);
         }
         Ok(())
@@ -139,14 +151,17 @@ impl Luks2 {
         stop_at: Instant,
     ) -> Result<(), String> {
         // A token is only a claim about its slot, so only the agent's unchanged slots are skipped.
-        let is_foreign = |one: &Protector| !matches!(one.own, Some((_, KeyStatus::Present)));
+        let is_foreign =
+            |protector: &Protector| !matches!(protector.own, Some((_, KeyStatus::Present)));
         if let Some(slot) =
             self.slot_opened_by(volume, is_foreign, TestedKey::EMPTY, stop_at).await?
         {
             let text = format!(
-                "the empty passphrase opens key slot {slot}: set a passphrase (cryptsetup luksChangeKey --key-slot {slot})"
+                "the empty passphrase opens key slot {slot}: set a passphrase (cryptsetup \
+                 luksChangeKey --key-slot {slot})"
             );
             let kind = FindingKind::EmptyPassphrase;
+
             volume.add_finding(Finding::new(kind, Some(slot), text));
         }
         Ok(())
@@ -154,11 +169,13 @@ impl Luks2 {
 
     /// Examines `volumes` with the keys that are stored on the `known` volumes.
     async fn try_stored_keys(&self, known: &[Volume], volumes: Vec<&mut Volume>, stop_at: Instant) {
-        let (options, known) = (self.options.clone(), known.to_vec());
+        let options = self.options.clone();
+        let known = known.to_vec();
         let cache = Arc::clone(&self.examinations.boot_files);
         let memory = Arc::clone(&self.examinations.memory);
         let run = move || Survey::run(&options, &known, &mut cache.lock(), &memory);
         let survey = self.blocking(Path::new("the search for stored keys"), run).await;
+
         for volume in volumes.into_iter().filter(|volume| needs_examination(volume)) {
             let survey = match &survey {
                 Ok(survey) => survey,
@@ -167,12 +184,14 @@ impl Luks2 {
                     continue;
                 }
             };
+
             for (finding, access) in survey.findings.get(&volume.path).into_iter().flatten() {
                 self.note(volume, finding.clone(), *access);
             }
+
             for candidate in &survey.candidates {
-                if let Err(why) = self.try_candidate(volume, candidate, stop_at).await {
-                    note_failure(volume, &why);
+                if let Err(reason) = self.try_candidate(volume, candidate, stop_at).await {
+                    note_failure(volume, &reason);
                 }
             }
         }
@@ -187,30 +206,41 @@ impl Luks2 {
         let key =
             TestedKey { bytes: candidate.key.expose_secret(), origin: candidate.origin.as_deref() };
         let place = &candidate.place;
+
         if candidate.access == Access::Protected {
             if candidate.volume.as_ref() == Some(&volume.path) {
-                let has_no_token = |one: &Protector| one.kind == ProtectorType::Passphrase;
+                let has_no_token =
+                    |protector: &Protector| protector.kind == ProtectorType::Passphrase;
                 let slot = self.slot_opened_by(volume, has_no_token, key, stop_at).await?;
-                let opened =
-                    volume.protectors.iter_mut().find(|it| slot.is_some() && it.slot == slot);
-                opened.into_iter().for_each(|one| one.kind = ProtectorType::ExternalKey);
+                let opened = volume
+                    .protectors
+                    .iter_mut()
+                    .find(|protector| slot.is_some() && protector.slot == slot);
+                if let Some(protector) = opened {
+                    protector.kind = ProtectorType::ExternalKey;
+                }
             }
             return Ok(());
         }
+
         let Some(slot) = self.slot_opened_by(volume, |_| true, key, stop_at).await? else {
             return Ok(());
         };
+
         let finding = if candidate.access.is_exposed() {
             let text = format!(
-                "anyone who has the device can read the key of slot {slot} in {place}: remove that slot (cryptsetup luksKillSlot), or detach the medium if it is removable"
+                "anyone who has the device can read the key of slot {slot} in {place}: remove \
+                 that slot (cryptsetup luksKillSlot), or detach the medium if it is removable"
             );
             Finding::exposed(Some(slot), text)
         } else {
             let text = format!(
-                "the key of slot {slot} is in {place}, and the agent cannot tell who can read it there: store the key on an encrypted volume"
+                "the key of slot {slot} is in {place}, and the agent cannot tell who can read it \
+                 there: store the key on an encrypted volume"
             );
             Finding::unexamined(Some(slot), text)
         };
+
         self.note(volume, finding, candidate.access);
         Ok(())
     }
@@ -224,7 +254,7 @@ impl Luks2 {
     }
 }
 
-fn note_failure(volume: &mut Volume, why: &str) {
-    let text = format!("its unlock methods could not be examined: {why}");
+fn note_failure(volume: &mut Volume, reason: &str) {
+    let text = format!("its unlock methods could not be examined: {reason}");
     volume.add_finding(Finding::unexamined(None, text));
 }

@@ -26,16 +26,18 @@ pub(crate) struct FileSystem {
 impl FileSystem {
     /// Parses an ext2/3/4 superblock. Returns `None` if it is not valid.
     pub(super) fn read(superblock: &[u8]) -> Option<Self> {
-        let half = |at| number::<2>(superblock, at).map(u16::from_le_bytes);
-        let word = |at| number::<4>(superblock, at).map(u32::from_le_bytes);
+        let half = |offset| number::<2>(superblock, offset).map(u16::from_le_bytes);
+        let word = |offset| number::<4>(superblock, offset).map(u32::from_le_bytes);
         if half(56)? != MAGIC {
             return None;
         }
+
         let features = word(96)?;
         let high = if features & INCOMPAT_64BIT == 0 { 0 } else { word(0x150)? };
         let blocks = u64::from(high) << 32 | u64::from(word(4)?);
         // Blocks of 1 KiB to 64 KiB.
         let block_bytes = word(24).filter(|log| *log <= 6).map(|log| 1024_u64 << log)?;
+
         Some(Self {
             bytes: blocks.checked_mul(block_bytes)?,
             clean: half(58)? == CLEAN && features & INCOMPAT_RECOVER == 0,
@@ -63,6 +65,7 @@ mod tests {
     fn high_block_count_is_used_only_with_the_64bit_feature() {
         let mut block = superblock();
         assert_eq!(FileSystem::read(&block).unwrap().bytes, 40_960);
+
         block[96] = 0x80;
         assert_eq!(FileSystem::read(&block).unwrap().bytes, ((1 << 32) + 10) * 4096);
     }
@@ -70,20 +73,22 @@ mod tests {
     #[test]
     fn a_file_system_with_errors_or_a_journal_to_replay_is_not_clean() {
         assert!(FileSystem::read(&superblock()).unwrap().clean);
-        for (at, value) in [(58, 0), (58, 3), (96, 4)] {
+
+        for (offset, value) in [(58, 0), (58, 3), (96, 4)] {
             let mut block = superblock();
-            block[at] = value;
-            assert!(!FileSystem::read(&block).unwrap().clean, "{at}");
+            block[offset] = value;
+            assert!(!FileSystem::read(&block).unwrap().clean, "{offset}");
         }
     }
 
     #[test]
     fn invalid_superblock_is_rejected() {
-        for (at, value) in [(56, 0), (24, 7)] {
+        for (offset, value) in [(56, 0), (24, 7)] {
             let mut block = superblock();
-            block[at] = value;
-            assert_eq!(FileSystem::read(&block), None, "{at}");
+            block[offset] = value;
+            assert_eq!(FileSystem::read(&block), None, "{offset}");
         }
+
         assert_eq!(FileSystem::read(&superblock()[..110]), None);
         assert_eq!(FileSystem::read(&[]), None);
     }

@@ -29,15 +29,18 @@ impl Luks2 {
     /// Finishes an encryption whose data is all encrypted, by removing the re-encryption metadata
     /// from the LUKS2 header. The caller has already tested the volume's key.
     pub(super) async fn finish(&self, volume: &Luks2Volume) -> Result<(), VolumeError> {
-        let what = "encrypt the volume";
-        let unexpected =
-            |why: &str| VolumeError::UnexpectedToolOutput { what, why: why.to_owned() };
+        let unexpected = |reason: &str| VolumeError::UnexpectedToolOutput {
+            what: "encrypt the volume",
+            why: reason.to_owned(),
+        };
         let Some((json, header_bytes)) = volume.metadata.finished() else {
             return Err(unexpected("the header does not show a completed encryption"));
         };
+
         let path = &volume.disk.path;
         let file = self.options.work_dir.join(format!("finish-{}.header", volume.id));
-        let (from, to) = (path.clone(), file.clone());
+        let from = path.clone();
+        let to = file.clone();
         let copy = move || {
             let copied = header::read(&File::open(from)?, 0, header_bytes)?;
             let edited = header::with_json(copied, &json)
@@ -45,16 +48,20 @@ impl Luks2 {
             overwrite_file(&to, &edited)
         };
         self.blocking(path, copy).await?;
+
         let edited = self.tool.metadata(&file).await?;
         if edited.conversion().is_some()
             || edited.opening_slots() != volume.metadata.opening_slots()
         {
             return Err(unexpected("its header can't be finished"));
         }
+
         if let Some(head) = volume.metadata.moved_head().filter(|_| !volume.disk.unlocked) {
-            let (opened, is_file) = (path.clone(), volume.disk.is_file);
+            let opened = path.clone();
+            let is_file = volume.disk.is_file;
             self.blocking(path, move || wipe(&opened, head, is_file)).await?;
         }
+
         self.tool.restore_header(path, &file).await?;
         self.blocking(path, move || std::fs::remove_file(file)).await
     }
@@ -64,6 +71,7 @@ fn overwrite_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
+
     let mut options = File::options();
     let file = options.write(true).create(true).truncate(true).mode(0o600).open(path)?;
     file.write_all_at(bytes, 0)?;
@@ -80,14 +88,16 @@ fn wipe(path: &Path, head: MovedHead, is_file: bool) -> io::Result<()> {
         options.custom_flags(i32::try_from(rustix::fs::OFlags::EXCL.bits()).unwrap_or(0));
     }
     let volume = options.open(path)?;
+
     let mut rng = system_rng();
-    let mut at = 0;
-    while at < head.bytes {
-        let bytes = CHUNK_BYTES.min(head.bytes.saturating_sub(at));
+    let mut wiped_bytes = 0;
+    while wiped_bytes < head.bytes {
+        let bytes = CHUNK_BYTES.min(head.bytes.saturating_sub(wiped_bytes));
         let mut noise = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
         rng.fill_bytes(&mut noise);
-        volume.write_all_at(&noise, head.offset.saturating_add(at))?;
-        at = at.saturating_add(bytes);
+        volume.write_all_at(&noise, head.offset.saturating_add(wiped_bytes))?;
+        wiped_bytes = wiped_bytes.saturating_add(bytes);
     }
+
     volume.sync_all()
 }

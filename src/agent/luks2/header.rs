@@ -47,9 +47,10 @@ impl Luks1Header {
     const ACTIVE_SLOT: [u8; 4] = [0x00, 0xac, 0x71, 0xf3];
 
     fn decode(header: &[u8]) -> Self {
-        let field = |at, length| text(header, at, length).unwrap_or_default();
+        let field = |offset, length| text(header, offset, length).unwrap_or_default();
         let slots = (0..8).zip(header.get(208..).unwrap_or_default().chunks(48));
         let active = slots.filter(|(_, slot)| slot.starts_with(&Self::ACTIVE_SLOT));
+
         Self {
             uuid: field(168, 40),
             cipher: format!("{}-{}", field(8, 32), field(40, 32)),
@@ -76,29 +77,32 @@ pub(super) enum Content {
 
 /// Determines the content type of a device or file.
 pub(super) fn probe(file: &File) -> io::Result<Content> {
-    let begin = read(file, 0, BINARY_BYTES)?;
-    match (begin.get(..6), number::<2>(&begin, 6).map(u16::from_be_bytes)) {
-        (Some(FIRST_MAGIC), Some(1)) => return Ok(Content::Luks1(Luks1Header::decode(&begin))),
+    let start = read(file, 0, BINARY_BYTES)?;
+    match (start.get(..6), number::<2>(&start, 6).map(u16::from_be_bytes)) {
+        (Some(FIRST_MAGIC), Some(1)) => return Ok(Content::Luks1(Luks1Header::decode(&start))),
         (Some(FIRST_MAGIC), _) => {
             return Ok(intact_header(file)?.map_or(Content::DamagedLuks2, Content::Luks2));
         }
         _ => {}
     }
-    if begin.get(3..11) == Some(bitlocker::MAGIC) {
-        return Ok(Content::BitLocker { is_protected: has_bitlocker_protection(file, &begin)? });
+
+    if start.get(3..11) == Some(bitlocker::MAGIC) {
+        return Ok(Content::BitLocker { is_protected: has_bitlocker_protection(file, &start)? });
     }
+
     let superblock = read(file, SUPERBLOCK_OFFSET, SUPERBLOCK_BYTES)?;
     if let Some(file_system) = FileSystem::read(&superblock) {
         return Ok(Content::Ext(file_system));
     }
+
     // Check this last: a second header copy may be left over inside a file system that was created
     // later.
     Ok(intact_header(file)?.map_or(Content::Other, Content::Luks2))
 }
 
 fn has_bitlocker_protection(file: &File, first_sector: &[u8]) -> io::Result<bool> {
-    let Some(at) = bitlocker::metadata_offset(first_sector) else { return Ok(false) };
-    Ok(bitlocker::is_protected(&read(file, at, bitlocker::METADATA_BYTES)?) == Some(true))
+    let Some(offset) = bitlocker::metadata_offset(first_sector) else { return Ok(false) };
+    Ok(bitlocker::is_protected(&read(file, offset, bitlocker::METADATA_BYTES)?) == Some(true))
 }
 
 /// Returns the UUID in the first sector if a LUKS2 header starts there, even if the rest of the
@@ -110,25 +114,30 @@ pub(super) fn first_uuid(file: &File) -> io::Result<Option<String>> {
 
 /// Returns the newest LUKS2 header copy with a valid checksum; `None` if there is none.
 fn intact_header(file: &File) -> io::Result<Option<Header>> {
-    let mut found = read_copy(file, 0, FIRST_MAGIC)?;
-    for at in HEADER_BYTES {
-        let second = read_copy(file, at, SECOND_MAGIC)?;
-        let newer = |header: &Header| found.as_ref().is_none_or(|f| f.sequence < header.sequence);
+    let mut newest = read_copy(file, 0, FIRST_MAGIC)?;
+    for offset in HEADER_BYTES {
+        let second = read_copy(file, offset, SECOND_MAGIC)?;
+        let newer = |header: &Header| {
+            newest.as_ref().is_none_or(|current| current.sequence < header.sequence)
+        };
         if second.as_ref().is_some_and(newer) {
-            found = second;
+            newest = second;
         }
     }
-    Ok(found)
+
+    Ok(newest)
 }
 
-fn read_copy(file: &File, at: u64, magic: &[u8]) -> io::Result<Option<Header>> {
-    let binary = read(file, at, BINARY_BYTES)?;
+fn read_copy(file: &File, offset: u64, magic: &[u8]) -> io::Result<Option<Header>> {
+    let binary = read(file, offset, BINARY_BYTES)?;
     let bytes = number::<8>(&binary, 8).map(u64::from_be_bytes);
-    let right_size = |bytes: &u64| HEADER_BYTES.contains(bytes) && (at == 0 || at == *bytes);
+    let right_size =
+        |bytes: &u64| HEADER_BYTES.contains(bytes) && (offset == 0 || offset == *bytes);
     let Some(bytes) = bytes.filter(right_size).filter(|_| binary.starts_with(magic)) else {
         return Ok(None);
     };
-    let whole = read(file, at, usize::try_from(bytes).unwrap_or(BINARY_BYTES))?;
+
+    let whole = read(file, offset, usize::try_from(bytes).unwrap_or(BINARY_BYTES))?;
     Ok(decode(whole, bytes))
 }
 
@@ -137,12 +146,14 @@ fn decode(mut copy: Vec<u8>, bytes: u64) -> Option<Header> {
     if copy.len() as u64 != bytes || text(&copy, 72, 32)? != "sha256" {
         return None;
     }
+
     let sum = copy.get_mut(448..512)?;
     let stored = sum.get(..32)?.to_vec();
     sum.fill(0);
     if Sha256::digest(&copy).as_slice() != stored {
         return None;
     }
+
     Some(Header {
         uuid: text(&copy, 168, 40)?,
         // The label is free text that the agent only compares.
@@ -163,42 +174,45 @@ pub(super) fn with_json(mut header: Vec<u8>, json: &str) -> Option<Vec<u8>> {
         return None;
     }
     text.resize(area, 0);
+
     let sequence = u64::from_be_bytes(number(&header, 16)?).checked_add(2)?;
-    for at in [0, bytes] {
-        let copy = header.get_mut(at..at.checked_add(bytes)?)?;
+    for offset in [0, bytes] {
+        let copy = header.get_mut(offset..offset.checked_add(bytes)?)?;
         copy.get_mut(16..24)?.copy_from_slice(&sequence.to_be_bytes());
         copy.get_mut(BINARY_BYTES..)?.copy_from_slice(&text);
         copy.get_mut(448..512)?.fill(0);
         let sum = Sha256::digest(&*copy);
         copy.get_mut(448..480)?.copy_from_slice(&sum);
     }
+
     Some(header)
 }
 
 /// Reads `bytes` bytes at offset `at`, or fewer at the end of the file.
-pub(super) fn read(file: &File, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
-    let mut read = vec![0; bytes];
+pub(super) fn read(file: &File, offset: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    let mut buffer = vec![0; bytes];
     let mut filled = 0_usize;
-    while let Some(rest) = read.get_mut(filled..).filter(|rest| !rest.is_empty()) {
-        match file.read_at(rest, at.saturating_add(filled as u64)) {
+    while let Some(rest) = buffer.get_mut(filled..).filter(|rest| !rest.is_empty()) {
+        match file.read_at(rest, offset.saturating_add(filled as u64)) {
             Ok(0) => break,
             Ok(more) => filled = filled.saturating_add(more),
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
     }
-    read.truncate(filled);
-    Ok(read)
+
+    buffer.truncate(filled);
+    Ok(buffer)
 }
 
 /// Returns the `N` bytes at offset `at`.
-pub(super) fn number<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
-    bytes.get(at..at.checked_add(N)?)?.try_into().ok()
+pub(super) fn number<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..offset.checked_add(N)?)?.try_into().ok()
 }
 
 /// Reads a string that ends at the first zero byte or at the end of its field.
-fn text(bytes: &[u8], at: usize, length: usize) -> Option<String> {
-    let field = bytes.get(at..at.checked_add(length)?)?;
+fn text(bytes: &[u8], offset: usize, length: usize) -> Option<String> {
+    let field = bytes.get(offset..offset.checked_add(length)?)?;
     let field = field.split(|byte| *byte == 0).next()?;
     String::from_utf8(field.to_vec()).ok()
 }
@@ -219,6 +233,7 @@ mod tests {
         copy[72..78].copy_from_slice(b"sha256");
         copy[168..204].copy_from_slice(b"11111111-2222-3333-4444-555555555555");
         copy[208..208 + subsystem.len()].copy_from_slice(subsystem.as_bytes());
+
         let sum = Sha256::digest(&copy);
         copy[448..480].copy_from_slice(&sum);
         copy
@@ -232,16 +247,21 @@ mod tests {
 
     #[test]
     fn newest_intact_header_copy_is_used() {
-        let (first, second) = (copy(FIRST_MAGIC, 4, "old"), copy(SECOND_MAGIC, 5, "new"));
+        let first = copy(FIRST_MAGIC, 4, "old");
+        let second = copy(SECOND_MAGIC, 5, "new");
+
         let Content::Luks2(header) = probe(&file(&[&first, &second])).unwrap() else { panic!() };
         assert_eq!(header.subsystem, "new");
         assert_eq!(header.uuid, "11111111-2222-3333-4444-555555555555");
+
         let mut damaged = first.clone();
         damaged[5000] = 1;
         let Content::Luks2(header) = probe(&file(&[&damaged, &second])).unwrap() else { panic!() };
         assert_eq!(header.subsystem, "new");
+
         let Content::Luks2(header) = probe(&file(&[&first, &damaged])).unwrap() else { panic!() };
         assert_eq!(header.subsystem, "old");
+
         let overwritten = vec![0; 0x4000];
         assert!(matches!(probe(&file(&[&overwritten, &second])).unwrap(), Content::Luks2(_)));
     }
@@ -251,10 +271,12 @@ mod tests {
         let mut damaged = copy(FIRST_MAGIC, 4, "");
         damaged[5000] = 1;
         assert!(matches!(probe(&file(&[&damaged, &damaged])).unwrap(), Content::DamagedLuks2));
+
         for length in [6, 8, 100, 4096, 0x3fff] {
             let cut = &copy(FIRST_MAGIC, 4, "")[..length];
             assert!(matches!(probe(&file(&[cut])).unwrap(), Content::DamagedLuks2), "{length}");
         }
+
         assert!(matches!(probe(&file(&[b""])).unwrap(), Content::Other));
         assert!(matches!(probe(&file(&[b"LUKS\xba\xbe\x00\x01"])).unwrap(), Content::Luks1(_)));
         assert!(matches!(

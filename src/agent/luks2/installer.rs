@@ -24,7 +24,8 @@ const FIELDS: &str = "holdfast";
 /// The number of Base64 characters of a salt that identify a slot. The JSON area is small.
 const SALT_CHARS: usize = 12;
 /// The end of a finding's text for a machine without users, where nobody knows the passphrase.
-const WIPE_ADVICE: &str = " or, once the volume is shown as protected and the machine has booted unattended, remove it (systemd-cryptenroll --wipe-slot=password)";
+const WIPE_ADVICE: &str = " or, once the volume is shown as protected and the machine has booted \
+     unattended, remove it (systemd-cryptenroll --wipe-slot=password)";
 
 /// The results of the tests of a volume's slots, each slot as the start of its salt.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,6 +67,7 @@ fn foreign_slots(metadata: &Metadata, header: &Header) -> Vec<ForeignSlot> {
     if snapd::is_managed(metadata) {
         return Vec::new();
     }
+
     let foreign = own::protectors(metadata, header).into_iter().filter_map(|protector| {
         let is_changed = matches!(protector.own, Some((_, KeyStatus::Changed)));
         let number = protector.slot.filter(|_| protector.own.is_none() || is_changed)?;
@@ -89,7 +91,9 @@ impl InstallerSlots {
     fn read(metadata: &Metadata, header: &Header, has_file: bool) -> Self {
         let record = Record::read(metadata).map(|(_, record)| record);
         let is_suspect = record.as_ref().map_or(has_file, |record| !record.known.is_empty());
-        let (record, mut slots) = (record.unwrap_or_default(), Self::default());
+        let record = record.unwrap_or_default();
+
+        let mut slots = Self::default();
         for slot in foreign_slots(metadata, header) {
             if record.known.contains(&slot.id) {
                 slots.known.insert(slot.number);
@@ -97,6 +101,7 @@ impl InstallerSlots {
                 slots.unexamined.insert(slot.number);
             }
         }
+
         slots
     }
 }
@@ -107,12 +112,13 @@ impl InstallerSlots {
 fn can_wipe_passwords(volume: &Volume) -> bool {
     use ProtectorType::{ExternalKey, Network, Passphrase, RecoveryKey, Tpm};
 
-    let has = |kind: ProtectorType| volume.protectors.iter().any(|one| one.kind == kind);
-    let is_recovery_key = |one: &Protector| {
-        one.kind == RecoveryKey && matches!(one.own, Some((_, KeyStatus::Present)))
+    let has =
+        |kind: ProtectorType| volume.protectors.iter().any(|protector| protector.kind == kind);
+    let is_recovery_key = |protector: &Protector| {
+        protector.kind == RecoveryKey && matches!(protector.own, Some((_, KeyStatus::Present)))
     };
-    let passphrases = volume.protectors.iter().filter(|one| one.kind == Passphrase);
-    let wiped: BTreeSet<_> = passphrases.map(|one| one.slot).collect();
+    let passphrases = volume.protectors.iter().filter(|protector| protector.kind == Passphrase);
+    let wiped: BTreeSet<_> = passphrases.map(|protector| protector.slot).collect();
 
     // Any other finding may stand for a key file, or for a method that does not work.
     volume.findings.iter().all(|finding| finding.kind == FindingKind::InstallerPassphrase)
@@ -121,11 +127,11 @@ fn can_wipe_passwords(volume: &Volume) -> bool {
         && volume.protectors.iter().any(is_recovery_key)
         && (has(Tpm) || has(Network))
         // Beside a binding, an unattended boot does not show that the other method works.
-        && volume.protectors.iter().all(|one| one.binding().is_none())
+        && volume.protectors.iter().all(|protector| protector.binding().is_none())
 }
 
-/// Adds the remedy that needs no secret to the findings of the installer's passphrase, if it is safe
-/// for the volume.
+/// Adds the remedy that needs no secret to the findings of the installer's passphrase, if it is
+/// safe for the volume.
 pub(super) fn advise_wipe(volume: &mut Volume) {
     if can_wipe_passwords(volume) {
         volume.findings.iter_mut().for_each(|finding| finding.text.push_str(WIPE_ADVICE));
@@ -155,16 +161,21 @@ impl Luks2 {
     ) {
         let has_file = !matches!(self.options.installer_key.try_exists(), Ok(false));
         let InstallerSlots { known, unexamined } = InstallerSlots::read(metadata, header, has_file);
+
         for slot in known {
             let text = format!(
-                "the installer's passphrase opens key slot {slot}: replace it (holdfast-agent set-passphrase)"
+                "the installer's passphrase opens key slot {slot}: replace it (holdfast-agent \
+                 set-passphrase)"
             );
             let kind = FindingKind::InstallerPassphrase;
             volume.add_finding(Finding::new(kind, Some(slot), text));
         }
+
         for slot in unexamined {
             let text = format!(
-                "key slot {slot} has not been tested with the installer's passphrase: if this remains after the recovery key is escrowed, have the user set a new one (holdfast-agent set-passphrase)"
+                "key slot {slot} has not been tested with the installer's passphrase: if this \
+                 remains after the recovery key is escrowed, have the user set a new one \
+                 (holdfast-agent set-passphrase)"
             );
             volume.add_finding(Finding::unexamined(Some(slot), text));
         }
@@ -179,6 +190,7 @@ impl Luks2 {
         is_new: bool,
     ) -> Result<(), VolumeError> {
         let (_, earlier) = Record::read(&volume.metadata).unwrap_or_default();
+
         let mut record = Record::default();
         for slot in foreign_slots(&volume.metadata, &volume.header) {
             let needs_test = is_new || !earlier.other.contains(&slot.id);
@@ -191,6 +203,7 @@ impl Luks2 {
                 record.other.insert(slot.id);
             }
         }
+
         self.write_installer_record(volume, &record).await
     }
 
@@ -202,6 +215,7 @@ impl Luks2 {
         if record.known.is_empty() {
             return Ok(());
         }
+
         record.other.insert(slot_id(&volume.metadata, slot));
         self.write_installer_record(&volume, &record).await
     }
@@ -216,6 +230,7 @@ impl Luks2 {
         for slot in slots {
             self.tool.kill_slot_unchecked(path, *slot).await?;
         }
+
         let volume = self.read_volume(path).await?;
         let InstallerSlots { known, unexamined } = volume.installer_slots();
         match Record::read(&volume.metadata) {
@@ -234,13 +249,16 @@ impl Luks2 {
         volume: &Luks2Volume,
         record: &Record,
     ) -> Result<(), VolumeError> {
-        let (path, earlier) = (&volume.disk.path, Record::read(&volume.metadata));
+        let path = &volume.disk.path;
+        let earlier = Record::read(&volume.metadata);
         if earlier.as_ref().map_or(&Record::default(), |(_, earlier)| earlier) == record {
             return Ok(());
         }
+
         let number = earlier.as_ref().map(|(number, _)| *number);
         let number = number.or_else(|| volume.metadata.free_tokens().next());
         let number = number.ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
+
         let token = json!({ "type": TOKEN_TYPE, "keyslots": [], FIELDS: record });
         self.tool.write_token(path, number, &token, earlier.is_some()).await
     }

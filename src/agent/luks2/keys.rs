@@ -40,6 +40,7 @@ impl Luks2Volume {
                 blocker: EncryptionBlocker::ReadOnly,
             });
         }
+
         let slot = self.free_slot(token_bytes)?;
         let token = self.metadata.free_tokens().next();
         let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path() })?;
@@ -68,12 +69,14 @@ impl Luks2 {
         require_luks2_key(key)?;
         let mut volume = self.read_volume(path).await?;
         let path = &volume.disk.path.clone();
-        if let Ok(known) = volume.own(name.id) {
+
+        if let Ok(existing) = volume.own(name.id) {
             let reclaimed = self.reclaim_slots(&volume, key).await?;
             if reclaimed.contains(&name) {
                 return Ok(());
             }
-            let Some(token) = known.token.filter(|_| known.slot().is_none()) else {
+
+            let Some(token) = existing.token.filter(|_| existing.slot().is_none()) else {
                 let is = "protected by a key of that id already";
                 return Err(VolumeError::WrongState { path: path.clone(), is });
             };
@@ -82,19 +85,22 @@ impl Luks2 {
             self.tool.remove_token(path, token).await?;
             volume = self.read_volume(path).await?;
         }
+
         let KeyPlacement { slot, token } = volume.find_placement(MAX_TOKEN_BYTES)?;
-        let own = OwnToken::new(name);
-        self.tool.write_token(path, token, &own.json(&[]), false).await?;
+        let own_token = OwnToken::new(name);
+        self.tool.write_token(path, token, &own_token.json(&[]), false).await?;
+
         let new_slot = NewSlot { slot, iterations: marker_iterations(name.id) };
-        let new = key.expose_secret().as_bytes();
-        if let Err(error) = self.tool.add_key(path, unlock, new, Some(&new_slot)).await {
+        let new_secret = key.expose_secret().as_bytes();
+        if let Err(error) = self.tool.add_key(path, unlock, new_secret, Some(&new_slot)).await {
             // Recover according to the header. If that cannot be read either, recovery happens at
             // the next start.
             drop(self.recover_volume(path).await);
             return Err(error);
         }
+
         self.tool.prefer_slot(path, slot).await?;
-        self.tool.write_token(path, token, &own.json(&[slot]), true).await
+        self.tool.write_token(path, token, &own_token.json(&[slot]), true).await
     }
 
     /// Reclaims externally changed slots that were created for this key and that it still unlocks,
@@ -106,34 +112,38 @@ impl Luks2 {
         key: &RecoveryKey,
     ) -> Result<Vec<KeyName>, VolumeError> {
         let path = &volume.disk.path;
-        let mut taken = Vec::new();
-        for own in volume.own_keys() {
-            let (KeyLocation::Changed(slot), Some(number)) = (own.location, own.token) else {
+        let mut reclaimed = Vec::new();
+        for own_key in volume.own_keys() {
+            let (KeyLocation::Changed(slot), Some(number)) = (own_key.location, own_key.token)
+            else {
                 continue;
             };
+
             let key = key.expose_secret().as_bytes();
             match self.tool.test_secret(path, Some(slot), key).await {
                 Err(VolumeError::WrongSecret { .. }) => continue,
                 other => other?,
             }
-            let token = OwnToken { name: own.name, salt: volume.metadata.salt(slot) };
+
+            let token = OwnToken { name: own_key.name, salt: volume.metadata.salt(slot) };
             let json = token.json(&volume.metadata.slots_of(number));
             self.tool.write_token(path, number, &json, true).await?;
-            taken.push(own.name);
+            reclaimed.push(own_key.name);
         }
-        Ok(taken)
+
+        Ok(reclaimed)
     }
 
     pub(super) async fn add_unlock_secret(
         &self,
         path: &Path,
         unlock: &UnlockSecret,
-        new: &UnlockSecret,
+        new_secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let volume = self.read_volume(path).await?;
         volume.not_converting()?;
         volume.free_slot(0)?;
-        self.tool.add_key(&volume.disk.path, unlock, new.expose_secret(), None).await
+        self.tool.add_key(&volume.disk.path, unlock, new_secret.expose_secret(), None).await
     }
 
     pub(super) async fn verify_slot_key(
@@ -144,14 +154,17 @@ impl Luks2 {
     ) -> Result<KeyVerification, VolumeError> {
         require_luks2_key(key)?;
         let volume = self.read_volume(path).await?;
-        let own = volume.own(name.id)?;
+        let own_key = volume.own(name.id)?;
+
         let verification_failed =
             || VolumeError::VerificationFailed { id: name.id, path: volume.disk.path.clone() };
-        let slot = own.slot().filter(|_| own.name == name).ok_or_else(verification_failed)?;
+        let slot =
+            own_key.slot().filter(|_| own_key.name == name).ok_or_else(verification_failed)?;
         match self.tool.test_key(&volume.disk.path, slot, key).await {
             Err(VolumeError::WrongSecret { .. }) => return Err(verification_failed()),
             other => other?,
         }
+
         let fingerprint = self.fingerprint_slot(&volume, slot).await?;
         Ok(KeyVerification::new(volume.id, name, fingerprint))
     }
@@ -174,12 +187,14 @@ impl Luks2 {
     ) -> Result<Fingerprint, VolumeError> {
         let path = volume.disk.path.clone();
         let damaged = || VolumeError::Damaged { path: volume.disk.path.clone() };
-        let (at, bytes) = volume.metadata.area(slot).ok_or_else(damaged)?;
-        let read = move || header::read(&File::open(path)?, at, bytes);
+        let (offset, bytes) = volume.metadata.area(slot).ok_or_else(damaged)?;
+
+        let read = move || header::read(&File::open(path)?, offset, bytes);
         let area = self.quick_read(&volume.disk.path, read).await?;
         if area.len() != bytes {
             return Err(damaged());
         }
+
         volume.metadata.fingerprint(slot, &area).ok_or_else(damaged)
     }
 
@@ -193,35 +208,44 @@ impl Luks2 {
         require_luks2_key(key)?;
         let volume = self.read_volume(path).await?;
         volume.not_converting()?;
+
         let path = &volume.disk.path;
-        let kept = |why| VolumeError::RemovalRefused { id: old, path: path.clone(), why };
+        let refused =
+            |reason| VolumeError::RemovalRefused { id: old, path: path.clone(), why: reason };
         let old_key = volume.own(old)?;
-        let new_slot = self.verified_slot(&volume, verification).await.map_err(kept)?;
+        let new_slot = self.verified_slot(&volume, verification).await.map_err(refused)?;
         let old_slot = match old_key.location {
             KeyLocation::Slot { number, .. } => number,
-            KeyLocation::Changed(_) => return Err(kept("its slot was changed outside the agent")),
+            KeyLocation::Changed(_) => {
+                return Err(refused("its slot was changed outside the agent"));
+            }
             KeyLocation::NoSlot => return self.recover_volume(path).await.map(drop),
         };
+
         if new_slot == old_slot {
-            return Err(kept("it is the verified key itself"));
+            return Err(refused("it is the verified key itself"));
         }
         let opening = volume.metadata.opening_slots();
         if !opening.contains(&new_slot) || opening.len() < 2 {
-            return Err(kept("no other key would be left"));
+            return Err(refused("no other key would be left"));
         }
+
         match self.tool.test_key(path, new_slot, key).await {
             Err(VolumeError::WrongSecret { .. }) => {
-                return Err(kept("the key given is not the verified key"));
+                return Err(refused("the key given is not the verified key"));
             }
             other => other?,
         }
+
         // Given the key, luksKillSlot would try it on every slot in the order of their numbers,
-        // including the user's costly one. The agent confirms instead that neither slot has changed.
-        let now = self.read_volume(path).await?;
-        self.verified_slot(&now, verification).await.map_err(kept)?;
-        if now.own(old)? != old_key {
-            return Err(kept("its slot was changed outside the agent"));
+        // including the user's costly one. The agent confirms instead that neither slot has
+        // changed.
+        let current = self.read_volume(path).await?;
+        self.verified_slot(&current, verification).await.map_err(refused)?;
+        if current.own(old)? != old_key {
+            return Err(refused("its slot was changed outside the agent"));
         }
+
         self.tool.kill_slot_unchecked(path, old_slot).await?;
         let token = old_key.token.filter(|token| volume.metadata.slots_of(*token) == [old_slot]);
         match token {
@@ -239,13 +263,16 @@ impl Luks2 {
         if verification.volume() != volume.id {
             return Err("the verified key belongs to another volume");
         }
-        let own = volume.own(verification.key().id).ok();
-        let own =
-            own.filter(|own| own.name == verification.key() && own.status() == KeyStatus::Present);
-        let slot = own.and_then(|own| own.slot());
+
+        let own_key = volume.own(verification.key().id).ok();
+        let own_key = own_key.filter(|own_key| {
+            own_key.name == verification.key() && own_key.status() == KeyStatus::Present
+        });
+        let slot = own_key.and_then(|own_key| own_key.slot());
         let slot = slot.ok_or("the verified key is no longer on the volume")?;
+
         match self.fingerprint_slot(volume, slot).await {
-            Ok(now) if now == verification.fingerprint() => Ok(slot),
+            Ok(current) if current == verification.fingerprint() => Ok(slot),
             Ok(_) => Err("the slot of the verified key has changed"),
             Err(_) => Err("the slot of the verified key can't be read"),
         }
@@ -259,6 +286,7 @@ impl Luks2 {
     ) -> Result<Vec<RecoveryOutcome>, VolumeError> {
         self.tool.check().await?;
         let mut recovered = self.recover_attempts(path).await?;
+
         let volume = match self.read_volume(path).await {
             // The volume has no LUKS2 header, so there are no keys to recover.
             Err(VolumeError::WrongState { .. }) => return Ok(recovered),
@@ -267,16 +295,19 @@ impl Luks2 {
         if volume.metadata.conversion().is_some() {
             return Ok(recovered);
         }
+
         let mut tokens = volume.metadata.free_tokens();
         let path = &volume.disk.path;
-        for own in volume.own_keys() {
-            recovered.extend(self.recover_key(path, &own, &mut tokens).await?);
+        for own_key in volume.own_keys() {
+            recovered.extend(self.recover_key(path, &own_key, &mut tokens).await?);
         }
+
         // Clear the label only after the token exists: until then, the label substitutes for the
         // token.
         if read_label(&volume.header.subsystem).is_some() {
             self.tool.set_subsystem(path, "").await?;
         }
+
         Ok(recovered)
     }
 
@@ -289,9 +320,11 @@ impl Luks2 {
     ) -> Result<bool, VolumeError> {
         let volume = self.read_volume(path).await?;
         let Some(slot) = own::tokenless_slot(&volume.metadata, name.id) else { return Ok(false) };
+
         let path = &volume.disk.path;
         let token = volume.metadata.free_tokens().next();
         let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path.clone() })?;
+
         let json = OwnToken::new(name).json(&[slot]);
         self.tool.write_token(path, token, &json, false).await?;
         Ok(true)
@@ -300,32 +333,36 @@ impl Luks2 {
     async fn recover_key(
         &self,
         path: &Path,
-        own: &OwnKey,
+        own_key: &OwnKey,
         free_tokens: &mut impl Iterator<Item = u8>,
     ) -> Result<Option<RecoveryOutcome>, VolumeError> {
-        let KeyLocation::Slot { number, bound, preferred } = own.location else {
-            let Some(token) = own.token.filter(|_| own.location == KeyLocation::NoSlot) else {
+        let KeyLocation::Slot { number, bound, preferred } = own_key.location else {
+            let Some(token) = own_key.token.filter(|_| own_key.location == KeyLocation::NoSlot)
+            else {
                 return Ok(None);
             };
             self.tool.remove_token(path, token).await?;
-            return Ok(Some(RecoveryOutcome::NoSlot(own.name)));
+            return Ok(Some(RecoveryOutcome::NoSlot(own_key.name)));
         };
+
         // cryptsetup resets the priority of a slot when it rewrites the slot.
         if !preferred {
             self.tool.prefer_slot(path, number).await?;
         }
         if bound {
-            return Ok((!preferred).then_some(RecoveryOutcome::Preferred(own.name)));
+            return Ok((!preferred).then_some(RecoveryOutcome::Preferred(own_key.name)));
         }
-        let json = OwnToken::new(own.name).json(&[number]);
-        if let Some(token) = own.token {
+
+        let json = OwnToken::new(own_key.name).json(&[number]);
+        if let Some(token) = own_key.token {
             self.tool.write_token(path, token, &json, true).await?;
-            return Ok(Some(RecoveryOutcome::Added(own.name)));
+            return Ok(Some(RecoveryOutcome::Added(own_key.name)));
         }
+
         let token = free_tokens.next();
         let token = token.ok_or_else(|| VolumeError::NoFreeToken { path: path.to_owned() })?;
         self.tool.write_token(path, token, &json, false).await?;
-        Ok(Some(RecoveryOutcome::Encrypted(own.name)))
+        Ok(Some(RecoveryOutcome::Encrypted(own_key.name)))
     }
 }
 

@@ -35,27 +35,34 @@ impl Luks2 {
         &self,
         volume: &Luks2Volume,
     ) -> Result<Option<UnlockSecret>, VolumeError> {
-        let found = |source: &str, secret| {
-            tracing::info!(path = %volume.disk.path.display(), source, "found a secret that opens the volume");
+        let accept = |source: &str, secret| {
+            tracing::info!(
+                path = %volume.disk.path.display(),
+                source,
+                "found a secret that opens the volume"
+            );
             Ok(Some(secret))
         };
+
         for entry in self.crypttab_entries(volume)? {
             let key = entry.key().map_err(|error| error.to_string());
             if let Some(key) = key.transpose()
                 && let Ok(key) = self.tested(volume, "crypttab key file", key).await
             {
-                return found("crypttab key file", key);
+                return accept("crypttab key file", key);
             }
         }
+
         if let Some(token) = self.tpm2_token(volume).await {
-            return found("TPM2", token);
+            return accept("TPM2", token);
         }
         if let Some(secret) = self.clevis_secret(volume).await {
-            return found("Clevis", secret);
+            return accept("Clevis", secret);
         }
+
         let Some(key) = self.installer_key()? else { return Ok(None) };
         match self.opening_variant(volume, None, &key).await? {
-            Some(key) => found("installer's file", key),
+            Some(key) => accept("installer's file", key),
             None => {
                 log_unusable(volume, "installer's file", "it does not open the volume");
                 Ok(None)
@@ -80,7 +87,7 @@ impl Luks2 {
             let tested = self.test_unlock(volume, &secret).await;
             tested.map(|()| secret).map_err(|error| error.to_string())
         };
-        test.await.inspect_err(|why: &String| log_unusable(volume, source, why))
+        test.await.inspect_err(|reason: &String| log_unusable(volume, source, reason))
     }
 
     /// Tests the secret from a source that may be unavailable for a while. Its failure appears in
@@ -91,9 +98,9 @@ impl Luks2 {
         source: &str,
         secret: Result<UnlockSecret, String>,
     ) -> Option<UnlockSecret> {
-        let record = |why: &String| {
+        let record = |reason: &String| {
             let name = format!("{source} for {}", volume.disk.path.display());
-            dependencies::record_failure(&name, &format!("{name} provides no secret: {why}"));
+            dependencies::record_failure(&name, &format!("{name} provides no secret: {reason}"));
         };
         self.tested(volume, source, secret).await.inspect_err(record).ok()
     }
@@ -112,6 +119,7 @@ impl Luks2 {
                 }
             }
         }
+
         None
     }
 
@@ -124,6 +132,7 @@ impl Luks2 {
                 return Some(secret);
             }
         }
+
         None
     }
 
@@ -131,22 +140,24 @@ impl Luks2 {
     pub(super) fn installer_key(&self) -> Result<Option<UnlockSecret>, VolumeError> {
         let path = &self.options.installer_key;
         let read = || {
-            let about = match path.symlink_metadata() {
+            let metadata = match path.symlink_metadata() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
                 other => other?,
             };
             // The file is overwritten later, so it must not be another name of a key file.
-            if !about.is_file() || about.nlink() != 1 {
+            if !metadata.is_file() || metadata.nlink() != 1 {
                 return Err(io::Error::other("it must be a regular file without other links"));
             }
             read_key_file(File::open(path)?).map(Some)
         };
-        let read = read().map_err(|error| VolumeError::io(path.display().to_string(), error))?;
+
+        let current = read().map_err(|error| VolumeError::io(path.display().to_string(), error))?;
+
         let mut last = self.installer_key.lock();
         if last.as_ref().map(UnlockSecret::expose_secret)
-            != read.as_ref().map(UnlockSecret::expose_secret)
+            != current.as_ref().map(UnlockSecret::expose_secret)
         {
-            *last = read;
+            *last = current;
         }
         Ok(last.as_ref().map(UnlockSecret::duplicate))
     }
@@ -168,6 +179,7 @@ impl Luks2 {
                 Err(error) => return Err(error),
             }
         }
+
         outcome
     }
 
@@ -182,11 +194,13 @@ impl Luks2 {
         if let Some(opens) = secret.test_result(fingerprint) {
             return Ok(opens);
         }
+
         let path = &volume.disk.path;
         let opens = match self.tool.test_secret(path, Some(slot), secret.expose_secret()).await {
             Err(VolumeError::WrongSecret { .. }) => false,
             other => other.map(|()| true)?,
         };
+
         secret.record_test(fingerprint, opens);
         if opens {
             self.note_secret_of_slot(&volume.metadata, slot);
@@ -205,6 +219,7 @@ impl Luks2 {
         if !matches!(unlock.origin(), UnlockOrigin::Passphrase | UnlockOrigin::KeyFile) {
             return self.tool.test_unlock(&path, unlock).await;
         }
+
         let opens = self.opens(volume, None, unlock).await?;
         opens.then_some(()).ok_or(VolumeError::WrongSecret { path })
     }
@@ -226,9 +241,10 @@ impl Luks2 {
         Ok(None)
     }
 
-    /// Records the installer's slots, and then removes the installer's file. The slots stay, because
-    /// nothing in the running system shows that the boot can do without them: a token may lack a
-    /// package or the network there, and another slot may hold a secret that the user does not have.
+    /// Records the installer's slots, and then removes the installer's file. The slots stay,
+    /// because nothing in the running system shows that the boot can do without them: a token may
+    /// lack a package or the network there, and another slot may hold a secret that the user does
+    /// not have.
     pub(super) async fn retire_installer_key(
         &self,
         protected: &[&Path],
@@ -237,6 +253,7 @@ impl Luks2 {
         let Some(key) = self.installer_key()?.filter(|_| !protected.is_empty()) else {
             return Ok(());
         };
+
         for path in protected {
             self.record_installer_slots(&self.read_volume(path).await?, &key, true).await?;
         }
@@ -245,6 +262,7 @@ impl Luks2 {
                 return Ok(());
             }
         }
+
         let file = &self.options.installer_key;
         // The file may be the only key of a volume that the agent does not manage.
         let table = &self.options.crypttab;
@@ -252,6 +270,7 @@ impl Luks2 {
         if is_in_use.map_err(|error| VolumeError::io(table.display().to_string(), error))? {
             return Ok(());
         }
+
         wipe(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
         *self.installer_key.lock() = None;
         tracing::info!(file = %file.display(), "removed the installer's file");
@@ -259,8 +278,14 @@ impl Luks2 {
     }
 }
 
-fn log_unusable(volume: &Luks2Volume, source: &str, why: &str) {
-    tracing::warn!(path = %volume.disk.path.display(), source, why, event = "agent.local_secret_unusable", "a secret on this machine can't be used for the volume: trying the next source");
+fn log_unusable(volume: &Luks2Volume, source: &str, reason: &str) {
+    tracing::warn!(
+        path = %volume.disk.path.display(),
+        source,
+        why = reason,
+        event = "agent.local_secret_unusable",
+        "a secret on this machine can't be used for the volume: trying the next source"
+    );
 }
 
 /// Overwrites a file with zeros and removes it.
@@ -268,6 +293,7 @@ fn wipe(path: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).open(path)?;
     io::copy(&mut io::repeat(0).take(file.metadata()?.len()), &mut file)?;
     file.sync_all()?;
+
     std::fs::remove_file(path)?;
     File::open(parent(path))?.sync_all()
 }

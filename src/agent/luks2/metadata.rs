@@ -4,6 +4,7 @@
 //! impossible slots), and tolerates everything else.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -123,7 +124,7 @@ struct Segment {
 
 impl Segment {
     fn flagged(&self, flag: &str) -> bool {
-        self.flags.iter().any(|has| has == flag)
+        self.flags.iter().any(|present| present == flag)
     }
 
     fn is_current(&self) -> bool {
@@ -198,11 +199,13 @@ impl Metadata {
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         // serde's error messages may quote the content.
         let describe_error = |error: serde_json::Error| {
-            let what = if error.is_data() { "a field does not fit" } else { "it is not JSON" };
-            format!("{what}, at line {} column {}", error.line(), error.column())
+            let problem = if error.is_data() { "a field does not fit" } else { "it is not JSON" };
+            format!("{problem}, at line {} column {}", error.line(), error.column())
         };
+
         let raw: Value = serde_json::from_slice(bytes).map_err(describe_error)?;
         let json: Json = serde_json::from_slice(bytes).map_err(describe_error)?;
+
         let past_last = json.keyslots.keys().any(|slot| *slot >= MAX_SLOTS);
         if past_last || json.tokens.keys().any(|token| *token >= MAX_TOKENS) {
             return Err("a key slot or token has a number that is out of range".to_owned());
@@ -239,14 +242,17 @@ impl Metadata {
         let bound: BTreeSet<u64> =
             bound.flat_map(|digest| digest.keyslots.iter().map(|slot| slot.get())).collect();
         let slots = self.json.keyslots.iter().filter(|(_, slot)| slot.kind == "luks2");
-        slots.map(|(number, _)| *number).filter(|n| bound.contains(&u64::from(*n))).collect()
+        slots
+            .map(|(number, _)| *number)
+            .filter(|number| bound.contains(&u64::from(*number)))
+            .collect()
     }
 
     /// Returns the slots on which a prompt tries a passphrase.
     pub(super) fn prompt_slots(&self) -> BTreeSet<u8> {
         let mut slots = self.opening_slots();
         slots.retain(|slot| {
-            self.keyslots().get(slot).is_some_and(|it| it.priority != Some(IGNORED))
+            self.keyslots().get(slot).is_some_and(|keyslot| keyslot.priority != Some(IGNORED))
         });
         slots
     }
@@ -260,8 +266,8 @@ impl Metadata {
     /// Returns a hash of the volume key's digest, which only a re-encryption changes; `None` while
     /// one is in progress.
     pub(super) fn volume_key_hash(&self) -> Option<u64> {
-        let of_data = self.json.digests.values().find(|digest| !digest.segments.is_empty())?;
-        let digest = of_data.digest.as_ref().filter(|_| self.conversion().is_none())?;
+        let data_digest = self.json.digests.values().find(|digest| !digest.segments.is_empty())?;
+        let digest = data_digest.digest.as_ref().filter(|_| self.conversion().is_none())?;
         Some(short_hash(&[b"holdfast volume key v1\0", digest.as_bytes()]))
     }
 
@@ -283,15 +289,17 @@ impl Metadata {
         let config = &self.json.config;
         let begin = config.json_size.get().saturating_add(BLOCK).saturating_mul(2);
         let end = begin.saturating_add(config.keyslots_size.get());
-        let mut taken: Vec<(u64, u64)> =
-            self.json.keyslots.values().map(|s| s.area.span()).collect();
-        taken.push((end, end));
-        taken.sort_unstable();
-        let mut at = begin;
+
+        let mut taken: Vec<Range<u64>> =
+            self.json.keyslots.values().map(|slot| slot.area.span()).collect();
+        taken.push(end..end);
+        taken.sort_unstable_by_key(|span| (span.start, span.end));
+
+        let mut gap_start = begin;
         let mut fit = 0_u64;
-        for (from, to) in taken {
-            fit = fit.saturating_add(from.saturating_sub(at) / area);
-            at = at.max(to);
+        for span in taken {
+            fit = fit.saturating_add(span.start.saturating_sub(gap_start) / area);
+            gap_start = gap_start.max(span.end);
         }
         fit
     }
@@ -304,8 +312,9 @@ impl Metadata {
     /// bytes. That area never grows.
     pub(super) fn check_space(&self, token_bytes: usize) -> Result<(), JsonAreaFull> {
         // The JSON ends with a zero byte.
-        let most = self.json.config.json_size.get().saturating_sub(1);
-        let left = most.saturating_sub(self.raw.to_string().len() as u64);
+        let capacity = self.json.config.json_size.get().saturating_sub(1);
+        let left = capacity.saturating_sub(self.raw.to_string().len() as u64);
+
         // `"31":` and a comma for slot and token, and `"31",` in the digest.
         let slot = self.widest_slot().to_string().len().saturating_add(6 + 6 + 5);
         let needed = slot.saturating_add(token_bytes) as u64;
@@ -314,30 +323,37 @@ impl Metadata {
 
     /// Returns a key slot like the existing ones, with the longest possible numbers.
     fn widest_slot(&self) -> Value {
-        let like = self.opening_slots().first().map(u8::to_string);
-        let like = like.and_then(|slot| self.raw.get("keyslots")?.get(slot)?.as_object().cloned());
-        let mut slot = like.unwrap_or_default();
+        let template = self.opening_slots().first().map(u8::to_string);
+        let template =
+            template.and_then(|slot| self.raw.get("keyslots")?.get(slot)?.as_object().cloned());
+        let mut slot = template.unwrap_or_default();
+
         let salt = "=".repeat(44);
         slot.insert("priority".to_owned(), PREFERRED.into());
-        slot.insert(
-            "kdf".to_owned(),
-            serde_json::json!({ "type": "pbkdf2", "hash": "sha256", "iterations": u32::MAX, "salt": salt }),
-        );
+        let kdf = serde_json::json!({
+            "type": "pbkdf2",
+            "hash": "sha256",
+            "iterations": u32::MAX,
+            "salt": salt,
+        });
+        slot.insert("kdf".to_owned(), kdf);
         if let Some(area) = slot.get_mut("area").and_then(Value::as_object_mut) {
             area.insert(
                 "offset".to_owned(),
                 self.json.config.keyslots_size.get().to_string().into(),
             );
         }
+
         Value::Object(slot)
     }
 
     /// Returns the re-encryption that is in progress, if any.
     pub(super) fn conversion(&self) -> Option<Conversion> {
         let mandatory = &self.json.config.requirements.mandatory;
-        let in_progress = mandatory.iter().any(|one| is_conversion(one));
-        let mode = |slot: &&Keyslot| slot.kind == "reencrypt";
-        let mode = self.json.keyslots.values().find(mode).and_then(|slot| slot.mode.as_deref());
+        let in_progress = mandatory.iter().any(|requirement| is_conversion(requirement));
+        let is_reencryption = |slot: &&Keyslot| slot.kind == "reencrypt";
+        let mode =
+            self.json.keyslots.values().find(is_reencryption).and_then(|slot| slot.mode.as_deref());
         in_progress.then_some(match mode {
             Some("encrypt") => Conversion::Encryption,
             _ => Conversion::Other,
@@ -347,14 +363,15 @@ impl Metadata {
     /// Returns a mandatory requirement that the agent does not know, if any.
     pub(super) fn unknown_requirement(&self) -> Option<&str> {
         let mut mandatory = self.json.config.requirements.mandatory.iter();
-        mandatory.find(|one| !is_conversion(one)).map(String::as_str)
+        mandatory.find(|requirement| !is_conversion(requirement)).map(String::as_str)
     }
 
     /// Returns the progress of an encryption. The hotzone counts as not done, except for one byte:
     /// once there is a hotzone, the data is no longer entirely unencrypted, and the encryption
     /// cannot be rolled back.
     pub(super) fn progress(&self, volume_bytes: u64) -> Progress {
-        let (mut done, mut total) = (0_u64, 0_u64);
+        let mut done = 0_u64;
+        let mut total = 0_u64;
         for segment in self.json.segments.values().filter(|segment| segment.is_current()) {
             let rest = volume_bytes.saturating_sub(segment.offset.get());
             let bytes = segment.size.parse().unwrap_or(rest);
@@ -363,24 +380,26 @@ impl Metadata {
                 done = done.saturating_add(bytes);
             }
         }
+
         Progress { done: done.max(u64::from(!self.is_all_plain())), total }
     }
 
     /// Returns true if no data is encrypted or in a hotzone.
     pub(super) fn is_all_plain(&self) -> bool {
-        let mut now = self.json.segments.values().filter(|segment| segment.is_current());
-        now.all(|segment| segment.kind == "linear" && !segment.flagged("in-reencryption"))
+        let mut current = self.json.segments.values().filter(|segment| segment.is_current());
+        current.all(|segment| segment.kind == "linear" && !segment.flagged("in-reencryption"))
     }
 
     /// If an encryption has processed all data, returns the JSON of the finished header, and the
     /// size of the header including its key slots.
     pub(super) fn finished(&self) -> Option<(String, usize)> {
-        let mut now = self.json.segments.iter().filter(|(_, segment)| segment.is_current());
-        let (number, only) = now.next().filter(|_| now.next().is_none())?;
+        let mut current = self.json.segments.iter().filter(|(_, segment)| segment.is_current());
+        let (number, only) = current.next().filter(|_| current.next().is_none())?;
         let is_whole = only.kind == "crypt" && only.size == "dynamic" && only.flags.is_empty();
         if !is_whole || *number != 0 || self.conversion() != Some(Conversion::Encryption) {
             return None;
         }
+
         let mut raw = self.raw.clone();
         let fields = raw.as_object_mut()?;
         fields.get_mut("segments")?.as_object_mut()?.retain(|number, _| number == "0");
@@ -388,18 +407,24 @@ impl Metadata {
             .get_mut("keyslots")?
             .as_object_mut()?
             .retain(|_, slot| slot.get("type").and_then(Value::as_str) != Some("reencrypt"));
+
         let digests = fields.get_mut("digests")?.as_object_mut()?;
         // The digest of the re-encryption itself belongs to no segment.
         digests.retain(|_, digest| {
-            digest.get("segments").and_then(Value::as_array).is_some_and(|of| !of.is_empty())
+            digest
+                .get("segments")
+                .and_then(Value::as_array)
+                .is_some_and(|segments| !segments.is_empty())
         });
+
         let mut digests = digests.values_mut();
         let digest = digests.next().filter(|_| digests.next().is_none())?;
         *digest.get_mut("segments")? = serde_json::json!(["0"]);
         fields.get_mut("config")?.as_object_mut()?.remove("requirements");
+
         Some((
             raw.to_string(),
-            usize::try_from(only.offset.get()).ok().filter(|b| *b <= MAX_HEADER_BYTES)?,
+            usize::try_from(only.offset.get()).ok().filter(|bytes| *bytes <= MAX_HEADER_BYTES)?,
         ))
     }
 
@@ -434,15 +459,17 @@ impl Metadata {
     pub(super) fn fingerprint(&self, slot: u8, area: &[u8]) -> Option<Fingerprint> {
         let mut described = self.raw.get("keyslots")?.get(slot.to_string())?.as_object()?.clone();
         described.remove("priority");
+
         let of_slot = |binding: &&Binding| {
             !binding.segments.is_empty()
-                && binding.keyslots.iter().any(|one| one.get() == u64::from(slot))
+                && binding.keyslots.iter().any(|number| number.get() == u64::from(slot))
         };
         let (digest, _) = self.json.digests.iter().find(|(_, binding)| of_slot(binding))?;
         let mut digest = self.raw.get("digests")?.get(digest.to_string())?.as_object()?.clone();
         // Exclude the lists of other slots and segments that use the digest.
         digest.remove("keyslots");
         digest.remove("segments");
+
         let mut hash = Sha256::new();
         hash.update(b"holdfast luks2 slot v1\0");
         hash.update([slot]);
@@ -454,8 +481,8 @@ impl Metadata {
 }
 
 impl Area {
-    fn span(self) -> (u64, u64) {
-        (self.offset.get(), self.offset.get().saturating_add(self.size.get()))
+    fn span(self) -> Range<u64> {
+        self.offset.get()..self.offset.get().saturating_add(self.size.get())
     }
 }
 

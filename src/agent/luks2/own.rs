@@ -61,46 +61,60 @@ impl OwnKey {
     }
 }
 
+/// One of the agent's tokens in a header.
+struct StoredToken {
+    number: u8,
+    content: OwnToken,
+    /// The existing key slots that the token is bound to.
+    slots: Vec<u8>,
+}
+
 /// Returns all of the agent's keys. If a key has several slots, the one that is certainly its own
 /// comes first.
 pub(super) fn keys(metadata: &Metadata, header: &Header) -> Vec<OwnKey> {
     let tokens = metadata.tokens().iter();
-    let own: Vec<_> = tokens
+    let own_tokens: Vec<_> = tokens
         .filter_map(|(number, token)| {
+            let content = OwnToken::read(token)?;
             let slots = token.slots().filter(|slot| metadata.keyslots().contains_key(slot));
-            OwnToken::read(token).map(|own| (*number, own, slots.collect::<Vec<u8>>()))
+            Some(StoredToken { number: *number, content, slots: slots.collect() })
         })
         .collect();
-    let bound: BTreeSet<u8> = own.iter().flat_map(|(_, _, slots)| slots).copied().collect();
+    let bound: BTreeSet<u8> = own_tokens.iter().flat_map(|token| &token.slots).copied().collect();
+
     // Finds the slot of a key whose token is not bound to a slot yet.
     let unbound = |name: KeyName| {
         let mut slots = metadata.keyslots().iter().filter(|(slot, _)| !bound.contains(slot));
-        let found = slots.find(|(_, slot)| has_marker(slot, name.id));
-        found.map(|(number, slot)| (*number, slot.is_preferred()))
+        let marked = slots.find(|(_, slot)| has_marker(slot, name.id));
+        marked.map(|(number, slot)| (*number, slot.is_preferred()))
     };
+
     let mut keys = Vec::new();
-    for (number, own, slots) in &own {
-        let (name, token) = (own.name, Some(*number));
+    for StoredToken { number, content, slots } in &own_tokens {
+        let name = content.name;
+        let token = Some(*number);
         if slots.is_empty() {
             let location = unbound(name).map_or(KeyLocation::NoSlot, |(number, preferred)| {
                 KeyLocation::Slot { number, bound: false, preferred }
             });
             keys.push(OwnKey { name, location, token });
         }
+
         let (ours, changed): (Vec<_>, Vec<_>) = slots
             .iter()
             .filter_map(|number| Some((*number, metadata.keyslots().get(number)?)))
-            .partition(|(_, slot)| own.owns(slot));
+            .partition(|(_, slot)| content.owns(slot));
         let ours = ours.into_iter().map(|(number, slot)| KeyLocation::Slot {
             number,
             bound: true,
             // A slot without the marker may use a memory-hard KDF, and would obstruct every unlock
             // if it were preferred.
-            preferred: slot.is_preferred() || !has_marker(slot, own.name.id),
+            preferred: slot.is_preferred() || !has_marker(slot, content.name.id),
         });
         let changed = changed.into_iter().map(|(number, _)| KeyLocation::Changed(number));
         keys.extend(ours.chain(changed).map(|location| OwnKey { name, location, token }));
     }
+
     // On a volume that the agent encrypts, the label substitutes for the key's token until that
     // exists.
     let labelled = read_label(&header.subsystem);
@@ -114,6 +128,7 @@ pub(super) fn keys(metadata: &Metadata, header: &Header) -> Vec<OwnKey> {
         let location = KeyLocation::Slot { number, bound: converting, preferred };
         keys.push(OwnKey { name, location, token: None });
     }
+
     keys
 }
 
@@ -132,27 +147,38 @@ pub(super) fn protectors(metadata: &Metadata, header: &Header) -> Vec<Protector>
     let of_slot = |slot: u8| {
         let is_match =
             |key: &&OwnKey| key.slot() == Some(slot) || key.location == KeyLocation::Changed(slot);
-        let own = keys.iter().find(is_match);
-        let kind = own.map_or_else(|| kind(metadata, slot), kind_of);
+        let own_key = keys.iter().find(is_match);
+        let kind = own_key.map_or_else(|| kind(metadata, slot), kind_of);
         // Every new secret gets a new salt, so the slot's area need not be read.
         let identity = metadata.fingerprint(slot, &[]);
-        Protector { kind, own: own.map(|key| (key.name, key.status())), slot: Some(slot), identity }
+        Protector {
+            kind,
+            own: own_key.map(|key| (key.name, key.status())),
+            slot: Some(slot),
+            identity,
+        }
     };
     let mut protectors: Vec<Protector> = opening.into_iter().map(of_slot).collect();
-    let without = keys.iter().filter(|key| key.location == KeyLocation::NoSlot);
-    protectors.extend(without.map(|key| Protector {
+
+    let without_slot = keys.iter().filter(|key| key.location == KeyLocation::NoSlot);
+    protectors.extend(without_slot.map(|key| Protector {
         kind: kind_of(key),
         own: Some((key.name, key.status())),
         slot: None,
         identity: None,
     }));
+
     for stored in binding::stored(metadata) {
         let kind = ProtectorType::Binding(stored.binding);
-        match protectors.iter_mut().find(|one| one.slot.is_some() && one.slot == stored.slot) {
+        match protectors
+            .iter_mut()
+            .find(|protector| protector.slot.is_some() && protector.slot == stored.slot)
+        {
             Some(protector) => protector.kind = kind,
             None => protectors.push(Protector { kind, own: None, slot: None, identity: None }),
         }
     }
+
     protectors
 }
 
@@ -163,8 +189,9 @@ const fn kind_of(own: &OwnKey) -> ProtectorType {
 /// Returns the protector type of a slot according to its token.
 pub(super) fn kind(metadata: &Metadata, slot: u8) -> ProtectorType {
     let mut tokens = metadata.tokens().values();
-    let token = tokens.find(|token| token.slots().any(|one| one == slot));
+    let token = tokens.find(|token| token.slots().any(|number| number == slot));
     let Some(token) = token else { return ProtectorType::Passphrase };
+
     match token.kind.as_str() {
         RECOVERY_TYPE | snapd::RECOVERY_TOKEN => ProtectorType::RecoveryKey,
         snapd::PLATFORM_TOKEN => snapd::protector_type(token),

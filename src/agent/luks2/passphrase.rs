@@ -20,8 +20,8 @@ impl Luks2Volume {
     fn passphrase_slots(&self) -> BTreeSet<u8> {
         let protectors = own::protectors(&self.metadata, &self.header).into_iter();
         protectors
-            .filter(|it| it.kind == ProtectorType::Passphrase)
-            .filter_map(|it| it.slot)
+            .filter(|protector| protector.kind == ProtectorType::Passphrase)
+            .filter_map(|protector| protector.slot)
             .collect()
     }
 
@@ -46,6 +46,7 @@ impl Luks2Volume {
         if self.disk.read_only {
             return Err(VolumeError::Blocked { path, blocker: EncryptionBlocker::ReadOnly });
         }
+
         self.free_slot(0)?;
         let slot = (0..MAX_SLOTS).find(|slot| !self.metadata.keyslots().contains_key(slot));
         slot.ok_or(VolumeError::NoFreeSlot { path })
@@ -63,24 +64,33 @@ impl Luks2 {
         for entry in self.crypttab_entries(volume)? {
             if entry
                 .option("keyscript")
-                .is_some_and(|it| Path::new(it).ends_with(CACHING_KEYSCRIPT))
+                .is_some_and(|script| Path::new(script).ends_with(CACHING_KEYSCRIPT))
             {
                 continue;
             }
+
             let key = match entry.key() {
                 Ok(Some(key)) => key,
                 Ok(None) => continue,
                 Err(error) => {
-                    tracing::warn!(path = %volume.disk.path.display(), %error, event = "agent.key_file_unreadable", "the key that crypttab names can't be read, so its slot is unknown: no passphrase is removed");
+                    tracing::warn!(
+                        path = %volume.disk.path.display(),
+                        %error,
+                        event = "agent.key_file_unreadable",
+                        "the key that crypttab names can't be read, so its slot is unknown: no \
+                         passphrase is removed"
+                    );
                     return Ok(None);
                 }
             };
+
             for slot in slots.clone() {
                 if self.opens(volume, Some(slot), &key).await? {
                     slots.remove(&slot);
                 }
             }
         }
+
         Ok(Some(slots))
     }
 
@@ -90,10 +100,13 @@ impl Luks2 {
     ) -> Result<PassphraseSlots, VolumeError> {
         let InstallerSlots { known, unexamined } = volume.installer_slots();
         let removable = self.slots_without_key_files(volume).await?;
+
         let has_passphrase = !removable.clone().unwrap_or_else(|| volume.typed_slots()).is_empty();
         let protectors = own::protectors(&volume.metadata, &volume.header);
-        let is_under_passphrase =
-            has_passphrase || !known.is_empty() || protectors.iter().all(|it| !it.is_regular());
+        let is_under_passphrase = has_passphrase
+            || !known.is_empty()
+            || protectors.iter().all(|protector| !protector.is_regular());
+
         let has_key_file = removable.as_ref().is_some_and(|slots| *slots != volume.typed_slots());
         let removable = removable.unwrap_or_default();
         Ok(PassphraseSlots { removable, known, unexamined, is_under_passphrase, has_key_file })
@@ -109,15 +122,19 @@ impl Luks2 {
             let key = UnlockSecret::of_recovery_key(&key);
             // Anyone who can write to the disk can add a slot that holds no volume key.
             let opening = volume.metadata.opening_slots();
-            for own in volume.own_keys().into_iter().filter(|own| !own.name.is_admin()) {
-                let Some(slot) = own.slot().filter(|slot| opening.contains(slot)) else { continue };
+            for own_key in volume.own_keys().into_iter().filter(|own_key| !own_key.name.is_admin())
+            {
+                let Some(slot) = own_key.slot().filter(|slot| opening.contains(slot)) else {
+                    continue;
+                };
                 if self.opens(volume, Some(slot), &key).await? {
                     let fingerprint = self.fingerprint_slot(volume, slot).await?;
-                    return Ok(Some(SecretMatch::RecoveryKey(own.name.id, fingerprint)));
+                    return Ok(Some(SecretMatch::RecoveryKey(own_key.name.id, fingerprint)));
                 }
             }
             return Ok(None);
         }
+
         let mut slots = BTreeSet::new();
         for slot in volume.typed_slots() {
             if self.opens(volume, Some(slot), typed).await? {
@@ -131,14 +148,17 @@ impl Luks2 {
         &self,
         volume: &Luks2Volume,
         unlock: &UnlockSecret,
-        new: &UnlockSecret,
+        new_passphrase: &UnlockSecret,
         old: &BTreeSet<u8>,
     ) -> Result<(), VolumeError> {
-        let (path, slot) = (&volume.disk.path, volume.slot_for_passphrase()?);
-        let like = if old.is_empty() { volume.passphrase_slots() } else { old.clone() };
-        let hash = volume.pbkdf2_hash(&like);
-        self.tool.add_passphrase(path, unlock, new.expose_secret(), (slot, hash)).await?;
-        self.tool.test_secret(path, Some(slot), new.expose_secret()).await?;
+        let path = &volume.disk.path;
+        let slot = volume.slot_for_passphrase()?;
+        let template_slots = if old.is_empty() { volume.passphrase_slots() } else { old.clone() };
+        let hash = volume.pbkdf2_hash(&template_slots);
+
+        self.tool.add_passphrase(path, unlock, new_passphrase.expose_secret(), slot, hash).await?;
+        self.tool.test_secret(path, Some(slot), new_passphrase.expose_secret()).await?;
+
         self.note_secret_of_slot(&self.tool.metadata(path).await?, slot);
         self.record_new_slot(path, slot).await
     }
@@ -149,12 +169,15 @@ impl Luks2 {
         old: &BTreeSet<u8>,
         remove: &BTreeSet<u8>,
     ) -> Result<(), VolumeError> {
-        let (path, typed) = (&volume.disk.path, volume.typed_slots());
+        let path = &volume.disk.path;
+        let typed = volume.typed_slots();
         // Another program may have changed the slots since they were examined.
         if !remove.is_subset(&(old & &typed)) || typed.is_subset(remove) {
-            let is = "without an old passphrase in a key slot that was to be removed, or without a new one";
+            let is = "without an old passphrase in a key slot that was to be removed, or without \
+                 a new one";
             return Err(VolumeError::WrongState { path: path.clone(), is });
         }
+
         self.remove_slots(path, remove).await
     }
 
@@ -166,16 +189,24 @@ impl Luks2 {
         secret: &UnlockSecret,
     ) -> Result<(), VolumeError> {
         let path = &volume.disk.path;
-        for own in volume.own_keys() {
-            let (KeyLocation::Changed(slot), Some(token)) = (own.location, own.token) else {
+        for own_key in volume.own_keys() {
+            let (KeyLocation::Changed(slot), Some(token)) = (own_key.location, own_key.token)
+            else {
                 continue;
             };
+
             // A token with further slots was bound manually, and still identifies those.
             if volume.metadata.slots_of(token) == [slot]
                 && self.opening_variant(volume, Some(slot), secret).await?.is_some()
             {
                 self.tool.remove_token(path, token).await?;
-                tracing::info!(path = %path.display(), slot, key = %own.name.id.prefix(), "a passphrase has overwritten a recovery key: its slot is now an ordinary passphrase slot");
+                tracing::info!(
+                    path = %path.display(),
+                    slot,
+                    key = %own_key.name.id.prefix(),
+                    "a passphrase has overwritten a recovery key: its slot is now an ordinary \
+                     passphrase slot"
+                );
             }
         }
         Ok(())

@@ -65,6 +65,7 @@ impl Program<'_> {
     ) -> Result<Zeroizing<Vec<u8>>, ProgramError> {
         let Self { path: program, deadline } = *self;
         let call = Call { program, args, input, file, directory: Path::new("/"), deadline };
+
         match run::run_with(&call, variable).await {
             Ok(answer) if answer.code == 0 => Ok(answer.output),
             Ok(answer) if answer.is_tpm_lockout => Err(ProgramError::TpmLockout),

@@ -95,28 +95,33 @@ pub(super) async fn run_with(
 ) -> Result<ProcessOutput, RunError> {
     let name = command_line(call);
     dependencies::check(&name).map_err(|_| RunError::TimedOut)?;
+
     let mut running = Running::start(call, variable)?;
     let Pipes { input, output, errors } = running.pipes()?;
-    let (mut output, mut errors) = (OutputPipe::new(output), OutputPipe::new(errors));
-    let talk = async {
-        let fed = async {
+    let mut output = OutputPipe::new(output);
+    let mut errors = OutputPipe::new(errors);
+
+    let exchange = async {
+        let feeding = async {
             match input {
                 Some(input) => feed(input, call.input).await,
                 None => Ok(()),
             }
         };
-        tokio::try_join!(fed, output.read_to_end(), errors.read_to_end())?;
+        tokio::try_join!(feeding, output.read_to_end(), errors.read_to_end())?;
         std::future::pending::<Result<Infallible, RunError>>().await
     };
+
     let outcome = tokio::select! {
         biased;
         status = running.child.wait() => status.map_err(RunError::Pipe),
-        Err(error) = talk => Err(error),
+        Err(error) = exchange => Err(error),
         () = tokio::time::sleep(call.deadline) => {
             dependencies::timed_out(&name, call.deadline);
             Err(RunError::TimedOut)
         }
     };
+
     running.kill(&name).await;
     let status = outcome?;
     Ok(process_output(status, output.finish()?, &errors.finish()?))
@@ -137,6 +142,7 @@ pub(super) fn process_output(
     let words = String::from_utf8_lossy(errors);
     let words: Vec<&str> = words.split(|c: char| c.is_whitespace() || c.is_control()).collect();
     let words = words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ");
+
     let is_tpm_lockout = TPM_LOCKOUT_MARKERS.iter().any(|marker| words.contains(marker));
     let stderr = words.chars().take(MAX_STDERR_CHARS).collect();
     ProcessOutput { code: status.code().unwrap_or(-1), output, stderr, is_tpm_lockout }
@@ -180,6 +186,7 @@ impl Running {
             command.stdin(file.try_clone().map_err(RunError::Start)?);
         }
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
+
         let child = command.spawn().map_err(RunError::Start)?;
         Ok(Self { group: group(&child), child })
     }
@@ -222,10 +229,10 @@ pub(super) fn signal(group: Option<Pid>, signal: Signal) {
     }
 }
 
-pub(super) async fn feed(mut to: ChildStdin, input: &[u8]) -> Result<(), RunError> {
+pub(super) async fn feed(mut stdin: ChildStdin, input: &[u8]) -> Result<(), RunError> {
     let written = async {
-        to.write_all(input).await?;
-        to.shutdown().await
+        stdin.write_all(input).await?;
+        stdin.shutdown().await
     };
     match written.await {
         // The program exited without reading all input; its exit code gives the reason.
@@ -274,6 +281,7 @@ impl<P: AsyncRead + AsFd + Unpin> OutputPipe<P> {
         if length > MAX_OUTPUT_BYTES {
             return Err(RunError::OutputTooLarge);
         }
+
         if length == self.bytes.capacity() {
             // Growing the buffer in place would leave the old bytes in freed memory.
             let mut larger = Zeroizing::new(Vec::with_capacity(length.saturating_mul(2)));

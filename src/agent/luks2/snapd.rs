@@ -62,15 +62,15 @@ pub(super) fn protector_type(token: &Token) -> ProtectorType {
 }
 
 fn agent_slot(metadata: &Metadata) -> Option<u8> {
-    let is_own = |token: &&Token| {
+    let is_agent_token = |token: &&Token| {
         token.kind == RECOVERY_TOKEN
             && token.rest.get("ubuntu_fde_name").and_then(Value::as_str) == Some(SLOT_NAME)
     };
-    metadata.tokens().values().filter(is_own).find_map(|token| token.slots().next())
+    metadata.tokens().values().filter(is_agent_token).find_map(|token| token.slots().next())
 }
 
-fn snapd_error(path: &Path, why: impl ToString) -> VolumeError {
-    VolumeError::Snapd { path: path.to_owned(), why: why.to_string() }
+fn snapd_error(path: &Path, reason: impl ToString) -> VolumeError {
+    VolumeError::Snapd { path: path.to_owned(), why: reason.to_string() }
 }
 
 impl Luks2 {
@@ -84,11 +84,14 @@ impl Luks2 {
         let file = self.slot_record();
         let record = match file.read() {
             Err(error) if error.kind() == std::io::ErrorKind::InvalidData => None,
-            read => read.map_err(|e| VolumeError::io(file.path().display().to_string(), e))?,
+            read => {
+                read.map_err(|error| VolumeError::io(file.path().display().to_string(), error))?
+            }
         };
-        let found = record.zip(agent_slot(metadata));
-        let found = found.filter(|(record, slot)| record.salt == metadata.salt(*slot));
-        Ok(found
+
+        let stored = record.zip(agent_slot(metadata));
+        let stored = stored.filter(|(record, slot)| record.salt == metadata.salt(*slot));
+        Ok(stored
             .map(|(record, slot)| (KeyName { id: record.key_id, version: record.version }, slot)))
     }
 
@@ -99,7 +102,8 @@ impl Luks2 {
         metadata: &Metadata,
     ) -> Result<(), VolumeError> {
         if let Some((name, slot)) = self.snapd_key(metadata)? {
-            let in_slot = volume.protectors.iter_mut().filter(|one| one.slot == Some(slot));
+            let in_slot =
+                volume.protectors.iter_mut().filter(|protector| protector.slot == Some(slot));
             in_slot.for_each(|protector| protector.own = Some((name, KeyStatus::Present)));
         }
         Ok(())
@@ -114,15 +118,17 @@ impl Luks2 {
         } else {
             Err(SnapdError::Other("the running system was not started from it".to_owned()))
         };
+
         for protector in &mut volume.protectors {
             let ProtectorType::SnapdTpm { needs_secret: has_pin } = protector.kind else {
                 continue;
             };
-            let untested = |why| ProtectorType::UntestedTpm {
+
+            let untested = |reason| ProtectorType::UntestedTpm {
                 has_pin,
                 by_snapd: true,
                 name: "token:ubuntu-fde",
-                why,
+                why: reason,
             };
             protector.kind = match status.as_deref() {
                 Ok("active" | "degraded") => continue,
@@ -152,12 +158,14 @@ impl Luks2 {
         if !is_managed(&volume.metadata) {
             return Ok(None);
         }
+
         // snapd changes only the running system's volumes, whichever volume the agent has in mind.
         let is_system = super::kind(&volume.disk) == VolumeKind::OperatingSystem
             || self.options.snapd_test_volume.as_deref() == Some(path);
         if !is_system {
             return Err(snapd_error(path, "the running system was not started from this volume"));
         }
+
         Ok(Some(volume))
     }
 
@@ -165,9 +173,11 @@ impl Luks2 {
         &self,
         call: impl Future<Output = Result<T, SnapdError>>,
     ) -> Result<T, SnapdError> {
-        let (name, deadline) = ("snapd", self.options.deadline);
+        let name = "snapd";
+        let deadline = self.options.deadline;
         let failed = |error: std::io::Error| SnapdError::Other(error.to_string());
         dependencies::check(name).map_err(failed)?;
+
         let answer = tokio::time::timeout(deadline, call).await;
         answer.map_err(|_| failed(dependencies::timed_out(name, deadline)))?
     }
@@ -180,9 +190,11 @@ impl Luks2 {
     ) -> Result<NewKey, VolumeError> {
         let generated = self.with_timeout(api::generate(&self.options.snapd_socket)).await;
         let generated = generated.map_err(|error| snapd_error(path, error))?;
+
         let text = Zeroizing::new(generated.recovery_key);
         let key = RecoveryKey::parse(ProtectorKind::SnapdRecoveryKey, &text)
             .map_err(|_| snapd_error(path, "it returned a recovery key of an unknown format"))?;
+
         let name = KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version };
         *self.snapd_pending.lock() = Some((name.id, generated.key_id));
         Ok(NewKey { name, key, package: None })
@@ -199,16 +211,19 @@ impl Luks2 {
         let unusable = || VolumeError::VerificationFailed { id: name.id, path: path.clone() };
         let pending = self.snapd_pending.lock().clone().filter(|(id, _)| *id == name.id);
         let (_, key_id) = pending.ok_or_else(unusable)?;
+
         let exists = agent_slot(&volume.metadata).is_some();
         let install = api::install(&self.options.snapd_socket, &key_id, SLOT_NAME, exists);
         match self.with_timeout(install).await {
             Err(SnapdError::InvalidKey) => return Err(unusable()),
             other => other.map_err(|error| snapd_error(path, error))?,
         }
+
         let metadata = self.tool.metadata(path).await?;
         let slot = agent_slot(&metadata).ok_or_else(unusable)?;
         let record =
             SlotRecord { key_id: name.id, version: name.version, salt: metadata.salt(slot) };
+
         let file = self.slot_record();
         create_private_dir(holdfast_core::fs::parent(file.path()))
             .and_then(|()| file.write(&record))

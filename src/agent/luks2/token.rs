@@ -63,6 +63,7 @@ impl OwnToken {
         if token.kind != RECOVERY_TYPE && !is_admin {
             return None;
         }
+
         let fields: Fields = serde_json::from_value(token.rest.get(FIELDS)?.clone()).ok()?;
         let name = KeyName { id: fields.key_id, version: fields.version };
         let is_known = fields.format == FORMAT && name.is_admin() == is_admin;
@@ -135,13 +136,15 @@ mod tests {
         let read = |value: Value| OwnToken::read(&serde_json::from_value(value).unwrap());
         let admin = KeyName { version: KeyVersion::NONE, ..name() };
         for (name, salt) in [(name(), None), (admin, None), (name(), Some("AA==".to_owned()))] {
-            let own = OwnToken { name, salt };
+            let token = OwnToken { name, salt };
             for slots in [&[][..], &[31]] {
-                assert_eq!(read(own.json(slots)), Some(own.clone()));
+                assert_eq!(read(token.json(slots)), Some(token.clone()));
             }
         }
+
         let longest = OwnToken::new(name()).json(&[31]).to_string();
         assert!(longest.len() <= MAX_TOKEN_BYTES, "{longest}");
+
         let mut newer = OwnToken::new(name()).json(&[31]);
         newer[FIELDS]["format"] = 2.into();
         assert_eq!(read(newer), None);
@@ -163,8 +166,8 @@ mod tests {
         let longest = label(name());
         assert!(longest.len() < 48, "{longest}");
         assert_eq!(read_label(&longest), Some(name()));
-        for none in ["", "hf:", "hf:1854c11f:1", "x:1854c11f6b4448b091db121a2ffffffe:1"] {
-            assert_eq!(read_label(none), None, "{none}");
+        for invalid in ["", "hf:", "hf:1854c11f:1", "x:1854c11f6b4448b091db121a2ffffffe:1"] {
+            assert_eq!(read_label(invalid), None, "{invalid}");
         }
     }
 }

@@ -4,8 +4,8 @@
 //! version, which is available only as text, is parsed strictly.
 //!
 //! `open --test-passphrase` tries the volume's tokens *before* the given key, so any key would
-//! "open" a volume that has a token for the kernel keyring or the TPM. The agent therefore restricts
-//! it to a token type that does not exist.
+//! "open" a volume that has a token for the kernel keyring or the TPM. The agent therefore
+//! restricts it to a token type that does not exist.
 
 mod slots;
 
@@ -27,7 +27,7 @@ use crate::dependencies::IO_TIMEOUT;
 use crate::volume::{Progress, UnlockOrigin, UnlockSecret};
 
 /// Minimum cryptsetup version, which introduced `--new-key-slot` and `--progress-json`.
-const MIN_VERSION: (u32, u32) = (2, 6);
+const MIN_VERSION: Version = Version { major: 2, minor: 6 };
 const MIN_VERSION_TEXT: &str = "2.6";
 /// A LUKS2 token type that does not exist. Passed to cryptsetup so that a key test cannot succeed
 /// through a token.
@@ -63,6 +63,13 @@ pub(super) struct NewHeader<'a> {
     pub(super) directory: &'a Path,
 }
 
+/// A version of cryptsetup, without its patch level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Version {
+    major: u32,
+    minor: u32,
+}
+
 #[derive(Deserialize)]
 struct ProgressLine {
     device_bytes: Number,
@@ -96,29 +103,39 @@ impl Cryptsetup {
         let check = || async {
             let answer = self.query("print its version", &words(["--version"])).await?;
             let text = String::from_utf8_lossy(&answer.output).into_owned();
-            let Some((found, version)) = version(&text).filter(|_| answer.code == 0) else {
-                let why = "it printed no version".to_owned();
-                return Err(VolumeError::UnexpectedToolOutput { what: "print its version", why });
+            let Some((version_text, version)) = version(&text).filter(|_| answer.code == 0) else {
+                let reason = "it printed no version".to_owned();
+                return Err(VolumeError::UnexpectedToolOutput {
+                    what: "print its version",
+                    why: reason,
+                });
             };
+
             if version < MIN_VERSION {
                 let path = self.options.program.clone();
-                return Err(VolumeError::ToolTooOld { path, found, needed: MIN_VERSION_TEXT });
+                return Err(VolumeError::ToolTooOld {
+                    path,
+                    found: version_text,
+                    needed: MIN_VERSION_TEXT,
+                });
             }
             Ok(())
         };
+
         self.checked.get_or_try_init(check).await?;
         Ok(())
     }
 
     /// Reads and parses the JSON metadata of a LUKS2 header, using `cryptsetup luksDump`.
     pub(super) async fn metadata(&self, path: &Path) -> Result<Metadata, VolumeError> {
-        let what = "read the header";
+        let operation = "read the header";
         let mut args = words(["luksDump", "--dump-json-metadata"]);
         args.push(path.into());
-        let answer = self.query(what, &args).await?;
-        check_exit_code(what, path, &answer)?;
+
+        let answer = self.query(operation, &args).await?;
+        check_exit_code(operation, path, &answer)?;
         Metadata::parse(&answer.output)
-            .map_err(|why| VolumeError::UnexpectedToolOutput { what, why })
+            .map_err(|reason| VolumeError::UnexpectedToolOutput { what: operation, why: reason })
     }
 
     /// Tests a key both against its own slot and as a user at a prompt would. An explicitly named
@@ -160,6 +177,7 @@ impl Cryptsetup {
             add(&mut args, ["--key-slot".into(), slot.to_string().into()]);
         }
         args.push(path.into());
+
         self.call_checked("try the key", path, args, secret).await.map(drop)
     }
 
@@ -177,6 +195,7 @@ impl Cryptsetup {
             args.push("--token-replace".into());
         }
         args.push(path.into());
+
         let json = json.to_string();
         self.call_checked("write a token", path, args, json.as_bytes()).await.map(drop)
     }
@@ -210,7 +229,7 @@ impl Cryptsetup {
         header: &NewHeader<'_>,
         key: &RecoveryKey,
     ) -> Result<(), VolumeError> {
-        let what = "begin the encryption";
+        let operation = "begin the encryption";
         let mut args = words(["reencrypt", "-q", "--encrypt", "--init-only", "--type", "luks2"]);
         args.extend(words(["--cipher", CIPHER, "--key-size", KEY_BITS, "--key-file", "-"]));
         args.extend(words(["--pbkdf", "pbkdf2", "--hash", PBKDF_HASH, "--key-slot", "0"]));
@@ -218,9 +237,10 @@ impl Cryptsetup {
         add(&mut args, ["--reduce-device-size".into(), REDUCE_BYTES.to_string().into()]);
         add(&mut args, ["--uuid".into(), header.volume.to_string().into()]);
         add(&mut args, ["--subsystem".into(), header.subsystem.into(), path.into()]);
+
         let key = key.expose_secret().as_bytes();
-        let answer = self.call(what, &args, key, Some(header.directory)).await?;
-        check_exit_code(what, path, &answer)
+        let answer = self.call(operation, &args, key, Some(header.directory)).await?;
+        check_exit_code(operation, path, &answer)
     }
 
     /// Repairs the state left by a killed encryption. If there is nothing to repair, only tests the
@@ -241,7 +261,8 @@ impl Cryptsetup {
         volume: VolumeId,
         progress: &(dyn Fn(Progress) + Send + Sync),
     ) -> Result<(), VolumeError> {
-        let (log, stall) = (self.log(volume), self.options.stall_timeout);
+        let log = self.log(volume);
+        let stall = self.options.stall_timeout;
         let waited =
             detached::wait_for_earlier(&log, stall, &|line| report_progress(line, progress)).await;
         waited.map_err(|error| match error {
@@ -277,6 +298,7 @@ impl Cryptsetup {
             args.push("--force-offline-reencrypt".into());
         }
         args.push(path.into());
+
         let call = Call {
             program: &self.options.program,
             args: &args,
@@ -285,6 +307,7 @@ impl Cryptsetup {
             directory: Path::new("/"),
             deadline: self.options.stall_timeout,
         };
+
         let answer =
             detached::run(&call, &self.log(volume), &|line| report_progress(line, progress)).await;
         let answer =
@@ -307,30 +330,31 @@ impl Cryptsetup {
     /// report waits for such actions.
     async fn query(
         &self,
-        what: &'static str,
+        operation: &'static str,
         args: &[OsString],
     ) -> Result<ProcessOutput, VolumeError> {
-        let (program, deadline) = (&self.options.program, self.options.deadline.min(IO_TIMEOUT));
+        let program = &self.options.program;
+        let deadline = self.options.deadline.min(IO_TIMEOUT);
         let call =
             Call { program, args, input: &[], file: None, directory: Path::new("/"), deadline };
-        run::run(&call).await.map_err(|error| self.failed(what, deadline, error))
+        run::run(&call).await.map_err(|error| self.failed(operation, deadline, error))
     }
 
     async fn call_checked(
         &self,
-        what: &'static str,
+        operation: &'static str,
         path: &Path,
         args: Vec<OsString>,
         input: &[u8],
     ) -> Result<ProcessOutput, VolumeError> {
-        let answer = self.call(what, &args, input, None).await?;
-        check_exit_code(what, path, &answer)?;
+        let answer = self.call(operation, &args, input, None).await?;
+        check_exit_code(operation, path, &answer)?;
         Ok(answer)
     }
 
     async fn call(
         &self,
-        what: &'static str,
+        operation: &'static str,
         args: &[OsString],
         input: &[u8],
         directory: Option<&Path>,
@@ -339,18 +363,19 @@ impl Cryptsetup {
         let program = &self.options.program;
         let directory = directory.unwrap_or_else(|| Path::new("/"));
         let call = Call { program, args, input, file: None, directory, deadline };
+
         let answer = run::run(&call).await;
-        answer.map_err(|error| self.failed(what, deadline, error))
+        answer.map_err(|error| self.failed(operation, deadline, error))
     }
 
-    fn failed(&self, what: &'static str, after: Duration, error: RunError) -> VolumeError {
+    fn failed(&self, operation: &'static str, after: Duration, error: RunError) -> VolumeError {
         match error {
             RunError::Start(source) => {
                 VolumeError::ToolMissing { path: self.options.program.clone(), source }
             }
-            RunError::TimedOut => VolumeError::ToolTimedOut { what, after },
+            RunError::TimedOut => VolumeError::ToolTimedOut { what: operation, after },
             RunError::OutputTooLarge => {
-                VolumeError::UnexpectedToolOutput { what, why: error.to_string() }
+                VolumeError::UnexpectedToolOutput { what: operation, why: error.to_string() }
             }
             RunError::Pipe(source) => VolumeError::io("the pipes to cryptsetup", source),
         }
@@ -366,7 +391,7 @@ fn report_progress(line: &[u8], progress: &(dyn Fn(Progress) + Send + Sync)) {
 
 /// Maps cryptsetup's exit code to success or a volume error (cryptsetup(8), "RETURN CODES").
 fn check_exit_code(
-    what: &'static str,
+    operation: &'static str,
     path: &Path,
     answer: &ProcessOutput,
 ) -> Result<(), VolumeError> {
@@ -374,21 +399,22 @@ fn check_exit_code(
     match answer.code {
         0 => Ok(()),
         2 => Err(VolumeError::WrongSecret { path: path() }),
-        3 => Err(VolumeError::OutOfMemory { what }),
+        3 => Err(VolumeError::OutOfMemory { what: operation }),
         4 => Err(VolumeError::Unreachable { path: path() }),
         5 => Err(VolumeError::Busy { path: path() }),
-        code => Err(VolumeError::ToolFailed { what, code, said: answer.stderr.clone() }),
+        code => Err(VolumeError::ToolFailed { what: operation, code, said: answer.stderr.clone() }),
     }
 }
 
 /// Parses the version from `cryptsetup 2.6.1 flags: ...`, as text and as numbers.
-fn version(text: &str) -> Option<(String, (u32, u32))> {
+fn version(text: &str) -> Option<(String, Version)> {
     let mut words = text.split_whitespace();
     let version = (words.next()? == "cryptsetup").then(|| words.next()).flatten()?;
+
     let mut numbers = version.split(['.', '-']);
     let mut number = || numbers.next()?.parse::<u32>().ok();
-    let pair = (number()?, number()?);
-    Some((version.chars().take(20).collect(), pair))
+    let parsed = Version { major: number()?, minor: number()? };
+    Some((version.chars().take(20).collect(), parsed))
 }
 
 #[cfg(test)]
@@ -397,13 +423,16 @@ mod tests {
 
     #[test]
     fn version_is_parsed_strictly() {
-        let read = |text| version(text).map(|(_, numbers)| numbers);
+        let read = |text| version(text).map(|(_, parsed)| (parsed.major, parsed.minor));
+
         assert_eq!(read("cryptsetup 2.6.1 flags: UDEV BLKID\n"), Some((2, 6)));
         assert_eq!(read("cryptsetup 2.7.0-rc1"), Some((2, 7)));
         assert_eq!(read("cryptsetup 10.0"), Some((10, 0)));
-        for none in ["", "cryptsetup", "cryptsetup 2", "cryptsetup two.six", "other 2.6.1", "2.6.1"]
+
+        for invalid in
+            ["", "cryptsetup", "cryptsetup 2", "cryptsetup two.six", "other 2.6.1", "2.6.1"]
         {
-            assert_eq!(read(none), None, "{none:?}");
+            assert_eq!(read(invalid), None, "{invalid:?}");
         }
     }
 }

@@ -33,8 +33,8 @@ const MAX_TPM_TOKEN_BYTES: usize = 2048;
 /// The number of digits of a new PIN, as the prompt states it.
 const PIN_DIGITS: std::ops::RangeInclusive<usize> = 6..=20;
 
-fn failed(path: &Path, why: impl ToString) -> VolumeError {
-    VolumeError::Tpm { path: path.to_owned(), why: why.to_string() }
+fn failed(path: &Path, reason: impl ToString) -> VolumeError {
+    VolumeError::Tpm { path: path.to_owned(), why: reason.to_string() }
 }
 
 impl Luks2 {
@@ -46,8 +46,8 @@ impl Luks2 {
         self.cryptenroll(&self.read_volume(path).await?, unlock, vec![TPM2_PCRS.into()], None).await
     }
 
-    /// Replaces the stale enrolments whose digest is `approved`. No stale slot is removed before all
-    /// successors have passed their tests, so an interrupted call can be repeated.
+    /// Replaces the stale enrolments whose digest is `approved`. No stale slot is removed before
+    /// all successors have passed their tests, so an interrupted call can be repeated.
     pub(super) async fn replace_stale_tpm(
         &self,
         path: &Path,
@@ -60,28 +60,34 @@ impl Luks2 {
         if pin.is_some_and(|pin| !is_valid(pin.expose_secret())) {
             return Err(VolumeError::InvalidPin(6));
         }
-        let (mut volume, mut all) = self.approved_slots(path, approved).await?;
-        let is_stale = |one: &&TpmSlot| one.repairable_state().is_some();
-        while let Some(stale) = all.iter().filter(is_stale).find(|one| !one.is_superseded(&all)) {
+
+        let (mut volume, mut slots) = self.approved_slots(path, approved).await?;
+        let is_stale = |tpm_slot: &&TpmSlot| tpm_slot.repairable_state().is_some();
+        while let Some(stale) =
+            slots.iter().filter(is_stale).find(|tpm_slot| !tpm_slot.is_superseded(&slots))
+        {
             let pin = match (stale.binding.has_pin, pin) {
                 (true, None) => return Err(failed(path, "the user has to choose a PIN")),
                 (has_pin, pin) => pin.filter(|_| has_pin),
             };
-            self.hide_policies(&volume, &all).await?;
+
+            self.hide_policies(&volume, &slots).await?;
             self.enrol_like(&volume, unlock, &stale.binding, pin).await?;
+
             let before = volume.metadata.opening_slots();
-            let tested = self.test_successor(path, approved, stale, &all).await;
-            (volume, all) = match tested {
+            let tested = self.test_successor(path, approved, stale, &slots).await;
+            (volume, slots) = match tested {
                 Ok(tested) => tested,
                 Err(error) => {
-                    let now = self.tpm_slots(&self.read_volume(path).await?.metadata).await;
-                    let added = now.iter().filter(|one| !before.contains(&one.slot));
+                    let current = self.tpm_slots(&self.read_volume(path).await?.metadata).await;
+                    let added = current.iter().filter(|tpm_slot| !before.contains(&tpm_slot.slot));
                     self.remove_tpm_slots(path, added.collect()).await?;
                     return Err(error);
                 }
             };
         }
-        self.remove_tpm_slots(path, all.iter().filter(is_stale).collect()).await
+
+        self.remove_tpm_slots(path, slots.iter().filter(is_stale).collect()).await
     }
 
     /// Reads a volume and tests its enrolments. Fails unless their state is the approved one.
@@ -91,11 +97,11 @@ impl Luks2 {
         approved: u64,
     ) -> Result<(Luks2Volume, Vec<TpmSlot>), VolumeError> {
         let volume = self.read_volume(path).await?;
-        let all = self.tpm_slots(&volume.metadata).await;
-        if stale_digest(all.iter().filter_map(TpmSlot::repairable_state)) != Some(approved) {
+        let slots = self.tpm_slots(&volume.metadata).await;
+        if stale_digest(slots.iter().filter_map(TpmSlot::repairable_state)) != Some(approved) {
             return Err(failed(path, "its state has changed since the enrolment was requested"));
         }
-        Ok((volume, all))
+        Ok((volume, slots))
     }
 
     /// Tests the slot that was just added for `stale`. systemd-cryptenroll has already unsealed its
@@ -107,15 +113,17 @@ impl Luks2 {
         stale: &TpmSlot,
         before: &[TpmSlot],
     ) -> Result<(Luks2Volume, Vec<TpmSlot>), VolumeError> {
-        let (volume, all) = self.approved_slots(path, approved).await?;
-        let new = all.iter().find(|one| before.iter().all(|old| old.slot != one.slot));
+        let (volume, slots) = self.approved_slots(path, approved).await?;
+        let new = slots.iter().find(|tpm_slot| before.iter().all(|old| old.slot != tpm_slot.slot));
         let new = new.ok_or_else(|| failed(path, "systemd-cryptenroll added no key slot"))?;
-        if let Health::Untested(why) = &new.health {
-            return Err(failed(path, format!("the new enrolment can't be tested: {why}")));
+
+        if let Health::Untested(reason) = &new.health {
+            return Err(failed(path, format!("the new enrolment can't be tested: {reason}")));
         }
         if !stale.is_superseded(std::slice::from_ref(new)) {
             return Err(failed(path, "the new enrolment differs from the requested one"));
         }
+
         // cryptsetup can use a token only through systemd's plugin, which may not be installed.
         if !new.binding.has_pin
             && let Ok(token) = UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![new.token]))
@@ -128,7 +136,8 @@ impl Luks2 {
                 Err(error) => tracing::debug!(%error, "cryptsetup can't use the new TPM token"),
             }
         }
-        Ok((volume, all))
+
+        Ok((volume, slots))
     }
 
     /// Overwrites the policy digest in the tokens of another TPM. systemd-cryptenroll does nothing
@@ -136,18 +145,20 @@ impl Luks2 {
     async fn hide_policies(
         &self,
         volume: &Luks2Volume,
-        all: &[TpmSlot],
+        slots: &[TpmSlot],
     ) -> Result<(), VolumeError> {
-        let is_foreign = |one: &&TpmSlot| {
-            matches!(one.health, Health::Stale { is_other_tpm: true, .. })
-                && one.repairable_state().is_some()
+        let is_foreign = |tpm_slot: &&TpmSlot| {
+            matches!(tpm_slot.health, Health::Stale { is_other_tpm: true, .. })
+                && tpm_slot.repairable_state().is_some()
         };
-        for foreign in all.iter().filter(is_foreign) {
+
+        for foreign in slots.iter().filter(is_foreign) {
             let Some(token) = volume.metadata.tokens().get(&foreign.token) else { continue };
             let mut json = token.rest.clone();
             json.insert("type".to_owned(), token.kind.clone().into());
             json.insert("keyslots".to_owned(), vec![foreign.slot.to_string()].into());
             json.insert(POLICY_FIELD.to_owned(), "f".repeat(64).into());
+
             let json = Value::Object(json);
             self.tool.write_token(&volume.disk.path, foreign.token, &json, true).await?;
         }
@@ -155,9 +166,9 @@ impl Luks2 {
     }
 
     async fn remove_tpm_slots(&self, path: &Path, slots: Vec<&TpmSlot>) -> Result<(), VolumeError> {
-        for one in slots {
-            self.tool.kill_slot_unchecked(path, one.slot).await?;
-            self.tool.remove_token(path, one.token).await?;
+        for tpm_slot in slots {
+            self.tool.kill_slot_unchecked(path, tpm_slot.slot).await?;
+            self.tool.remove_token(path, tpm_slot.token).await?;
         }
         Ok(())
     }
@@ -170,8 +181,9 @@ impl Luks2 {
         binding: &Binding,
         pin: Option<&Secret>,
     ) -> Result<(), VolumeError> {
-        let list = |pcrs| numbers(pcrs).map(|it| it.to_string()).collect::<Vec<_>>().join("+");
+        let list = |pcrs| numbers(pcrs).map(|pcr| pcr.to_string()).collect::<Vec<_>>().join("+");
         let mut policy: Vec<OsString> = vec![format!("--tpm2-pcrs={}", list(binding.pcrs)).into()];
+
         let mut key_file = None;
         if let Some((pcrs, key)) = &binding.signed {
             let dir = &self.options.run_dir;
@@ -182,9 +194,11 @@ impl Luks2 {
             };
             let file =
                 write().map_err(|error| VolumeError::io(dir.display().to_string(), error))?;
+
             policy.push(format!("--tpm2-public-key-pcrs={}", list(*pcrs)).into());
             policy.extend(["--tpm2-public-key".into(), key_file.insert(file).path().into()]);
         }
+
         policy.extend(pin.map(|_| "--tpm2-with-pin=yes".into()));
         self.cryptenroll(volume, unlock, policy, pin).await
     }
@@ -200,9 +214,11 @@ impl Luks2 {
         // has just added, and another one on each attempt.
         volume.find_placement(MAX_TPM_TOKEN_BYTES)?;
         let path = &volume.disk.path;
+
         // systemd-cryptenroll seeks in the key file, so it cannot be a pipe. Use a memfd instead.
         let secret = in_memory(unlock.expose_secret());
         let secret = secret.map_err(|error| VolumeError::io("a file in memory", error))?;
+
         // Refer to the file by the child's own descriptor, because other processes may not access
         // the agent's descriptors.
         args.extend([
@@ -210,12 +226,14 @@ impl Luks2 {
             format!("--tpm2-device={}", self.options.tpm2_device).into(),
             path.into(),
         ]);
-        // Without a terminal or a file, systemd 252 accepts a PIN only in its environment. Only root
-        // can read it there, and systemd-cryptenroll erases it.
+
+        // Without a terminal or a file, systemd 252 accepts a PIN only in its environment. Only
+        // root can read it there, and systemd-cryptenroll erases it.
         let variable = pin.map(|pin| ("NEWPIN", pin.expose_secret()));
-        let (program, deadline) = (&self.options.cryptenroll, self.options.deadline);
-        let done = Program { path: program, deadline }.run_on(&args, &secret, variable).await;
-        done.map(drop).map_err(|error| failed(path, error))
+        let program = &self.options.cryptenroll;
+        let deadline = self.options.deadline;
+        let result = Program { path: program, deadline }.run_on(&args, &secret, variable).await;
+        result.map(drop).map_err(|error| failed(path, error))
     }
 }
 

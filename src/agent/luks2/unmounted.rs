@@ -31,19 +31,23 @@ impl Luks2 {
         if !disk.is_unassessed || volume.id.is_some() {
             return;
         }
+
         let tags = self.blkid(&disk.path).await;
         let tag = |name: &str| {
             let mut pairs = tags.as_deref().ok()?.lines().filter_map(|line| line.split_once('='));
             pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
         };
+
         let device = disk.path.file_name().unwrap_or_default().to_string_lossy();
         // The partitions inside a logical volume, such as a virtual machine's, have no devices.
         let is_logical = device.starts_with("dm-") || device.starts_with("zd");
         let content = tag("TYPE").or_else(|| tag("PTTYPE").filter(|_| is_logical));
-        let is_boot = tag("PART_ENTRY_TYPE").is_some_and(|it| BOOT_PARTITION_TYPES.contains(&it));
+        let is_boot =
+            tag("PART_ENTRY_TYPE").is_some_and(|kind| BOOT_PARTITION_TYPES.contains(&kind));
+
         if matches!(volume.state, VolumeState::Plain { .. }) {
             match (&tags, content.map(|name| (name, Signature::of(name)))) {
-                (Err(why), _) => volume.state = VolumeState::Unknown(why.clone()),
+                (Err(reason), _) => volume.state = VolumeState::Unknown(reason.clone()),
                 _ if is_boot && !disk.removable => return,
                 (_, None | Some((_, Signature::Image))) => return,
                 (_, Some((_, Signature::Plaintext))) => {}
@@ -55,6 +59,7 @@ impl Luks2 {
                 }
             }
         }
+
         // The volume's id derives from this name, and the kernel's name changes between boots.
         let identity = tag("UUID").or_else(|| tag("PART_ENTRY_UUID")).unwrap_or(&device);
         let name = [content, Some(identity)].into_iter().flatten().collect::<Vec<_>>();
@@ -65,10 +70,12 @@ impl Luks2 {
     async fn blkid(&self, device: &Path) -> Result<String, String> {
         let program = self.options.kernel.program("blkid");
         let args = ["--probe".into(), "--output=export".into(), device.as_os_str().to_owned()];
-        let (directory, deadline) = (Path::new("/"), self.options.deadline.min(IO_TIMEOUT));
+        let directory = Path::new("/");
+        let deadline = self.options.deadline.min(IO_TIMEOUT);
         let call =
             Call { program: &program, args: &args, input: &[], file: None, directory, deadline };
-        let why = match run::run(&call).await {
+
+        let reason = match run::run(&call).await {
             Ok(answer) if answer.code == 0 => {
                 return Ok(String::from_utf8_lossy(&answer.output).into_owned());
             }
@@ -78,6 +85,6 @@ impl Luks2 {
             Ok(answer) => format!("it exited with code {}: {}", answer.code, answer.stderr),
             Err(error) => error.to_string(),
         };
-        Err(format!("blkid cannot tell whether the disk holds data: {why}"))
+        Err(format!("blkid cannot tell whether the disk holds data: {reason}"))
     }
 }

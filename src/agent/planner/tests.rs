@@ -149,7 +149,8 @@ fn nothing_is_encrypted_without_a_receipt_for_a_key_on_the_volume() {
     for begun in [false, true] {
         let by_hand = ObservedState { phase: EncryptionPhase::Encrypting { begun }, ..untouched() };
         // A receipt for a key that was never added to the volume does not count either.
-        let (receipt, known) = (Some(key(1, 1)), KeyVersion::new(1));
+        let receipt = Some(key(1, 1));
+        let known = KeyVersion::new(1);
         let never_there = ObservedState {
             receipt,
             server_version: known,

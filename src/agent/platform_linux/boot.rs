@@ -31,6 +31,7 @@ fn line_of(table: &str, links: &Path, volume: &Path) -> Option<String> {
         let source = line.split_whitespace().next().unwrap_or_default();
         device(source, links).canonicalize().is_ok_and(|device| device == volume)
     };
+
     let lines = table.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     lines.into_iter().find(is_for).map(str::to_owned)
 }
@@ -56,6 +57,7 @@ mod tests {
         std::fs::File::create(&disk).unwrap();
         std::fs::create_dir(links.join("by-uuid")).unwrap();
         std::os::unix::fs::symlink(&disk, links.join("by-uuid/5d1c")).unwrap();
+
         let by_name = format!("{} /srv/data ext4 defaults 0 2", disk.display());
         for (line, is_found) in [
             ("UUID=5d1c /srv/data ext4 defaults 0 2", true),
@@ -66,8 +68,8 @@ mod tests {
             ("PARTUUID=5d1c /srv/data ext4", false),
         ] {
             let table = format!("# <file system> <mount point>\n\nproc /proc proc\n{line}\n");
-            let found = line_of(&table, &links, &disk);
-            assert_eq!(found, is_found.then(|| line.trim().to_owned()), "{line}");
+            let entry = line_of(&table, &links, &disk);
+            assert_eq!(entry, is_found.then(|| line.trim().to_owned()), "{line}");
         }
     }
 }

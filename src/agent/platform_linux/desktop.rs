@@ -30,12 +30,14 @@ impl Desktop {
             let path = std::env::var_os("PATH")?;
             std::env::split_paths(&path).map(|dir| dir.join(name)).find(|file| file.is_file())
         };
-        let (zenity, kdialog) =
-            (find("zenity").map(Self::Zenity), find("kdialog").map(Self::Kdialog));
+        let zenity = find("zenity").map(Self::Zenity);
+        let kdialog = find("kdialog").map(Self::Kdialog);
+
         let is_kde = std::env::var("XDG_CURRENT_DESKTOP").is_ok_and(|name| name.contains("KDE"));
-        let found = if is_kde { kdialog.or(zenity) } else { zenity.or(kdialog) };
-        let advice = "no dialog can be shown: install zenity or kdialog, or run holdfast-agent prompt in a terminal";
-        found.ok_or_else(|| CliError::new(Exit::NotFound, advice))
+        let desktop = if is_kde { kdialog.or(zenity) } else { zenity.or(kdialog) };
+        let advice = "no dialog can be shown: install zenity or kdialog, or run holdfast-agent \
+             prompt in a terminal";
+        desktop.ok_or_else(|| CliError::new(Exit::NotFound, advice))
     }
 
     /// Shows a dialog with the arguments for the program in use, which the text follows. Returns
@@ -50,10 +52,12 @@ impl Desktop {
             Self::Zenity(program) => (program, zenity),
             Self::Kdialog(program) => (program, kdialog),
         };
-        let failed = |why: String| CliError::failed(format!("{}: {why}", program.display()));
+        let failed = |reason: String| CliError::failed(format!("{}: {reason}", program.display()));
+
         let mut command = Command::new(program);
         let text = if args == ["--msgbox"] { text.to_owned() } else { wrap(text) };
         command.args(["--title", TITLE]).args(args).arg(text);
+
         let mut run = || -> io::Result<_> {
             // A pipe would stay open as long as any helper that the dialog has started, such as a
             // session bus.
@@ -65,6 +69,7 @@ impl Desktop {
             Ok((status, answer?))
         };
         let (status, answer) = run().map_err(|error| failed(error.to_string()))?;
+
         match status.code() {
             Some(0) => Ok(Some(answer)),
             Some(1 | 2) => Ok(None),
@@ -80,9 +85,11 @@ impl Interface for Desktop {
             Self::Zenity(_) => text.replace('_', "__"),
             Self::Kdialog(_) => text.to_owned(),
         };
+
         let (zenity, kdialog) =
             if is_long { ("--width=640", "--inputbox") } else { ("--hide-text", "--password") };
         let zenity = ["--entry", zenity, "--cancel-label=Later", "--text"];
+
         let typed = self.show(&zenity, &[kdialog], &text)?.map(|mut line| {
             let length = without_line_end(&line).map_or(line.len(), <[u8]>::len);
             line.truncate(length);

@@ -16,12 +16,18 @@ pub(crate) fn notify(state: &str) {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&name),
     };
+
     let sent = address.and_then(|address| {
         let socket = UnixDatagram::unbound()?;
         socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         socket.send_to_addr(state.as_bytes(), &address)
     });
     if let Err(error) = sent {
-        tracing::warn!(%error, state, event = "agent.systemd_notify_failed", "systemd can't be notified");
+        tracing::warn!(
+            %error,
+            state,
+            event = "agent.systemd_notify_failed",
+            "systemd can't be notified"
+        );
     }
 }

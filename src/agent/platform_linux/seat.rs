@@ -41,9 +41,12 @@ pub(crate) async fn author_at_seat(stream: &Stream) -> Result<Author, CliError> 
     if is_authorised(stream) {
         return Ok(Author::administrator());
     }
+
     let peer = stream.peer_cred().map_err(unavailable)?;
-    let (uid, pid) = (peer.uid(), peer.pid().ok_or_else(|| unavailable("no process id"))?);
+    let uid = peer.uid();
+    let pid = peer.pid().ok_or_else(|| unavailable("no process id"))?;
     let groups = std::fs::read(format!("/proc/{pid}/cgroup")).map_err(unavailable)?;
+
     let sessions = match login_of(&String::from_utf8_lossy(&groups), uid) {
         Some(Login::Session(id)) => id.to_owned(),
         Some(Login::UserManager) => {
@@ -51,28 +54,39 @@ pub(crate) async fn author_at_seat(stream: &Stream) -> Result<Author, CliError> 
         }
         None => String::new(),
     };
+
     if !sessions.trim().is_empty() {
         let show = ["show-session", "-pUser", "-pName", "-pSeat", "-pRemote", "-pClass", "-pState"];
         let described = loginctl(&show, &sessions).await?;
-        if let Some(name) = described.split("\n\n").find_map(|one| name_at_seat(one, uid)) {
+        if let Some(name) = described.split("\n\n").find_map(|session| name_at_seat(session, uid)) {
             return Ok(Author::from(&name.parse::<User>()?));
         }
     }
+
     tracing::warn!(
         uid,
         event = "agent.user_not_at_seat",
-        "a request came from an account without an active session at a seat: it cannot change the unlock methods"
+        "a request came from an account without an active session at a seat: it cannot change the \
+         unlock methods"
     );
-    let what = "this needs a login at this computer's own screen and keyboard, as recorded by systemd-logind; SSH, cron and background sessions do not count: log in there, or run this command as root";
-    Err(CliError::new(Exit::Denied, what))
+    let problem = "this needs a login at this computer's own screen and keyboard, as recorded by \
+         systemd-logind; SSH, cron and background sessions do not count: log in there, or run \
+         this command as root";
+    Err(CliError::new(Exit::Denied, problem))
 }
 
-fn unavailable(why: impl std::fmt::Display) -> CliError {
-    tracing::warn!(%why, event = "agent.seat_unknown", "a user's session can't be determined: only root can change the unlock methods");
-    let what = format!(
-        "your session can't be checked with systemd-logind ({why}): try again, have logind restarted (systemctl restart systemd-logind), or run this command as root"
+fn unavailable(reason: impl std::fmt::Display) -> CliError {
+    tracing::warn!(
+        why = %reason,
+        event = "agent.seat_unknown",
+        "a user's session can't be determined: only root can change the unlock methods"
     );
-    CliError::new(Exit::Unavailable, what)
+
+    let problem = format!(
+        "your session can't be checked with systemd-logind ({reason}): try again, have logind \
+         restarted (systemctl restart systemd-logind), or run this command as root"
+    );
+    CliError::new(Exit::Unavailable, problem)
 }
 
 /// Runs loginctl for the users or sessions in `names`, and returns its output.
@@ -81,6 +95,7 @@ async fn loginctl(command: &[&str], names: &str) -> Result<String, CliError> {
     let args: Vec<OsString> = words.map(OsString::from).collect();
     let [merged, split] = LOGINCTL.map(Path::new);
     let path = if split.exists() && !merged.exists() { split } else { merged };
+
     let output = Program { path, deadline: LOGIND_TIMEOUT }.run(&args, &[]).await;
     Ok(String::from_utf8_lossy(&output.map_err(unavailable)?).into_owned())
 }
@@ -138,6 +153,7 @@ mod tests {
     fn only_the_users_own_active_local_session_at_a_seat_counts() {
         let session = "User=1000\nName=ivan\nSeat=seat0\nRemote=no\nClass=user\nState=active\n";
         assert_eq!(name_at_seat(session, 1000), Some("ivan"));
+
         for (from, to) in [
             ("1000", "1001"),
             ("seat0", ""),

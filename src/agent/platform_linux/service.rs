@@ -17,13 +17,16 @@ const SYSTEMD_RUNTIME_DIR: &str = "/run/systemd/system";
 
 /// Returns true if this process's root directory is not that of the running system.
 pub(crate) fn is_chroot() -> bool {
-    let inode = |path: &str| std::fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    let inode =
+        |path: &str| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()));
     let has_other_root = match (inode("/"), inode("/proc/1/root")) {
-        (Ok(own), Ok(init)) => own != init,
+        (Ok(own_root), Ok(init_root)) => own_root != init_root,
         // A container may hide its first process, whereas a bare chroot has no /proc at all.
         (_, Err(error)) | (Err(error), _) => error.kind() == io::ErrorKind::NotFound,
     };
-    // An installer may also give the chroot its own process ids, together with the installer's /run.
+
+    // An installer may also give the chroot its own process ids, together with the installer's
+    // /run.
     let init = std::fs::read_to_string("/proc/1/comm").unwrap_or_default();
     has_other_root || (Path::new(SYSTEMD_RUNTIME_DIR).exists() && init.trim() != "systemd")
 }
@@ -31,9 +34,13 @@ pub(crate) fn is_chroot() -> bool {
 /// Makes the service start at boot, with this process's proxy settings if it has any. Returns true
 /// if those settings changed.
 pub(crate) fn enable_service() -> Result<bool, CliError> {
-    let saved = ProxySettings::from_env().map(|proxy| save_proxy(&proxy)).transpose()?;
+    let has_changed = match ProxySettings::from_env() {
+        Some(proxy) => save_proxy(&proxy)?,
+        None => false,
+    };
+
     systemctl("enable")?;
-    Ok(saved == Some(true))
+    Ok(has_changed)
 }
 
 /// Starts the service, or restarts it if `restart` is set. Returns false if systemd does not run.
@@ -53,6 +60,7 @@ fn save_proxy(ProxySettings { url, no_proxy }: &ProxySettings) -> Result<bool, C
     if std::fs::read(ENVIRONMENT_FILE).is_ok_and(|saved| saved == text.as_bytes()) {
         return Ok(false);
     }
+
     replace_private(Path::new(ENVIRONMENT_FILE), text.as_bytes())
         .map_err(|error| CliError::failed(error.to_string()))?;
     Ok(true)
@@ -64,13 +72,14 @@ fn systemctl(verb: &str) -> Result<bool, CliError> {
     if is_chroot() {
         command.env("SYSTEMD_OFFLINE", "1");
     }
-    let why = match command.args([verb, UNIT]).output() {
+
+    let reason = match command.args([verb, UNIT]).output() {
         Ok(output) if output.status.success() => return Ok(true),
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
         Err(error) => error.to_string(),
     };
     Err(CliError::failed(format!(
-        "the agent is configured, but `systemctl {verb} {UNIT}` failed: {why}"
+        "the agent is configured, but `systemctl {verb} {UNIT}` failed: {reason}"
     )))
 }

@@ -36,8 +36,8 @@ const USER_CLASSES: [&str; 2] = ["user", "user-light"];
 /// Returns the sessions of people at a seat of this machine.
 pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
     let mut sessions = Vec::new();
-    let found = sessions_in(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)?;
-    for (id, mut session) in found {
+    let listed = sessions_in(Path::new(SESSIONS_DIR), uid_min()?).map_err(with_context)?;
+    for (id, mut session) in listed {
         if session.is_active {
             match dependencies::call(LOGINCTL, LOGINCTL_TIMEOUT, move || hints(&id)).await {
                 Ok(hints) => (session.is_active, session.input_marker) = hints,
@@ -47,6 +47,7 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
         }
         sessions.push(session);
     }
+
     Ok(sessions)
 }
 
@@ -60,20 +61,23 @@ fn hints(id: &str) -> io::Result<(bool, String)> {
     let mut command = Command::new(LOGINCTL);
     // loginctl would report its exit status to the service manager, which logs a warning for that.
     let output = command.args(args).env_remove("NOTIFY_SOCKET").stdin(Stdio::null()).output()?;
+
     let text = String::from_utf8_lossy(&output.stdout);
     let value = |name| text.lines().find_map(|line| line.strip_prefix(name));
     let Some(locked) = value("LockedHint=") else {
         let error = String::from_utf8_lossy(output.stderr.trim_ascii());
         return Err(io::Error::other(error.into_owned()));
     };
+
     let wake_ups = read_text(Path::new(WAKE_UPS))?.unwrap_or_default();
     let marker = format!("{} {wake_ups}", value("IdleSinceHint=").unwrap_or_default());
     Ok((locked == "no" && value("IdleHint=") != Some("yes"), marker))
 }
 
 fn with_context(error: io::Error) -> io::Error {
-    let what = format!("the sessions of systemd-logind can't be read in {SESSIONS_DIR}: {error}");
-    io::Error::new(error.kind(), what)
+    let problem =
+        format!("the sessions of systemd-logind can't be read in {SESSIONS_DIR}: {error}");
+    io::Error::new(error.kind(), problem)
 }
 
 /// Returns a file's text, or `None` if the file does not exist.
@@ -128,6 +132,7 @@ fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<(String, ConsoleSessi
             sessions.extend(session.map(|session| (id, session)));
         }
     }
+
     Ok(sessions)
 }
 
@@ -136,6 +141,7 @@ fn sessions_in(dir: &Path, uid_min: u32) -> io::Result<Vec<(String, ConsoleSessi
 fn console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
     let value =
         |name: &str| text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+
     let uid: u32 = value("UID")?.parse().ok()?;
     let is_person = is_person(uid, uid_min);
     let is_console = value("SEAT").is_some_and(|seat| !seat.is_empty())
@@ -144,6 +150,7 @@ fn console_session(text: &str, uid_min: u32) -> Option<ConsoleSession> {
     if !(is_person && is_console) {
         return None;
     }
+
     let micros = value("REALTIME").and_then(|micros| micros.parse::<u64>().ok());
     let started = micros.map(|micros| Timestamp::from_millis(micros / 1000));
     // A session is "closing" after the logout for as long as any of its processes runs.
@@ -157,9 +164,13 @@ fn unquote(value: &str) -> String {
     let Some(quoted) = value.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) else {
         return value.to_owned();
     };
+
     let mut chars = quoted.chars();
-    std::iter::from_fn(|| chars.next().and_then(|c| if c == '\\' { chars.next() } else { Some(c) }))
-        .collect()
+    let next_char = || match chars.next()? {
+        '\\' => chars.next(),
+        letter => Some(letter),
+    };
+    std::iter::from_fn(next_char).collect()
 }
 
 /// A subscription to changes of logind's sessions. It uses no CPU time while nothing changes.
@@ -204,21 +215,26 @@ mod tests {
     #[test]
     fn only_people_at_a_seat_count() {
         let user = |from: &str, to: &str| {
-            console_session(&SESSION.replace(from, to), 1000).map(|one| one.user.to_string())
+            console_session(&SESSION.replace(from, to), 1000)
+                .map(|session| session.user.to_string())
         };
+
         let started = console_session(SESSION, 1000).unwrap().started;
         assert_eq!(started, Some(Timestamp::from_millis(1_700_000_000_123)));
         assert_eq!(user("=1000", "=1543201107").unwrap(), "ivan");
         assert_eq!(user("ivan", "ivan@corp.example").unwrap(), r"corp.example\ivan");
+
         for name in [r"CORP\ivan", r#""CORP\\ivan""#] {
             assert_eq!(user("ivan", name).unwrap(), r"CORP\ivan");
         }
         for uid in ["=0", "=999", "=60578", "=65534"] {
             assert_eq!(user("=1000", uid), None, "{uid}");
         }
+
         for (from, to) in [("=user", "=greeter"), ("SEAT=seat0\n", ""), ("REMOTE=0", "REMOTE=1")] {
             assert_eq!(user(from, to), None, "{from}");
         }
+
         assert_eq!(parse_uid_min("#UID_MIN 1\nSYS_UID_MIN 2\nUID_MIN\t\t 500\n"), Some(500));
     }
 
@@ -234,6 +250,7 @@ mod tests {
     async fn new_session_wakes_the_monitor() {
         let dir = tempfile::tempdir().unwrap();
         let mut monitor = SessionMonitor::of(dir.path()).unwrap();
+
         for name in ["c1", "c1.ref"] {
             StdFs.write_atomically(&dir.path().join(name), SESSION.as_bytes()).unwrap();
         }

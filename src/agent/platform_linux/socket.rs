@@ -29,9 +29,10 @@ impl Listener {
 pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
     let failed = |error: io::Error| CliError::failed(format!("{}: {error}", path.display()));
     if UnixStream::connect(path).await.is_ok() {
-        let what = format!("another agent answers at {}", path.display());
-        return Err(CliError::new(Exit::Conflict, what));
+        let problem = format!("another agent answers at {}", path.display());
+        return Err(CliError::new(Exit::Conflict, problem));
     }
+
     if !parent(path).exists() {
         create_private_dir(parent(path)).map_err(failed)?;
     }
@@ -39,6 +40,7 @@ pub(crate) async fn listen(path: &Path) -> Result<Listener, CliError> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         Ok(()) | Err(_) => {}
     }
+
     let listener = UnixListener::bind(path).map_err(failed)?;
     // A client that connects before the mode is set is still subject to the user id check.
     let private = std::fs::Permissions::from_mode(0o600);
@@ -53,12 +55,15 @@ pub(crate) async fn listen_for_users(path: &Path) -> Result<Listener, CliError> 
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode))
             .map_err(|error| CliError::failed(format!("{}: {error}", path.display())))
     };
+
     set_mode(path, 0o666)?;
+
     // The unit's RuntimeDirectoryMode also applies to cryptsetup's lock directory, which must stay
     // private. Any directory but the default one is the administrator's, and keeps its mode.
     if parent(path) == parent(Path::new(super::SOCKET)) {
         set_mode(parent(path), 0o711)?;
     }
+
     Ok(listener)
 }
 
@@ -76,8 +81,8 @@ pub(crate) async fn connect(path: &Path) -> io::Result<Stream> {
 }
 
 pub(crate) fn is_authorised(stream: &Stream) -> bool {
-    let own = rustix::process::geteuid().as_raw();
-    stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == own)
+    let own_uid = rustix::process::geteuid().as_raw();
+    stream.peer_cred().is_ok_and(|peer| peer.uid() == 0 || peer.uid() == own_uid)
 }
 
 pub(crate) fn remove(path: &Path) {

@@ -37,11 +37,11 @@ fn failed(error: impl std::fmt::Display) -> CliError {
     CliError::failed(format!("the dialog can't be shown: {error}"))
 }
 
-fn add_label(window: &gui::WindowMain, text: &str, top: i32, size: (i32, i32)) {
+fn add_label(window: &gui::WindowMain, text: &str, top: i32, width: i32, height: i32) {
     let options = gui::LabelOpts {
         text,
         position: gui::dpi(MARGIN, top),
-        size: gui::dpi(size.0, size.1),
+        size: gui::dpi(width, height),
         control_style: co::SS::LEFT | co::SS::NOPREFIX,
         ..Default::default()
     };
@@ -51,7 +51,8 @@ fn add_label(window: &gui::WindowMain, text: &str, top: i32, size: (i32, i32)) {
 
 /// Adds a labelled field, which hides what is typed unless it `is_visible`.
 fn add_field(window: &gui::WindowMain, label: &str, top: i32, is_visible: bool) -> gui::Edit {
-    add_label(window, label, top + 3, (LABEL_WIDTH, 20));
+    add_label(window, label, top + 3, LABEL_WIDTH, 20);
+
     let options = gui::EditOpts {
         position: gui::dpi(MARGIN + LABEL_WIDTH, top),
         width: gui::dpi_x(WIDTH - 2 * MARGIN - LABEL_WIDTH),
@@ -67,8 +68,13 @@ fn add_field(window: &gui::WindowMain, label: &str, top: i32, is_visible: bool) 
 
 /// Adds a button in the given column, counted from the right. Enter presses the button with the id
 /// `OK`, and Escape the one with `CANCEL`.
-fn add_button(window: &gui::WindowMain, text: &str, id: co::DLGID, at: (i32, i32)) -> gui::Button {
-    let (column, top) = at;
+fn add_button(
+    window: &gui::WindowMain,
+    text: &str,
+    id: co::DLGID,
+    column: i32,
+    top: i32,
+) -> gui::Button {
     let options = gui::ButtonOpts {
         text,
         position: gui::dpi(WIDTH - MARGIN + 8 - column * (BUTTON_WIDTH + 8), top),
@@ -96,33 +102,39 @@ fn ask(
         ex_style: co::WS_EX::TOPMOST,
         ..Default::default()
     });
-    add_label(&window, text, MARGIN, (WIDTH - 2 * MARGIN, TEXT_HEIGHT - 8));
+
+    add_label(&window, text, MARGIN, WIDTH - 2 * MARGIN, TEXT_HEIGHT - 8);
     let fields: Vec<_> = labels
         .iter()
         .zip(rows)
         .map(|(label, top)| add_field(&window, label, top, is_visible))
         .collect();
+
     let typed = Rc::new(RefCell::new(None));
     let first = fields.first().cloned();
     window.on().wm_set_focus(move |_| {
         first.iter().try_for_each(GuiControl::focus)?;
         Ok(())
     });
-    let (result, owner) = (Rc::clone(&typed), window.clone());
-    let accept = add_button(&window, "OK", co::DLGID::OK, (1 + i32::from(may_postpone), bottom));
+
+    let result = Rc::clone(&typed);
+    let owner = window.clone();
+    let accept = add_button(&window, "OK", co::DLGID::OK, 1 + i32::from(may_postpone), bottom);
     accept.on().bn_clicked(move || {
         let read = |field: &gui::Edit| field.text().map(|text| Typed::new(text.into_bytes()));
         *result.borrow_mut() = Some(fields.iter().map(read).collect::<Result<Vec<_>, _>>()?);
         owner.close();
         Ok(())
     });
+
     if may_postpone {
         let owner = window.clone();
-        add_button(&window, "Later", co::DLGID::CANCEL, (1, bottom)).on().bn_clicked(move || {
+        add_button(&window, "Later", co::DLGID::CANCEL, 1, bottom).on().bn_clicked(move || {
             owner.close();
             Ok(())
         });
     }
+
     window.run_main(None).map_err(failed)?;
     Ok(typed.take())
 }

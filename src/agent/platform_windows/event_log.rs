@@ -14,10 +14,16 @@ pub(crate) fn record_event(entry: &Event) {
         Severity::Warning => co::EVENTLOG::WARNING_TYPE,
         Severity::Error => co::EVENTLOG::ERROR_TYPE,
     };
+
     let id = entry.kind as u32;
     let written = HEVENTLOG::RegisterEventSource(None, SOURCE)
         .and_then(|log| log.ReportEvent(severity, 0, id, None, &[&entry.text], &[]));
     if let Err(error) = written {
-        tracing::warn!(%error, id, event = "agent.event_log_failed", "an entry can't be written to the Event Log");
+        tracing::warn!(
+            %error,
+            id,
+            event = "agent.event_log_failed",
+            "an entry can't be written to the Event Log"
+        );
     }
 }

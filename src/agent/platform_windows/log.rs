@@ -29,6 +29,7 @@ pub(crate) fn log_to_files(
 ) -> Result<(), TelemetryError> {
     let failed = |error: String| TelemetryError::Files(state_dir.join("log"), error);
     create_private_dir(state_dir).map_err(|error| failed(error.to_string()))?;
+
     let files = RollingFileAppender::builder()
         .rotation(Rotation::DAILY)
         .filename_prefix("agent")

@@ -91,6 +91,7 @@ pub(crate) fn machine() -> io::Result<MachineInfo> {
     if let Some(known) = KNOWN.get() {
         return Ok(known.clone());
     }
+
     let info = dependencies::call_sync(WMI, WMI_TIMEOUT, || Ok(ask()));
     let info = info?.map_err(|error| {
         io::Error::other(format!("failed to read the machine's identity from Windows: {error}"))
@@ -106,19 +107,26 @@ fn ask() -> Result<MachineInfo, WMIError> {
     let tpms = WMIConnection::with_namespace_path(TPM).and_then(|tpm| tpm.query::<Tpm>());
     let guid: Value =
         connection.exec_class_method::<StdRegProv, _>("GetStringValue", &MACHINE_GUID)?;
+
     let mut info = MachineInfo { system_id: guid.text, ..MachineInfo::default() };
     // If these two queries fail, the values are unknown; nothing else depends on them.
     info.has_tpm = tpms.ok().map(|tpms| tpms.iter().any(|tpm| tpm.enabled != Some(false)));
-    let kind = computers.ok().and_then(|all| all.into_iter().find_map(|computer| computer.kind));
+    let kind = computers
+        .ok()
+        .and_then(|computers| computers.into_iter().find_map(|computer| computer.kind));
     info.is_portable = kind.filter(|kind| *kind != 0).map(|kind| PORTABLE.contains(&kind));
+
     if let Some(product) = products.into_iter().next() {
-        (info.firmware_id, info.manufacturer) = (product.uuid, product.vendor);
-        (info.model, info.serial_number) = (product.name, product.serial_number);
+        info.firmware_id = product.uuid;
+        info.manufacturer = product.vendor;
+        info.model = product.name;
+        info.serial_number = product.serial_number;
     }
     if let Some(system) = systems.into_iter().next() {
         info.host_name = system.computer;
         let name = [system.caption, system.version].into_iter().flatten();
         info.operating_system = Some(name.collect::<Vec<_>>().join(" "));
     }
+
     Ok(info)
 }

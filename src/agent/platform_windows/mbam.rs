@@ -18,10 +18,13 @@ const NO_VALUES_CODES: [u32; 2] = [2, 259];
 /// Returns a notice for administrators if the MBAM group policy is still set on this machine;
 /// `None` otherwise.
 pub(crate) async fn notice() -> io::Result<Option<String>> {
-    let asked = dependencies::call(WMI, WMI_TIMEOUT, || Ok(is_set())).await?;
-    Ok(asked.map_err(io::Error::other)?.then(|| {
+    let has_policy = dependencies::call(WMI, WMI_TIMEOUT, || Ok(is_set())).await?;
+    Ok(has_policy.map_err(io::Error::other)?.then(|| {
         format!(
-            "MBAM's policy is still set on this machine (HKLM\\{POLICY}): a client of MBAM or Configuration Manager sends keys to the server that it names, and to no other. Once you do without that server, uninstall MBAM's client, and only then remove the policy (see \"Migrate from MBAM\" in the manual)"
+            "MBAM's policy is still set on this machine (HKLM\\{POLICY}): a client of MBAM or \
+             Configuration Manager sends keys to the server that it names, and to no other. Once \
+             you do without that server, uninstall MBAM's client, and only then remove the policy \
+             (see \"Migrate from MBAM\" in the manual)"
         )
     }))
 }
@@ -34,6 +37,7 @@ fn is_set() -> Result<bool, WMIError> {
     let key = signature.ok_or(WMIError::ResultEmpty)?.spawn_instance()?;
     key.put_property("hDefKey", HKEY_LOCAL_MACHINE)?;
     key.put_property("sSubKeyName", POLICY)?;
+
     let answer = connection.exec_method("StdRegProv", "EnumValues", Some(&key))?;
     let answer = answer.ok_or(WMIError::ResultEmpty)?;
     let code: u32 = answer.get_property("ReturnValue")?.try_into()?;

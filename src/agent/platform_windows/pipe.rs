@@ -65,6 +65,7 @@ impl Listener {
                 connected => break connected?,
             }
         }
+
         let next = instance(&self.name, self.access, false)?;
         Ok(std::mem::replace(&mut self.next, next))
     }
@@ -90,10 +91,12 @@ pub(crate) const fn peer(_: &Stream) -> Option<Peer> {
 fn is_at_console(stream: &Stream) -> io::Result<bool> {
     let handle = stream.as_handle().try_clone_to_owned()?;
     let pipe = DuplexPipeStream::<pipe_mode::Bytes>::try_from(handle)?;
+
     // The thread does nothing else while it has the client's identity.
     let impersonation = pipe.impersonate_client()?;
     let token = HTHREAD::GetCurrentThread().OpenThreadToken(co::TOKEN::QUERY, true);
     drop(impersonation);
+
     let judge = |token: &HACCESSTOKEN| {
         let has_group = |sid: &str| token.CheckTokenMembership(&*ConvertStringSidToSid(sid)?);
         match token.GetTokenInformation(co::TOKEN_INFORMATION_CLASS::SessionId)? {
@@ -111,10 +114,11 @@ fn is_at_console(stream: &Stream) -> io::Result<bool> {
 pub(crate) async fn author_at_seat(stream: &Stream) -> Result<Author, CliError> {
     let unknown = |error| CliError::failed(format!("your logon session can't be checked: {error}"));
     if !is_at_console(stream).map_err(unknown)? {
-        let what =
+        let problem =
             "only an administrator, or a user who has logged on at this computer, may do this";
-        return Err(CliError::new(Exit::Denied, what));
+        return Err(CliError::new(Exit::Denied, problem));
     }
+
     let sessions = console_sessions().await;
     let sessions = sessions.map_err(|error| CliError::new(Exit::Unavailable, error.to_string()))?;
     Ok(sessions.first().map_or(Author::Unknown, |session| Author::from(&session.user)))
@@ -128,10 +132,11 @@ async fn listen_with(name: &Path, access: &'static str) -> Result<Listener, CliE
             return Err(CliError::failed(format!("{path}: {error}")));
         }
         Ok(_) | Err(_) => {
-            let what = format!("another agent answers at {path}");
-            return Err(CliError::new(Exit::Conflict, what));
+            let problem = format!("another agent answers at {path}");
+            return Err(CliError::new(Exit::Conflict, problem));
         }
     }
+
     let next = instance(name, access, true);
     let next = next.map_err(|error| CliError::failed(format!("{path}: {error}")))?;
     Ok(Listener { name: name.to_owned(), access, next })
@@ -144,9 +149,11 @@ fn instance(name: &Path, access: &str, is_first: bool) -> io::Result<NamedPipeSe
     let mut options = ServerOptions::new();
     options.first_pipe_instance(is_first).reject_remote_clients(true).write_dac(true);
     let mut pipe = options.create(name)?;
+
     let access: LocalBox<SecurityDescriptor> = access.parse()?;
-    let (kind, what) = (SeObjectType::SE_KERNEL_OBJECT, SecurityInformation::Dacl);
-    SetSecurityInfo(&mut pipe, kind, what, None, None, access.dacl(), None)?;
+    let kind = SeObjectType::SE_KERNEL_OBJECT;
+    let information = SecurityInformation::Dacl;
+    SetSecurityInfo(&mut pipe, kind, information, None, None, access.dacl(), None)?;
     Ok(pipe)
 }
 
@@ -170,7 +177,7 @@ async fn when_free<T>(open: impl Fn() -> io::Result<T>) -> io::Result<T> {
             Err(error) if error.raw_os_error() == Some(BUSY) && Instant::now() < deadline => {
                 sleep(CONNECT_RETRY_INTERVAL).await;
             }
-            done => return done,
+            result => return result,
         }
     }
 }

@@ -21,9 +21,10 @@ const NODE_CA_FILE: &str = "policy-node-ca.pem";
 /// copied to the file that the returned layer names.
 pub(crate) fn policy_settings() -> Result<Layer, ConfigError> {
     let Policy { mut layer, node_ca } = Policy::read(|name| {
-        let found = value(policy::KEY, name).and_then(|found| found.map(convert).transpose());
-        found.map_err(|error| invalid_setting(name, format!(r"in HKLM\{}: {error}", policy::KEY)))
+        let setting = value(policy::KEY, name).and_then(|raw| raw.map(convert).transpose());
+        setting.map_err(|error| invalid_setting(name, format!(r"in HKLM\{}: {error}", policy::KEY)))
     })?;
+
     if let Some(pem) = node_ca {
         let path = Path::new(STATE_DIR).join(NODE_CA_FILE);
         if !std::fs::read(&path).is_ok_and(|stored| stored == pem.as_bytes()) {
@@ -33,12 +34,14 @@ pub(crate) fn policy_settings() -> Result<Layer, ConfigError> {
         }
         layer.node_ca = Some(path);
     }
+
     Ok(layer)
 }
 
 /// Returns WinHTTP's proxy for these servers; `None` if the machine connects directly.
 pub(crate) fn system_proxy(servers: &[String]) -> Result<Option<ProxySettings>, ConfigError> {
-    let invalid = |what: String| invalid_setting("proxy", format!("WinHTTP's setting: {what}"));
+    let invalid =
+        |problem: String| invalid_setting("proxy", format!("WinHTTP's setting: {problem}"));
     match value(winhttp::KEY, winhttp::VALUE).map_err(|error| invalid(error.to_string()))? {
         Some(bytes) => winhttp::proxy(&bytes, servers).map_err(|error| invalid(error.to_string())),
         None => Ok(None),
@@ -55,7 +58,7 @@ pub(super) fn cached_upn(sid: &str) -> windows_registry::Result<Option<String>> 
 fn value(key: &str, name: &str) -> windows_registry::Result<Option<Value>> {
     match LOCAL_MACHINE.open(key).and_then(|key| key.get_value(name)) {
         Err(error) if error.code().0.cast_unsigned() == NOT_FOUND => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 

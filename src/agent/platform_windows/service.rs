@@ -101,6 +101,7 @@ fn note_session_change(change: &SessionChangeParam) {
         Reason::SessionLogoff | Reason::SessionTerminate => SessionEvent::Ended,
         Reason::SessionLogon | Reason::SessionCreate | Reason::SessionRemoteControl => return,
     };
+
     CONSOLE_LOCK.lock().apply(change.notification.session_id, event);
 }
 
@@ -135,13 +136,13 @@ fn serve(_: Vec<OsString>) {
 }
 
 fn serve_until_stopped() -> windows_service::Result<()> {
-    let known = Arc::new(OnceLock::new());
-    let own = Arc::clone(&known);
+    let handle_cell = Arc::new(OnceLock::new());
+    let listener_cell = Arc::clone(&handle_cell);
     let listen = move |control| match control {
         ServiceControl::Stop | ServiceControl::Shutdown => {
             // Report "stop pending", so that the caller waits instead of seeing a service that is
             // still running.
-            if let Some(handle) = own.get() {
+            if let Some(handle) = listener_cell.get() {
                 drop(report(*handle, ServiceState::StopPending, 0));
             }
             STATE.send_replace(State::Ends);
@@ -155,10 +156,12 @@ fn serve_until_stopped() -> windows_service::Result<()> {
         ServiceControl::Interrogate => ServiceControlHandlerResult::NoError,
         _ => ServiceControlHandlerResult::NotImplemented,
     };
+
     STATE.send_replace(State::Runs);
     let handle = service_control_handler::register(NAME, listen)?;
-    known.get_or_init(|| handle);
+    handle_cell.get_or_init(|| handle);
     report(handle, ServiceState::Running, 0)?;
+
     let exit = work_now().unwrap_or_else(|error| {
         record_event(&EventKind::Fault.with(format!("the agent can't run: {error}")));
         tracing::error!(%error, event = "agent.service_failed", "the agent can't run");
@@ -182,6 +185,7 @@ fn report(
     };
     let exit_code =
         if code == 0 { ServiceExitCode::NO_ERROR } else { ServiceExitCode::ServiceSpecific(code) };
+
     handle.set_service_status(ServiceStatus {
         service_type: ServiceType::OWN_PROCESS,
         current_state,
@@ -207,9 +211,11 @@ pub(crate) fn configure() -> Result<(), CliError> {
             command: None,
             actions: Some(vec![restart]),
         })?;
+
         accept(&[UNKNOWN_SETTING], service.set_failure_actions_on_non_crash_failures(true))?;
         accept(&[UNKNOWN_SETTING], service.set_delayed_auto_start(true))
     };
+
     configure().map_err(|error| failed("configured", &error))
 }
 
@@ -220,6 +226,7 @@ pub(crate) fn start_service(restart: bool) -> Result<bool, CliError> {
             open(ServiceAccess::START | ServiceAccess::STOP | ServiceAccess::QUERY_STATUS)?;
         if restart {
             accept(&ALREADY_STOPPING_CODES, service.stop().map(drop))?;
+
             let deadline = Instant::now() + STOP_TIMEOUT;
             while service.query_status()?.current_state != ServiceState::Stopped {
                 if Instant::now() >= deadline {
@@ -228,8 +235,10 @@ pub(crate) fn start_service(restart: bool) -> Result<bool, CliError> {
                 std::thread::sleep(STOP_POLL_INTERVAL);
             }
         }
+
         accept(&[ALREADY_RUNNING], service.start::<&str>(&[]))
     };
+
     match start() {
         Ok(()) => Ok(true),
         Err(Error::Winapi(error)) if error.raw_os_error() == Some(NOT_INSTALLED) => Ok(false),
@@ -254,6 +263,6 @@ fn accept(codes: &[i32], result: windows_service::Result<()>) -> windows_service
     }
 }
 
-fn failed(what: &str, error: &Error) -> CliError {
-    CliError::failed(format!("the service can't be {what}: {}", with_causes(error)))
+fn failed(action: &str, error: &Error) -> CliError {
+    CliError::failed(format!("the service can't be {action}: {}", with_causes(error)))
 }

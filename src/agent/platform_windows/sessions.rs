@@ -33,10 +33,11 @@ struct ComputerSystem {
 
 /// Returns the session of the person at the console, if there is one.
 pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
-    let asked = dependencies::call(WMI, WMI_TIMEOUT, || Ok(ask())).await?;
-    let systems = asked.map_err(|error| {
+    let queried = dependencies::call(WMI, WMI_TIMEOUT, || Ok(ask())).await?;
+    let systems = queried.map_err(|error| {
         io::Error::other(format!("failed to read the console user from Windows: {error}"))
     })?;
+
     let names = systems.into_iter().filter_map(|system| system.user_name);
     let users = names.filter_map(|name| name.parse::<User>().ok());
     let mut people: Vec<_> = users.filter(|user| !is_windows_system_account(user)).collect();
@@ -46,6 +47,7 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
         let ambiguous = || io::Error::other(format!("{user} is not exactly one logged-on account"));
         *user = unique_name(user, &accounts).ok_or_else(ambiguous)?;
     }
+
     // A service cannot see the input of a desktop, so only a logon and an unlock count as input.
     let is_active = !is_console_locked();
     let session = |user| ConsoleSession {
@@ -63,8 +65,8 @@ pub(crate) async fn console_sessions() -> io::Result<Vec<ConsoleSession>> {
 fn entra_accounts() -> io::Result<Vec<EntraAccount>> {
     let is_account = |key: &String| key.starts_with(User::ENTRA_SID_PREFIX) && !key.contains('_');
     let account = |sid: String| {
-        let found = ConvertStringSidToSid(&sid).and_then(|sid| LookupAccountSid(None, &sid));
-        let (name, ..) = found.map_err(|error| io::Error::other(format!("{sid}: {error}")))?;
+        let lookup = ConvertStringSidToSid(&sid).and_then(|sid| LookupAccountSid(None, &sid));
+        let (name, ..) = lookup.map_err(|error| io::Error::other(format!("{sid}: {error}")))?;
         Ok(EntraAccount { name, upn: cached_upn(&sid).map_err(io::Error::other)?, sid })
     };
     USERS.keys().map_err(io::Error::other)?.filter(is_account).map(account).collect()

@@ -78,23 +78,26 @@ async fn request(
     secret: Option<UnlockSecret>,
 ) -> Result<Status, CliError> {
     let config = &context.config;
-    if let Some((done, status)) =
+    if let Some((result, status)) =
         control::send_request(&config.socket, &request, secret.as_ref()).await?
     {
-        return done.map(|()| status);
+        return result.map(|()| status);
     }
+
     let status = Arc::new(Mutex::new(Status::default()));
     let mut agent = Agent::open(config, Arc::clone(&status)).map_err(|error| match error {
         EngineError::InUse(_) => {
-            let what = format!(
-                "an agent is running, but does not answer at {}: does this command use the agent's configuration?",
+            let problem = format!(
+                "an agent is running, but does not answer at {}: does this command use the \
+                 agent's configuration?",
                 config.socket.display()
             );
-            CliError::new(Exit::Unavailable, what)
+            CliError::new(Exit::Unavailable, problem)
         }
         error => error.into(),
     })?;
     agent.recover().await;
+
     let tpm2 = matches!(request, ControlRequest::Protect { tpm2: true, .. });
     let mut remaining = agent.execute(request, UnlockInput { secret, tpm2 }).await?;
     // No daemon would continue the encryption, so wait for it here.
@@ -102,6 +105,7 @@ async fn request(
         agent.encryption_finished().await;
         remaining = agent.execute(ControlRequest::Report, UnlockInput::default()).await?;
     }
+
     let status = status.lock().clone();
     if status.volumes.iter().any(|volume| !volume.finished) {
         let start = platform::START_COMMAND;
@@ -114,15 +118,15 @@ async fn request(
 async fn current(context: &Context) -> Result<StatusView, CliError> {
     let config = &context.config;
     match control::send_request(&config.socket, &ControlRequest::Status, None).await? {
-        Some((done, status)) => done.map(|()| StatusView { running: true, status }),
+        Some((result, status)) => result.map(|()| StatusView { running: true, status }),
         None => {
             let status = Status::read(&config.state_dir).ok_or_else(|| {
-                let what = format!(
+                let problem = format!(
                     "no agent is running, and there is no saved status in {}: start it ({})",
                     config.state_dir.display(),
                     platform::START_COMMAND
                 );
-                CliError::new(Exit::NotFound, what)
+                CliError::new(Exit::NotFound, problem)
             })?;
             Ok(StatusView { running: false, status })
         }
@@ -132,6 +136,7 @@ async fn current(context: &Context) -> Result<StatusView, CliError> {
 pub(super) async fn status(context: &Context, args: &StatusArgs) -> CommandResult {
     let view = current(context).await?;
     context.printer.print(&view)?;
+
     // An agent that has just started for the first time has not inspected any volume yet.
     let healthy = view.running && view.status.as_of_ms > 0 && view.status.is_healthy();
     Ok(if args.check && !healthy { Exit::Partial } else { Exit::Ok })
@@ -149,45 +154,61 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
     if let VolumeState::Plain { blocker: Some(blocker) } = &volume.state {
         return Err(CliError::new(Exit::Conflict, format!("{}: {blocker}", path.display())));
     }
+
     let is_new = matches!(volume.state, VolumeState::Plain { .. });
     if is_new && let Some(line) = platform::boot_mount_entry(&path) {
         context.printer.progress(format!(
-            "/etc/fstab mounts this volume at boot. Change that line first, or the boot will fail once the volume is encrypted (see \"Protect a volume on Linux\" in the manual): {line}"
+            "/etc/fstab mounts this volume at boot. Change that line first, or the boot will fail \
+             once the volume is encrypted (see \"Protect a volume on Linux\" in the manual): \
+             {line}"
         ));
     }
     if args.tpm2 && !platform::has_secure_boot() {
-        context.printer.progress("Secure Boot is off on this machine: its TPM2 unlocks the volume for any operating system booted on it, including a thief's");
+        context.printer.progress(
+            "Secure Boot is off on this machine: its TPM2 unlocks the volume \
+             for any operating system booted on it, including a thief's",
+        );
     }
+
     let is_needless = !platform::ASKS_FOR_SECRETS || args.tpm2 && is_new;
     let secret = if is_needless && args.key_file.is_none() {
         None
     } else {
         Some(secret::read(args.key_file.as_deref(), is_new)?)
     };
+
     if is_new
         && args.key_file.is_some()
         && secret.as_ref().is_some_and(UnlockSecret::is_terminated_line)
     {
-        context.printer.progress("the key file ends with a line end, which is part of the key: the volume will open with the file, and not with what a person types");
+        context.printer.progress(
+            "the key file ends with a line end, which is part of the key: \
+             the volume will open with the file, and not with what a person types",
+        );
     }
+
     let protect_request =
         ControlRequest::Protect { path: path.clone(), tpm2: args.tpm2, take_over: args.take_over };
     let mut status = request(context, protect_request, secret).await?;
-    let unfinished = |status: &Status| status.volume(&path).is_none_or(|one| !one.finished);
-    let is_left_alone = |one: &&VolumeStatus| one.status == ProtectionStatus::NotManaged;
+
+    let is_left_alone = |volume: &&VolumeStatus| volume.status == ProtectionStatus::NotManaged;
     if let Some(volume) = status.volume(&path).filter(is_left_alone) {
-        let what = format!(
-            "{}. If this system is to manage the volume instead, repeat the command with --take-over, which removes the other system's recovery key and admin key",
+        let problem = format!(
+            "{}. If this system is to manage the volume instead, repeat the command with \
+             --take-over, which removes the other system's recovery key and admin key",
             volume.summary
         );
-        return Err(CliError::new(Exit::Conflict, what));
+        return Err(CliError::new(Exit::Conflict, problem));
     }
+
+    let unfinished = |status: &Status| status.volume(&path).is_none_or(|volume| !volume.finished);
     let mut last_message = String::new();
     while args.wait && unfinished(&status) {
         if let Some(volume) = status.volume(&path).filter(|volume| volume.summary != last_message) {
             context.printer.progress(&volume.summary);
             last_message.clone_from(&volume.summary);
         }
+
         let view = current(context).await?;
         let is_progressing = is_progressing(&view, &path);
         status = view.status;
@@ -196,9 +217,10 @@ pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResu
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     let is_left = args.wait && unfinished(&status);
-    let shown = outcome(context, &status, Some(&path))?;
-    Ok(if is_left { Exit::Partial } else { shown })
+    let exit = outcome(context, &status, Some(&path))?;
+    Ok(if is_left { Exit::Partial } else { exit })
 }
 
 /// Returns true if waiting for the volume makes sense: an agent is running, and needs no user
@@ -223,15 +245,17 @@ pub(super) async fn verify_keys(context: &Context) -> CommandResult {
 
 pub(super) async fn report(context: &Context) -> CommandResult {
     let status = request(context, ControlRequest::Report, None).await?;
+
     if status.spool.report {
-        let why =
+        let reason =
             status.faults.first().map_or("no server accepted it", |fault| fault.what.as_str());
-        let what = format!("the report waits in the spool and is sent later: {why}");
-        return Err(CliError::new(Exit::Unavailable, what));
+        let problem = format!("the report waits in the spool and is sent later: {reason}");
+        return Err(CliError::new(Exit::Unavailable, problem));
     }
     if let Some(refused) = status.faults.iter().find(|fault| fault.of == Component::Report) {
         return Err(CliError::failed(refused.what.clone()));
     }
+
     outcome(context, &status, None)
 }
 
@@ -273,11 +297,14 @@ fn outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandRe
     let volumes: Vec<VolumeStatus> = match path {
         Some(path) => status.volume(path).cloned().into_iter().collect(),
         None => {
-            let managed =
-                status.volumes.iter().filter(|v| v.status != ProtectionStatus::NotManaged);
+            let managed = status
+                .volumes
+                .iter()
+                .filter(|volume| volume.status != ProtectionStatus::NotManaged);
             managed.cloned().collect()
         }
     };
+
     // An exemption is a failure only for a request that names the volume.
     let healthy = |volume: &VolumeStatus| {
         volume.finished
@@ -285,9 +312,10 @@ fn outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandRe
             || (volume.status == ProtectionStatus::Exempt && path.is_none())
     };
     let is_there = path.is_none() || !volumes.is_empty();
-    let done = is_there && volumes.iter().all(healthy);
+    let is_done = is_there && volumes.iter().all(healthy);
+
     context.printer.print(&OutcomeView { volumes })?;
-    Ok(if done { Exit::Ok } else { Exit::Partial })
+    Ok(if is_done { Exit::Ok } else { Exit::Partial })
 }
 
 /// The output of `holdfast-agent spool`: the spooled keys, any pending report, and damaged files.
@@ -308,6 +336,7 @@ impl Show for SpoolView {
                 state.to_owned(),
             ]
         });
+
         let mut output = TextOutput::new();
         if self.spool.keys.is_empty() {
             output = output.line("no key is waiting to be escrowed");

@@ -72,16 +72,19 @@ impl Show for SetupView {
             TextOutput::new()
                 .key_values([("device", device.to_string()), ("valid until", time(*until))])
         };
+
         let output = match &self.outcome {
-            Outcome::Enrolled { device, not_after_ms } => {
-                certificate(device, not_after_ms)
-            }
+            Outcome::Enrolled { device, not_after_ms } => certificate(device, not_after_ms),
             Outcome::AlreadyEnrolled { device, not_after_ms } => certificate(device, not_after_ms)
                 .line("This device is enrolled already, so the token was not used (see --again)."),
-            Outcome::Pending { reason } => TextOutput::new()
-                .line(format!("The device is not enrolled yet: {reason}"))
-                .line("The service enrols it as soon as it reaches a server. The token must still be valid then."),
+            Outcome::Pending { reason } => {
+                TextOutput::new().line(format!("The device is not enrolled yet: {reason}")).line(
+                    "The service enrols it as soon as it reaches a server. The token must still \
+                     be valid then.",
+                )
+            }
         };
+
         output.line(match self.service_running {
             true => "The service is running. Its state: holdfast-agent status",
             false => "The service is not running yet.",
@@ -92,6 +95,7 @@ impl Show for SetupView {
 pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
     let config = &context.config;
     let setup = args.setup.ok_or_else(|| CliError::usage("give a set-up file"))?;
+
     // An installer may not yet have given the system the machine id with which it will boot, and a
     // chroot may be an image for other machines.
     let deferred = args.defer || (setup.is_for_service() && platform::is_chroot());
@@ -103,6 +107,7 @@ pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
         }
         (false, again) => enrol_now(config, &setup, again).await?,
     };
+
     let mut changed = setup.commit(config)?;
     let is_pending = matches!(outcome, Outcome::Pending { .. });
     let is_new = matches!(outcome, Outcome::Enrolled { .. });
@@ -110,12 +115,14 @@ pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
         changed |= leave_for_service(config, &setup)?;
     }
     changed |= is_new;
+
     let service_running = if setup.is_for_service() {
         changed |= platform::enable_service()?;
         !deferred && platform::start_service(changed)?
     } else {
         wake_up(context).await
     };
+
     context.printer.print(&SetupView { outcome, changed, service_running })?;
     Ok(Exit::Ok)
 }
@@ -123,8 +130,9 @@ pub(super) async fn run(context: &Context, args: EnrolArgs) -> CommandResult {
 /// Fails if the device has a certificate and the set-up file would replace all CAs that it trusts.
 pub(super) fn refuse_other_cluster(config: &Config, setup: &StagedSetup) -> Result<(), CliError> {
     if setup.changes_ca() && crate::servers::enrolment::cluster(config).is_some() {
-        let what = "node_ca: this device is enrolled under another CA, so the set-up file is for another cluster or out of date. To move the device to that cluster, use --again";
-        return Err(CliError::new(Exit::Conflict, what));
+        let problem = "node_ca: this device is enrolled under another CA, so the set-up file is \
+             for another cluster or out of date. To move the device to that cluster, use --again";
+        return Err(CliError::new(Exit::Conflict, problem));
     }
     Ok(())
 }
@@ -132,11 +140,13 @@ pub(super) fn refuse_other_cluster(config: &Config, setup: &StagedSetup) -> Resu
 async fn enrol_now(config: &Config, setup: &StagedSetup, again: bool) -> Result<Outcome, CliError> {
     let machine_info = platform::machine().map_err(|error| CliError::failed(error.to_string()))?;
     let machine = Machine::identify(config, &machine_info);
+
     let mut known = None;
     if !again {
         refuse_other_cluster(config, setup)?;
         known = certificate(config, &machine)?;
     }
+
     let enrolled = async {
         if let Some(known) = known {
             let kept =
@@ -144,16 +154,19 @@ async fn enrol_now(config: &Config, setup: &StagedSetup, again: bool) -> Result<
             if SystemClock.now() < known.not_after {
                 return Ok(kept(known.not_after.as_millis()));
             }
+
             // An enrolment would create a new device, so the token is the last resort.
             match renew_expired(config, &known).await {
-                Ok(got) => return Ok(kept(got.not_after_ms)),
+                Ok(renewed) => return Ok(kept(renewed.not_after_ms)),
                 Err(error) if !is_final_refusal(&error) => return Err(error),
                 Err(_) => {}
             }
         }
-        let (_, got) = enrol(config, &machine, &setup.file.token).await?;
-        Ok(Outcome::Enrolled { device: got.device, not_after_ms: got.not_after_ms })
+
+        let (_, issued) = enrol(config, &machine, &setup.file.token).await?;
+        Ok(Outcome::Enrolled { device: issued.device, not_after_ms: issued.not_after_ms })
     };
+
     match enrolled.await {
         // The service would not enrol a device again that has a certificate.
         Err(error) if is_unavailable(&error) && !again => {
@@ -179,10 +192,12 @@ fn is_final_refusal(error: &EnrolmentError) -> bool {
 
 /// Stores the set-up file for the service. Returns false if the same file is there already.
 fn leave_for_service(config: &Config, setup: &StagedSetup) -> Result<bool, CliError> {
-    let (path, text) = (pending_setup_path(&config.state_dir), setup.file.expose_text());
+    let path = pending_setup_path(&config.state_dir);
+    let text = setup.file.expose_text();
     if std::fs::read(&path).is_ok_and(|stored| stored == text.as_bytes()) {
         return Ok(false);
     }
+
     create_private_dir(&config.state_dir)
         .and_then(|()| replace_private(&path, text.as_bytes()))
         .map_err(|error| CliError::failed(error.to_string()))?;

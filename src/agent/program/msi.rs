@@ -53,14 +53,15 @@ impl Properties {
 
 /// Runs one action of the MSI.
 pub(super) fn run(command: &MsiCommand, printer: Printer) -> CommandResult {
-    let done = match command {
+    let result = match command {
         MsiCommand::Check(properties) => check(properties),
         MsiCommand::ConfigureService => create_private_dir(STATE_DIR.as_ref())
             .map_err(|error| CliError::failed(error.to_string()))
             .and_then(|()| service::configure()),
         MsiCommand::Apply(properties) => apply(properties, printer),
     };
-    done.map(|()| Exit::Ok).inspect_err(|error| {
+
+    result.map(|()| Exit::Ok).inspect_err(|error| {
         record_event(&EventKind::InstallationFailed.with(error.to_string()));
     })
 }
@@ -72,6 +73,7 @@ fn invalid(name: &str, error: impl Display) -> CliError {
 fn check(properties: &Properties) -> Result<(), CliError> {
     let volumes = properties.volumes().into_iter().map(PathBuf::from).collect();
     config::volumes(volumes).map_err(|error| invalid("VOLUMES", error))?;
+
     let empty = tempfile::NamedTempFile::new().map_err(|error| invalid("TEMP", error))?;
     let file = match std::fs::File::open(CONFIG).map_err(|error| error.kind()) {
         // After a double click this action runs without elevation, and cannot read the file.
@@ -80,6 +82,7 @@ fn check(properties: &Properties) -> Result<(), CliError> {
     };
     let unusable = |error| invalid("the existing configuration", error);
     let layer: Layer = read_file(file).map_err(unusable)?;
+
     // Naming the file excludes the registry, which the installation does not change.
     let mut sources = Sources { config: Some(file.to_owned()), ..Sources::default() };
     if let Some(path) = properties.setup_file() {
@@ -90,6 +93,7 @@ fn check(properties: &Properties) -> Result<(), CliError> {
     } else if layer.servers.is_some() && layer.node_ca.is_some() {
         sources.load().map_err(unusable)?;
     }
+
     Ok(())
 }
 
@@ -101,6 +105,7 @@ fn apply(properties: &Properties, printer: Printer) -> Result<(), CliError> {
         let cli = super::Cli::try_parse_from(line).map_err(|error| invalid("SETUPFILE", error))?;
         super::run_command(cli, printer).map_err(|error| invalid("SETUPFILE", error))?;
     }
+
     let volumes = properties.volumes();
     if !volumes.is_empty() {
         let text = match text::read(CONFIG.as_ref(), MAX_CONFIG_BYTES) {
@@ -112,5 +117,6 @@ fn apply(properties: &Properties, printer: Printer) -> Result<(), CliError> {
         replace_private(CONFIG.as_ref(), document.to_string().as_bytes())
             .map_err(|error| CliError::failed(error.to_string()))?;
     }
+
     Ok(())
 }

@@ -19,7 +19,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// Time after which `--watch` shows a postponed prompt again, in milliseconds. It is measured by
 /// the wall clock, which also advances while a laptop sleeps.
 const POSTPONEMENT_MS: u64 = 4 * 3_600_000;
-/// Time after which `--watch` asks for a PIN again once the grace period has ended, in milliseconds.
+/// Time after which `--watch` asks for a PIN again once the grace period has ended, in
+/// milliseconds.
 const OVERDUE_INTERVAL_MS: u64 = 15 * 60_000;
 /// Timeout of `--hint`, for which a login waits.
 const HINT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -40,6 +41,7 @@ pub(super) fn run(socket: &Path, args: Option<PromptArgs>, printer: Printer) -> 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
+
     let agent = &PromptClient::new(socket);
     runtime.block_on(async {
         match args {
@@ -52,7 +54,9 @@ pub(super) fn run(socket: &Path, args: Option<PromptArgs>, printer: Printer) -> 
 }
 
 async fn set_passphrase(agent: &PromptClient) -> CommandResult {
-    let text = "Enter the current passphrase of the disk. If you have forgotten it, enter the recovery key that you got from the help desk or the self-service portal.";
+    let text = "Enter the current passphrase of the disk. If you have forgotten it, enter the \
+         recovery key that you got from the help desk or the self-service portal.";
+
     match (Conversation { agent, user: &mut Terminal }).set_passphrase(text, false).await? {
         Outcome::Done => Ok(Exit::Ok),
         Outcome::Postponed => postponed(),
@@ -64,6 +68,7 @@ async fn ask_in_terminal(agent: &PromptClient) -> CommandResult {
     if prompts.is_empty() {
         Terminal.inform("The agent needs nothing from you now.")?;
     }
+
     let mut exit = Exit::Ok;
     for (position, prompt) in prompts.iter().enumerate() {
         // One answer can serve several volumes.
@@ -74,6 +79,7 @@ async fn ask_in_terminal(agent: &PromptClient) -> CommandResult {
             exit = postponed()?;
         }
     }
+
     Ok(exit)
 }
 
@@ -89,6 +95,7 @@ async fn hint(agent: &PromptClient) -> CommandResult {
         let needs_servers = listed.iter().all(|prompt| prompt.kind.needs_servers());
         if needs_servers && !listed.is_empty() { agent.current().await } else { Ok(listed) }
     };
+
     if let Ok(Ok(prompts)) = tokio::time::timeout(HINT_TIMEOUT, pending).await
         && !prompts.is_empty()
     {
@@ -101,6 +108,7 @@ async fn hint(agent: &PromptClient) -> CommandResult {
 async fn watch(agent: &PromptClient, printer: Printer) -> CommandResult {
     let mut desktop = Desktop::new()?;
     let mut postponed_at: BTreeMap<(VolumeId, PromptKind), u64> = BTreeMap::new();
+
     while !platform::session_has_ended() {
         let now = SystemClock.now().as_millis();
         let is_due = |prompt: &Prompt| {
@@ -108,8 +116,9 @@ async fn watch(agent: &PromptClient, printer: Printer) -> CommandResult {
                 prompt.kind == PromptKind::NewPin && prompt.until_ms.is_none_or(|end| end <= now);
             let pause = if is_overdue { OVERDUE_INTERVAL_MS } else { POSTPONEMENT_MS };
             let postponed = postponed_at.get(&(prompt.volume, prompt.kind));
-            postponed.is_none_or(|at| now.abs_diff(*at) >= pause)
+            postponed.is_none_or(|since| now.abs_diff(*since) >= pause)
         };
+
         // The agent may be restarting, and its own status shows if it stays away.
         if agent.listed().await.is_ok_and(|listed| listed.iter().any(is_due))
             && let Ok(prompts) = agent.current().await
@@ -125,6 +134,7 @@ async fn watch(agent: &PromptClient, printer: Printer) -> CommandResult {
                 postponed_at.insert((prompt.volume, prompt.kind), SystemClock.now().as_millis());
             }
         }
+
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(Exit::Ok)

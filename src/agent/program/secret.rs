@@ -16,31 +16,34 @@ use crate::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockSecret, without_line_end};
 /// without its line ending. A new passphrase is prompted for twice, because a typo could not be
 /// reconstructed later.
 pub(super) fn read(key_file: Option<&Path>, is_new: bool) -> Result<UnlockSecret, CliError> {
-    let most = u64::try_from(MAX_UNLOCK_SECRET_BYTES).unwrap_or(u64::MAX);
+    let max_bytes = u64::try_from(MAX_UNLOCK_SECRET_BYTES).unwrap_or(u64::MAX);
     let bytes = match key_file {
-        Some(path) if path == Path::new("-") => read_secret(stdin().lock(), most),
-        Some(path) => File::open(path).and_then(|file| read_secret(file, most)),
+        Some(path) if path == Path::new("-") => read_secret(stdin().lock(), max_bytes),
+        Some(path) => File::open(path).and_then(|file| read_secret(file, max_bytes)),
         None if stdin().is_terminal() => return prompt_secret(is_new),
-        None => read_secret(stdin().lock(), most).map(|mut line| {
+        None => read_secret(stdin().lock(), max_bytes).map(|mut line| {
             let length = without_line_end(&line).map_or(line.len(), <[u8]>::len);
             line.truncate(length);
             line
         }),
     };
-    let from = key_file.unwrap_or(Path::new("-"));
-    secret_of(bytes.map_err(|error| CliError::usage(format!("{}: {error}", from.display())))?)
+
+    let source = key_file.unwrap_or(Path::new("-"));
+    secret_of(bytes.map_err(|error| CliError::usage(format!("{}: {error}", source.display())))?)
 }
 
 fn prompt_secret(is_new: bool) -> Result<UnlockSecret, CliError> {
     let ask = |prompt: &str| {
-        let prompt_secret = rpassword::prompt_password(prompt);
-        let prompt_secret = prompt_secret
-            .map_err(|error| CliError::usage(format!("nothing was typed: {error}")))?;
-        Ok::<_, CliError>(Zeroizing::new(prompt_secret.into_bytes()))
+        let typed = rpassword::prompt_password(prompt);
+        let typed =
+            typed.map_err(|error| CliError::usage(format!("nothing was typed: {error}")))?;
+        Ok::<_, CliError>(Zeroizing::new(typed.into_bytes()))
     };
+
     if !is_new {
         return secret_of(ask("a passphrase that opens the volume: ")?);
     }
+
     let first = ask("new passphrase for the volume: ")?;
     if *first == *ask("repeat the passphrase: ")? {
         secret_of(first)

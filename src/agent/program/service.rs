@@ -31,6 +31,7 @@ pub(super) fn run(sources: &Sources) -> CommandResult {
         None => platform::log_to_files(platform::STATE_DIR.as_ref(), LogFormat::Text, "info"),
     };
     started.map_err(|error| CliError::failed(error.to_string()))?;
+
     loop {
         // Ending the runtime also ends the tasks that hold the pipes.
         let runtime = daemon::runtime()?;
@@ -40,6 +41,7 @@ pub(super) fn run(sources: &Sources) -> CommandResult {
                 changed = changed_config(sources, config.as_ref()) => Ok(changed),
             }
         });
+
         match changed {
             Ok(changed) => {
                 runtime.shutdown_timeout(RELOAD_TIMEOUT);
@@ -66,10 +68,13 @@ async fn work(config: Option<Config>) -> CommandResult {
         ShutdownSignal::new()?.wait().await;
         return Ok(Exit::Ok);
     };
-    let (version, servers) = (env!("CARGO_PKG_VERSION"), config.servers.join(", "));
+
+    let version = env!("CARGO_PKG_VERSION");
+    let servers = config.servers.join(", ");
     let text = format!("the agent {version} has started, with the servers {servers}");
     tracing::info!("{text}");
     record_event(&EventKind::ConfigurationApplied.with(text));
+
     daemon::run(config).await
 }
 
@@ -77,16 +82,19 @@ async fn work(config: Option<Config>) -> CommandResult {
 async fn changed_config(sources: &Sources, current: Option<&Config>) -> Config {
     let load = || sources.clone().load().map_err(|error| error.to_string());
     let mut known = current.cloned().map(Ok);
+
     loop {
         let loaded = load();
         if known.as_ref() == Some(&loaded) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         }
+
         tokio::time::sleep(SETTLE_DELAY).await;
         if load() != loaded {
             continue;
         }
+
         match load_protected(sources) {
             Ok(config) if Some(&config) != current => return config,
             Ok(_) => tracing::info!("the configuration is valid again"),

@@ -45,17 +45,19 @@ impl StagedSetup {
             true => text::read_from(io::stdin(), SetupFile::MAX_BYTES),
             false => text::read(path, SetupFile::MAX_BYTES),
         };
-        let invalid = |path: &Path, what| CliError::usage(format!("{}: {what}", path.display()));
+        let invalid =
+            |path: &Path, problem| CliError::usage(format!("{}: {problem}", path.display()));
         let file = contents
             .map_err(|error| error.to_string())
             .and_then(|contents| contents.parse::<SetupFile>().map_err(|error| error.to_string()));
-        let file = file.map_err(|what| invalid(path, what))?;
+        let file = file.map_err(|problem| invalid(path, problem))?;
 
         let directory = tempfile::tempdir().map_err(failed(&std::env::temp_dir()))?;
         let stage = |name: &str, contents: &str| {
             let path = directory.path().join(name);
             replace_private(&path, contents.as_bytes()).map_err(failed(&path)).map(|()| path)
         };
+
         let target = sources.config.clone().unwrap_or_else(|| platform::CONFIG.into());
         let target = absolute(&target).map_err(failed(&target))?;
         let mut document = DocumentMut::new();
@@ -65,14 +67,16 @@ impl StagedSetup {
         } else if sources.config.is_some() {
             sources.config = Some(stage("agent.toml", "")?);
         }
+
         let current_ca = document.get("node_ca").and_then(|path| path.as_str());
         let current_ca =
-            current_ca.and_then(|it| Authority::from_pem_file("node", it.as_ref()).ok());
+            current_ca.and_then(|ca_path| Authority::from_pem_file("node", ca_path.as_ref()).ok());
 
         let flags = &mut sources.flags;
         let target = (flags.servers.is_none() || flags.node_ca.is_none()).then_some(target);
         flags.servers.get_or_insert_with(|| file.servers.iter().map(ToString::to_string).collect());
         flags.node_ca.get_or_insert(stage(CA_FILE, &file.node_ca_pem())?);
+
         Ok(Self { file, target, document, current_ca, _directory: directory })
     }
 
@@ -81,7 +85,8 @@ impl StagedSetup {
         self.target.as_deref() == Some(Path::new(platform::CONFIG))
     }
 
-    /// Returns true if the configuration trusts a CA, and the set-up file has no CA in common with it.
+    /// Returns true if the configuration trusts a CA, and the set-up file has no CA in common with
+    /// it.
     pub(super) fn changes_ca(&self) -> bool {
         self.current_ca.as_ref().is_some_and(|current| !current.overlaps(&self.file.node_ca))
     }
@@ -90,9 +95,11 @@ impl StagedSetup {
     /// comments. Returns true if anything changed.
     pub(super) fn commit(&self, config: &Config) -> Result<bool, CliError> {
         let Some(target) = &self.target else { return Ok(false) };
+
         // On Windows the configuration is in the state directory, which must be private.
         create_private_dir(&config.state_dir).map_err(failed(&config.state_dir))?;
         let mut document = self.document.clone();
+
         // During a CA rotation the device trusts more CAs than an older set-up file carries.
         let has_ca = self.current_ca.as_ref().is_some_and(|current| {
             self.file.node_ca.certificates().iter().all(|ca| current.certificates().contains(ca))
@@ -102,14 +109,17 @@ impl StagedSetup {
             replace_public(&path, &self.file.node_ca_pem()).map_err(failed(&path))?;
             *document.entry("node_ca").or_insert(value("")) = value(path.display().to_string());
         }
+
         let servers: Vec<String> = self.file.servers.iter().map(ToString::to_string).collect();
         let listed = document.get("servers").and_then(|servers| servers.as_array());
         let has_servers = listed.is_some_and(|listed| {
-            listed.iter().map(|it| it.as_str()).eq(servers.iter().map(|it| Some(it.as_str())))
+            let listed = listed.iter().map(|item| item.as_str());
+            listed.eq(servers.iter().map(|server| Some(server.as_str())))
         });
         if !has_servers {
             *document.entry("servers").or_insert(value("")) = value(Array::from_iter(servers));
         }
+
         let changed = !has_ca || !has_servers;
         if changed {
             replace_public(target, &document.to_string()).map_err(failed(target))?;
@@ -123,6 +133,7 @@ impl StagedSetup {
 fn replace_public(path: &Path, contents: &str) -> io::Result<()> {
     let directory = parent(path);
     std::fs::create_dir_all(directory)?;
+
     let mut file = NamedTempFile::new_in(directory)?;
     file.write_all(contents.as_bytes())?;
     #[cfg(unix)]
@@ -130,6 +141,7 @@ fn replace_public(path: &Path, contents: &str) -> io::Result<()> {
         |_| std::os::unix::fs::PermissionsExt::from_mode(0o644),
         |current| current.permissions(),
     ))?;
+
     file.as_file().sync_all()?;
     file.persist(path).map_err(|error| error.error)?;
     StdFs.sync_dir(directory)

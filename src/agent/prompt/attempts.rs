@@ -20,13 +20,14 @@ pub(crate) struct AttemptLimiter(VecDeque<Instant>);
 impl AttemptLimiter {
     /// Fails if no further secret may be tested now.
     pub(crate) fn check(&mut self) -> Result<(), CliError> {
-        self.0.retain(|at| at.elapsed() < FAILURE_WINDOW);
+        self.0.retain(|failure| failure.elapsed() < FAILURE_WINDOW);
         let Some(oldest) = self.0.front().filter(|_| self.0.len() >= MAX_FAILURES) else {
             return Ok(());
         };
+
         let minutes = FAILURE_WINDOW.saturating_sub(oldest.elapsed()).as_secs().div_ceil(60).max(1);
-        let what = format!("too many wrong attempts: try again in {minutes} min");
-        Err(CliError::new(Exit::Unavailable, what))
+        let problem = format!("too many wrong attempts: try again in {minutes} min");
+        Err(CliError::new(Exit::Unavailable, problem))
     }
 
     /// Counts a wrong secret.
@@ -47,7 +48,9 @@ mod tests {
             limiter.record_failure();
             tokio::time::advance(Duration::from_secs(60)).await;
         }
+
         assert!(limiter.check().unwrap_err().to_string().contains("in 10 min"));
+
         tokio::time::advance(Duration::from_secs(600)).await;
         limiter.check().unwrap();
         limiter.record_failure();

@@ -30,24 +30,30 @@ impl PromptClient {
         if secrets.clone().any(|secret| secret.len() > MAX_TYPED_BYTES) {
             return Err(CliError::usage(format!("a secret has at most {MAX_TYPED_BYTES} bytes")));
         }
-        let talk = async {
+
+        let exchange = async {
             let mut stream = platform::connect_as_user(&self.0).await?;
             write_frame(&mut stream, &serde_json::to_vec(request)?).await?;
             for secret in secrets {
                 write_frame(&mut stream, secret).await?;
             }
             write_frame(&mut stream, &[]).await?;
+
             let response = read_frame(&mut stream, MAX_RESPONSE_BYTES).await?;
             Ok::<Response, io::Error>(serde_json::from_slice(&response)?)
         };
-        let response = talk.await.map_err(|error| {
-            let (socket, start) = (self.0.display(), platform::START_COMMAND);
-            let what = format!(
-                "the agent does not answer at {socket} ({error}): it must be running ({start}), and it does not answer system accounts"
+
+        let response = exchange.await.map_err(|error| {
+            let socket = self.0.display();
+            let start = platform::START_COMMAND;
+            let problem = format!(
+                "the agent does not answer at {socket} ({error}): it must be running ({start}), \
+                 and it does not answer system accounts"
             );
-            CliError::new(Exit::Unavailable, what)
+            CliError::new(Exit::Unavailable, problem)
         })?;
-        response.map_err(|(exit, what)| CliError::new(Exit::from_code(exit), what))
+
+        response.map_err(|(exit, problem)| CliError::new(Exit::from_code(exit), problem))
     }
 
     /// Returns the prompts as of the agent's last round, which costs the agent no work.

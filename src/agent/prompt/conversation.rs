@@ -34,24 +34,32 @@ impl Conversation<'_> {
             PromptKind::NewPassphrase => return self.offer_passphrase(prompt).await,
             PromptKind::InstallerPassphrase => {
                 let text = format!(
-                    "The disk {path} still has the passphrase from its installation, which other people know. To replace it with your own, first enter the current passphrase."
+                    "The disk {path} still has the passphrase from its installation, which other \
+                     people know. To replace it with your own, first enter the current \
+                     passphrase."
                 );
                 return self.set_passphrase(&text, false).await;
             }
             PromptKind::NewPin => return self.require_pin(prompt).await,
             PromptKind::ForgottenPin => return self.offer_pin(prompt).await,
             PromptKind::CurrentPassphrase => format!(
-                "Your organisation keeps a recovery key for the disk {path}, so that you can start this computer if you forget the passphrase. To create that key, enter the passphrase that unlocks the disk. It does not leave this computer."
+                "Your organisation keeps a recovery key for the disk {path}, so that you can \
+                 start this computer if you forget the passphrase. To create that key, enter the \
+                 passphrase that unlocks the disk. It does not leave this computer."
             ),
             PromptKind::OverwrittenSlot => format!(
-                "A recovery key of the disk {path} was overwritten, probably when you changed the passphrase. Enter the new passphrase to confirm that. It stays as it is, and does not leave this computer."
+                "A recovery key of the disk {path} was overwritten, probably when you changed the \
+                 passphrase. Enter the new passphrase to confirm that. It stays as it is, and \
+                 does not leave this computer."
             ),
         };
+
         let request = UserRequest::Answer { kind: prompt.kind, volume: prompt.volume };
         if self.ask_until_accepted(&text, false, &request, &mut Answer::default()).await?.is_none()
         {
             return Ok(Outcome::Postponed);
         }
+
         self.user.inform("Thank you. The passphrase was accepted.")?;
         Ok(Outcome::Done)
     }
@@ -64,19 +72,26 @@ impl Conversation<'_> {
             None => "This can no longer be postponed.".to_owned(),
         };
         let text = format!(
-            "Your organisation requires a PIN that you type each time this computer starts. Choose {} to 20 digits. If you forget the PIN, your help desk can unlock the computer. {deadline}",
+            "Your organisation requires a PIN that you type each time this computer starts. \
+             Choose {} to 20 digits. If you forget the PIN, your help desk can unlock the \
+             computer. {deadline}",
             prompt.min_pin_digits
         );
+
         self.choose_pin(prompt, &text, Answer::default()).await
     }
 
     async fn offer_pin(&mut self, prompt: &Prompt) -> Result<Outcome, CliError> {
         let text = format!(
-            "The recovery key of this computer was given out, and stops working after {}. If you have forgotten your startup PIN, enter that key now to set a new one. If nobody asked for the key, tell your help desk.",
+            "The recovery key of this computer was given out, and stops working after {}. If you \
+             have forgotten your startup PIN, enter that key now to set a new one. If nobody \
+             asked for the key, tell your help desk.",
             time(prompt.until_ms.unwrap_or_default())
         );
+
         self.agent.send(&UserRequest::CheckSeat, &Answer::default()).await?;
         let question = format!("Choose a new PIN of {} to 20 digits.", prompt.min_pin_digits);
+
         let mut refusal = None;
         for _ in 0..MAX_TRIES {
             let Some(key) = self.ask_again(&text, true, refusal.take())? else { break };
@@ -86,6 +101,7 @@ impl Conversation<'_> {
                 outcome => return outcome,
             }
         }
+
         refusal.map_or(Ok(Outcome::Postponed), Err)
     }
 
@@ -103,6 +119,7 @@ impl Conversation<'_> {
                 Some(refusal) if self.user.is_script() => return Err(refusal),
                 Some(refusal) => format!("Not accepted: {refusal}.\n\n{text}"),
             };
+
             let Some((secret, repeated)) = self.user.ask_pin(&text, prompt.until_ms.is_some())?
             else {
                 return Ok(Outcome::Postponed);
@@ -111,6 +128,7 @@ impl Conversation<'_> {
                 refusal = Some(CliError::usage("the two PINs differ"));
                 continue;
             }
+
             answer.secret = secret;
             match self.agent.send(&request, &answer).await {
                 Ok(_) => break,
@@ -118,15 +136,22 @@ impl Conversation<'_> {
                 Err(error) => return Err(error),
             }
         }
-        refusal.map_or(Ok(()), Err)?;
+
+        if let Some(refusal) = refusal {
+            return Err(refusal);
+        }
+
         self.user.inform("The PIN is set. You will be asked for it when this computer starts.")?;
         Ok(Outcome::Done)
     }
 
     async fn offer_passphrase(&mut self, prompt: &Prompt) -> Result<Outcome, CliError> {
-        let (path, until) = (&prompt.name, time(prompt.until_ms.unwrap_or_default()));
+        let path = &prompt.name;
+        let until = time(prompt.until_ms.unwrap_or_default());
         let text = format!(
-            "The recovery key of the disk {path} was given out, and will be replaced after {until}. If you have forgotten the passphrase, enter that recovery key now to set a new one. If nobody asked for the key, tell your help desk."
+            "The recovery key of the disk {path} was given out, and will be replaced after \
+             {until}. If you have forgotten the passphrase, enter that recovery key now to set a \
+             new one. If nobody asked for the key, tell your help desk."
         );
         self.set_passphrase(&text, true).await
     }
@@ -143,30 +168,41 @@ impl Conversation<'_> {
         let Some(plan) = self.ask_for_secrets(text, asks_for_key, &mut answer).await? else {
             return Ok(Outcome::Postponed);
         };
+
         let text = format!(
-            "Choose a new passphrase for {}, with at least {MIN_PASSPHRASE_CHARS} characters. The keyboard layout may be US when the computer starts, so avoid accents and symbols. On an AZERTY keyboard, also avoid A, Q, Z, W, M and digits; on a QWERTZ keyboard, avoid Y and Z.",
+            "Choose a new passphrase for {}, with at least {MIN_PASSPHRASE_CHARS} characters. The \
+             keyboard layout may be US when the computer starts, so avoid accents and symbols. On \
+             an AZERTY keyboard, also avoid A, Q, Z, W, M and digits; on a QWERTZ keyboard, avoid \
+             Y and Z.",
             plan.names()
         );
-        let (mut refusal, mut removals, mut remove_slots) = (None, plan.removals(), Vec::new());
+
+        let mut refusal = None;
+        let mut removals = plan.removals();
+        let mut remove_slots = Vec::new();
         for _ in 0..MAX_TRIES {
-            let Some(new) = self.ask_again(&text, false, refusal.take())? else {
+            let Some(passphrase) = self.ask_again(&text, false, refusal.take())? else {
                 return Ok(Outcome::Postponed);
             };
             let Some(repeated) = self.user.ask("Repeat the new passphrase.", false)? else {
                 return Ok(Outcome::Postponed);
             };
-            refusal = check_new_passphrase(&new).err().or_else(|| {
-                (new != repeated).then(|| CliError::usage("the two passphrases differ"))
-            });
+
+            refusal = check_new_passphrase(&passphrase).err();
+            if refusal.is_none() && passphrase != repeated {
+                refusal = Some(CliError::usage("the two passphrases differ"));
+            }
             if refusal.is_some() {
                 continue;
             }
+
             for (question, slots) in std::mem::take(&mut removals) {
                 if self.user.confirm(&question)? {
                     remove_slots.extend(slots);
                 }
             }
-            answer.new_secret = new;
+
+            answer.new_secret = passphrase;
             let request = UserRequest::SetPassphrase { remove_slots: remove_slots.clone() };
             match self.agent.send(&request, &answer).await {
                 Ok(Reply::PassphraseSet(outcome)) => {
@@ -177,6 +213,7 @@ impl Conversation<'_> {
                 Err(error) => return Err(error),
             }
         }
+
         refusal.map_or(Ok(Outcome::Postponed), Err)
     }
 
@@ -188,22 +225,26 @@ impl Conversation<'_> {
         asks_for_key: bool,
         answer: &mut Answer,
     ) -> Result<Option<PassphrasePlan>, CliError> {
-        let (mut text, mut plan) = (text.to_owned(), None);
+        let mut text = text.to_owned();
+        let mut plan = None;
         while let Some(reply) = self
             .ask_until_accepted(&text, asks_for_key, &UserRequest::PlanPassphrase, answer)
             .await?
         {
             let Reply::PassphrasePlan(latest) = reply else { return Err(unexpected_reply()) };
-            let lacking = plan.insert(latest).left_out.iter().find(|it| it.needs_secret);
+            let lacking = plan.insert(latest).left_out.iter().find(|volume| volume.needs_secret);
             let Some(lacking) = lacking.filter(|_| answer.more_secrets.len() < MAX_MORE_SECRETS)
             else {
                 break;
             };
+
             text = format!(
-                "This computer also needs {} to start, but {}. Enter the passphrase or the recovery key of that disk.",
+                "This computer also needs {} to start, but {}. Enter the passphrase or the \
+                 recovery key of that disk.",
                 lacking.name, lacking.why
             );
         }
+
         let Some(plan) = plan else { return Ok(None) };
         for left_out in &plan.left_out {
             let question = format!(
@@ -213,6 +254,7 @@ impl Conversation<'_> {
                 return Ok(None);
             }
         }
+
         Ok(Some(plan))
     }
 
@@ -229,17 +271,21 @@ impl Conversation<'_> {
         if request.needs_seat() {
             self.agent.send(&UserRequest::CheckSeat, &Answer::default()).await?;
         }
-        let (is_first, mut refusal) = (answer.secret.is_empty(), None);
+
+        let is_first = answer.secret.is_empty();
+        let mut refusal = None;
         for _ in 0..MAX_TRIES {
             let Some(secret) = self.ask_again(text, asks_for_key && is_first, refusal.take())?
             else {
                 return Ok(None);
             };
+
             if is_first {
                 answer.secret = secret;
             } else {
                 answer.more_secrets.push(secret);
             }
+
             match self.agent.send(request, answer).await {
                 Ok(reply) => return Ok(Some(reply)),
                 Err(error) if error.exit() == Exit::Denied => refusal = Some(error),
@@ -247,6 +293,7 @@ impl Conversation<'_> {
             }
             answer.more_secrets.pop();
         }
+
         refusal.map_or(Ok(None), Err)
     }
 

@@ -58,19 +58,22 @@ impl PassphraseOutcome {
         let names = self.volumes.join(" and ");
         if !self.left_out.is_empty() {
             let left_out: Vec<String> = self.left_out.iter().map(ToString::to_string).collect();
-            let what = format!(
-                "the new passphrase unlocks {names}, but {}. Keep the old passphrase and the recovery keys for the next start",
+            let problem = format!(
+                "the new passphrase unlocks {names}, but {}. Keep the old passphrase and the \
+                 recovery keys for the next start",
                 left_out.join("; ")
             );
-            return Err(CliError::new(Exit::Partial, what));
+            return Err(CliError::new(Exit::Partial, problem));
         }
+
         let old = match self.removed {
             0 => "No old passphrase was removed.".to_owned(),
             count if count == self.volumes.len() => "The old passphrase was removed.".to_owned(),
             count => format!("Key slots with old passphrases that were removed: {count}."),
         };
         let keys = if self.rotates_keys {
-            " The recovery keys that were given out stop working as soon as this computer is online."
+            " The recovery keys that were given out stop working as soon as this computer is \
+             online."
         } else {
             ""
         };
@@ -92,23 +95,30 @@ impl PassphrasePlan {
     pub(super) fn removals(&self) -> Vec<Removal> {
         let (single, several): (Vec<_>, Vec<_>) =
             self.volumes.iter().partition(|volume| volume.old_slots.len() == 1);
+
         let mut removals = Vec::new();
         if !single.is_empty() {
             let text = format!(
-                "Remove the old passphrase from {}? Keep it if you or another person still uses it.",
+                "Remove the old passphrase from {}? Keep it if you or another person still uses \
+                 it.",
                 names(single.iter().copied())
             );
-            let slots = single.iter().filter_map(|it| Some((it.id, *it.old_slots.first()?)));
+            let slots =
+                single.iter().filter_map(|volume| Some((volume.id, *volume.old_slots.first()?)));
             removals.push((text, slots.collect()));
         }
+
         for PlannedVolume { id, name, old_slots } in several {
             for slot in old_slots {
                 let text = format!(
-                    "Remove the old passphrase in key slot {slot} of {name}? The disk has several, and the agent can't tell whose each one is. Slot 0 usually holds the one from the installation. Keep any that may still be in use."
+                    "Remove the old passphrase in key slot {slot} of {name}? The disk has \
+                     several, and the agent can't tell whose each one is. Slot 0 usually holds \
+                     the one from the installation. Keep any that may still be in use."
                 );
                 removals.push((text, vec![(*id, *slot)]));
             }
         }
+
         removals
     }
 }

@@ -49,13 +49,19 @@ pub(crate) async fn serve(
         let stream = match listener.accept().await {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!(%error, event = "agent.control_accept_failed", "failed to accept a connection on the prompt channel");
+                tracing::warn!(
+                    %error,
+                    event = "agent.control_accept_failed",
+                    "failed to accept a connection on the prompt channel"
+                );
                 // Usually caused by too many open files, which an immediate retry does not fix.
                 tokio::time::sleep(Duration::from_secs(1)).await;
                 continue;
             }
         };
-        let (prompts, tasks) = (Arc::clone(&prompts), tasks.clone());
+
+        let prompts = Arc::clone(&prompts);
+        let tasks = tasks.clone();
         tokio::spawn(async move {
             if let Err(error) = respond(stream, &prompts, &tasks).await {
                 tracing::debug!(%error, "a user's request was not completed");
@@ -71,6 +77,7 @@ async fn respond(
     tasks: &mpsc::Sender<UserTask>,
 ) -> io::Result<()> {
     let Some(peer) = platform::peer(&stream) else { return Ok(()) };
+
     let read = async {
         let request = read_frame(&mut stream, MAX_REQUEST_BYTES).await?;
         let secret = read_frame(&mut stream, MAX_TYPED_BYTES).await?;
@@ -79,13 +86,15 @@ async fn respond(
         Ok::<_, io::Error>((request, Answer { secret, new_secret, more_secrets }))
     };
     let (request, answer) = timeout(TRANSFER_TIMEOUT, read).await??;
+
     let outcome = match serde_json::from_slice(&request) {
         Ok(UserRequest::List) => Ok(Reply::Prompts(prompts.lock().clone())),
-        Ok(request) => forward(&stream, peer, (request, answer), tasks).await,
+        Ok(request) => forward(&stream, peer, request, answer, tasks).await,
         Err(error) => {
             Err(CliError::usage(format!("the agent does not support this request: {error}")))
         }
     };
+
     let response: Response = outcome.map_err(|error| (error.exit() as u8, error.to_string()));
     let text = serde_json::to_vec(&response).map_err(io::Error::other)?;
     timeout(TRANSFER_TIMEOUT, write_frame(&mut stream, &text)).await?
@@ -109,7 +118,8 @@ async fn read_more_secrets(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<
 async fn forward(
     stream: &Stream,
     peer: Peer,
-    (request, answer): (UserRequest, Answer),
+    request: UserRequest,
+    answer: Answer,
     tasks: &mpsc::Sender<UserTask>,
 ) -> Result<Reply, CliError> {
     let author = if request.needs_seat() {
@@ -119,9 +129,11 @@ async fn forward(
     } else {
         None
     };
+
     if request == UserRequest::CheckSeat {
         return Ok(Reply::Done);
     }
+
     let ending = || CliError::new(Exit::Unavailable, "the agent is shutting down");
     let (reply, replied) = oneshot::channel();
     tasks.send(UserTask { request, answer, peer, author, reply }).await.map_err(|_| ending())?;

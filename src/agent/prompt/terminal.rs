@@ -13,6 +13,7 @@ pub(crate) struct Terminal;
 impl Interface for Terminal {
     fn ask(&mut self, text: &str, _: bool) -> Result<Option<Typed>, CliError> {
         writeln!(stderr(), "{}", wrap(text)).map_err(failed)?;
+
         let typed = if self.is_script() {
             read_line()
         } else {
@@ -40,15 +41,16 @@ impl Interface for Terminal {
 /// Reads a line without its ending. The line is empty at the end of the input.
 fn read_line() -> io::Result<Typed> {
     // The capacity suffices, so that no reallocation leaves a copy of a secret.
-    let most = MAX_TYPED_BYTES + 1;
-    let mut line = Zeroizing::new(Vec::with_capacity(most));
+    let max_bytes = MAX_TYPED_BYTES + 1;
+    let mut line = Zeroizing::new(Vec::with_capacity(max_bytes));
     for byte in stdin().lock().bytes() {
         match byte? {
             b'\n' => break,
-            byte if line.len() < most => line.push(byte),
+            byte if line.len() < max_bytes => line.push(byte),
             _ => return Err(io::Error::other(format!("it has more than {MAX_TYPED_BYTES} bytes"))),
         }
     }
+
     line.pop_if(|last| *last == b'\r');
     Ok(line)
 }

@@ -17,17 +17,22 @@ where
     S: Servers + Sync,
     U: UnlockProvider,
 {
-    /// Returns the time in milliseconds until which a disclosed key of the volume's earlier id waits
-    /// for a new passphrase. The servers start no such period for an id that is no longer reported.
+    /// Returns the time in milliseconds until which a disclosed key of the volume's earlier id
+    /// waits for a new passphrase. The servers start no such period for an id that is no longer
+    /// reported.
     pub(crate) fn earlier_key_deferred_until(&self, volume: &Volume) -> Option<u64> {
         let earlier = self.parts.volume_store.under_earlier_id(volume)?;
-        self.deferred_until(earlier).or_else(|| {
-            let due = earlier.rotation_due.filter(|_| earlier.is_rotation_due())?;
-            let hours = self.parts.servers.policy()?.0.effective_disclosed_key_hours();
-            let until = due.since_ms.saturating_add(u64::from(hours) * 3_600_000);
-            let is_waiting = self.parts.clock.now().as_millis() < until;
-            (due.cause == RotationCause::Servers && is_waiting).then_some(until)
-        })
+        if let Some(until) = self.deferred_until(earlier) {
+            return Some(until);
+        }
+
+        let due = earlier.rotation_due.filter(|_| earlier.is_rotation_due())?;
+        let (rules, _) = self.parts.servers.policy()?;
+        let hours = rules.effective_disclosed_key_hours();
+        let until = due.since_ms.saturating_add(u64::from(hours) * 3_600_000);
+
+        let is_waiting = self.parts.clock.now().as_millis() < until;
+        (due.cause == RotationCause::Servers && is_waiting).then_some(until)
     }
 
     /// Takes over a volume that has one of this agent's keys under another id. The id in a token is
@@ -44,27 +49,38 @@ where
         if P::ENFORCES_POLICY {
             return Ok(());
         }
+
         let fingerprint = self.parts.provider.fingerprint(&volume.path, verified.protector).await?;
         if hex::encode(fingerprint.as_bytes()) != verified.fingerprint {
             return Ok(());
         }
+
         if self.parts.volume_store.get(id).is_none() {
-            tracing::info!(path = %volume.path.display(), from = %earlier.volume, to = %id, "the id of a volume has changed: escrowing a key under the new id");
+            tracing::info!(
+                path = %volume.path.display(),
+                from = %earlier.volume,
+                to = %id,
+                "the id of a volume has changed: escrowing a key under the new id"
+            );
+
             let mut record = self.record(id, Some(&volume.path));
             record.unlock_methods = earlier.unlock_methods.without_pending();
             record.tpm = earlier.tpm.clone();
             self.parts.volume_store.put(record)?;
         }
+
         if self.other_owner(volume).is_some() {
             self.take_over(volume)?;
         }
-        // A user who has forgotten the passphrase still needs a disclosed key, and only the response
-        // to a report shows a disclosure.
+
+        // A user who has forgotten the passphrase still needs a disclosed key, and only the
+        // response to a report shows a disclosure.
         if self.report != Some(Ok(())) || self.earlier_key_deferred_until(volume).is_some() {
             return Ok(());
         }
-        let (unlocks, as_before) =
-            (&self.parts.unlocks, Volume { id: Some(earlier.volume), ..volume.clone() });
+
+        let unlocks = &self.parts.unlocks;
+        let as_before = Volume { id: Some(earlier.volume), ..volume.clone() };
         if !unlocks.availability(volume, id).can_unlock
             && let Some(admin_key) = unlocks.unlock_secret(&as_before).await?
         {
@@ -75,6 +91,7 @@ where
                 Err(error) => return Err(error.into()),
             }
         }
+
         Ok(())
     }
 }

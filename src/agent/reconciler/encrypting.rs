@@ -24,13 +24,19 @@ struct Encryption {
     progress: Arc<Mutex<Progress>>,
 }
 
+/// An encryption that has failed.
+struct Failure {
+    error: VolumeError,
+    /// When the failure was first noticed.
+    noticed_at: Option<Timestamp>,
+}
+
 /// The set of running and failed encryptions. Dropping it stops them; each can be resumed later.
 #[derive(Default)]
 pub(super) struct Encryptions {
     tasks: JoinSet<EncryptionOutcome>,
     running: BTreeMap<VolumeId, Encryption>,
-    /// The error of each failed encryption, and when the failure was first noticed.
-    failed: BTreeMap<VolumeId, (VolumeError, Option<Timestamp>)>,
+    failed: BTreeMap<VolumeId, Failure>,
 }
 
 impl Encryptions {
@@ -44,16 +50,19 @@ impl Encryptions {
         from: Progress,
     ) {
         let progress = Arc::new(Mutex::new(from));
-        let (shared, path) = (Arc::clone(&progress), path.to_owned());
+        let shared = Arc::clone(&progress);
+        let path = path.to_owned();
+
         let task = self.tasks.spawn(async move {
-            let note = move |progress| *shared.lock() = progress;
-            let mut ended = provider.resume_encryption(&path, &unlock, &note).await;
-            if ended.is_ok() {
+            let note_progress = move |progress| *shared.lock() = progress;
+            let mut outcome = provider.resume_encryption(&path, &unlock, &note_progress).await;
+            if outcome.is_ok() {
                 // Write the tokens now, which the new header could not hold during the encryption.
-                ended = provider.recover(&path).await.map(drop);
+                outcome = provider.recover(&path).await.map(drop);
             }
-            (id, ended)
+            (id, outcome)
         });
+
         self.running.insert(id, Encryption { task, progress });
     }
 
@@ -65,12 +74,13 @@ impl Encryptions {
     /// Returns the error of the volume's failed encryption; `None` if there is no failure, or the
     /// retry delay has elapsed.
     pub(super) fn failure(&mut self, id: VolumeId, now: Timestamp) -> Option<&VolumeError> {
-        let (_, since) = self.failed.get_mut(&id)?;
-        let since = since.get_or_insert(now).as_millis();
+        let failure = self.failed.get_mut(&id)?;
+        let since = failure.noticed_at.get_or_insert(now).as_millis();
         if has_elapsed(since, RETRY_DELAY, now) {
             self.failed.remove(&id);
         }
-        self.failed.get(&id).map(|(error, _)| error)
+
+        self.failed.get(&id).map(|failure| &failure.error)
     }
 
     /// Allows all failed encryptions to be retried immediately.
@@ -81,24 +91,24 @@ impl Encryptions {
     /// Waits until an encryption finishes. Never completes if none is running.
     pub(super) async fn next_finished(&mut self) {
         match self.tasks.join_next().await {
-            Some(ended) => self.record_outcome(ended.ok()),
+            Some(finished) => self.record_outcome(finished.ok()),
             None => std::future::pending().await,
         }
     }
 
     /// Collects the outcomes of finished tasks without waiting.
     pub(super) fn reap_finished(&mut self) {
-        while let Some(ended) = self.tasks.try_join_next() {
-            self.record_outcome(ended.ok());
+        while let Some(finished) = self.tasks.try_join_next() {
+            self.record_outcome(finished.ok());
         }
     }
 
-    fn record_outcome(&mut self, ended: Option<EncryptionOutcome>) {
-        match ended {
+    fn record_outcome(&mut self, finished: Option<EncryptionOutcome>) {
+        match finished {
             Some((id, outcome)) => {
                 self.running.remove(&id);
                 if let Err(error) = outcome {
-                    self.failed.insert(id, (error, None));
+                    self.failed.insert(id, Failure { error, noticed_at: None });
                 }
             }
             // The task panicked, so its volume is unknown.

@@ -20,6 +20,12 @@ use crate::volume::{Demands, Enforcement, Volume, VolumeProvider, VolumeState};
 /// Time for which no user is asked for a PIN after Windows has refused to add one.
 const PIN_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
+/// A refusal by Windows to add a PIN.
+pub(super) struct PinRefusal {
+    reason: WaitReason,
+    at: Timestamp,
+}
+
 /// The reconciler's memory between attempts to enforce the policy.
 #[derive(Default)]
 pub(super) struct EnforcementState {
@@ -29,7 +35,7 @@ pub(super) struct EnforcementState {
     /// must still contain it.
     refusals: BTreeMap<VolumeId, WaitReason>,
     /// Windows' refusals to add a PIN, with their time.
-    pub(super) pin_refusals: BTreeMap<VolumeId, (WaitReason, Timestamp)>,
+    pub(super) pin_refusals: BTreeMap<VolumeId, PinRefusal>,
 }
 
 const fn is_protected(volume: &Volume) -> bool {
@@ -57,6 +63,7 @@ where
         let record = self.record(id, None);
         let rules = self.parts.servers.policy().map(|(rules, _)| rules);
         let is_reporting = self.postpones_encryption || self.parts.spool.report().is_some();
+
         Demands {
             is_current: rules.is_some() && !is_reporting,
             rules: rules.unwrap_or_default(),
@@ -86,6 +93,7 @@ where
         {
             return false;
         }
+
         let Demands { rules, is_current, is_key_disclosed, .. } =
             self.demands(volume, record.volume);
         is_current && !is_key_disclosed && rules.escrow_key_packages != Some(false)
@@ -104,7 +112,8 @@ where
             VolumeState::Suspended if !demands.history.was_protected() => false,
             _ => return None,
         };
-        let policy = |why: &str| Some(WaitReason::Policy(why.to_owned()));
+
+        let policy = |reason: &str| Some(WaitReason::Policy(reason.to_owned()));
         match demands.rules.encryption(volume.kind) {
             _ if demands.is_exempt => Some(WaitReason::ExemptionEnd),
             Some(Requirement::Forbidden) => policy("the policy forbids its encryption"),
@@ -119,6 +128,7 @@ where
         let record = self.record(id, None);
         let verified = record.verification.as_ref().map(|verification| verification.protector);
         let newest = record.receipt.filter(|newest| Some(*newest) == verified);
+
         let key = self.parts.spool.escrowed_key(id, record.known())?;
         Ok(key.filter(|key| Some(key.protector()) == newest))
     }
@@ -130,34 +140,40 @@ where
         id: VolumeId,
     ) -> Result<VolumeReport, ReconcileError> {
         self.wipe_secrets(volume, id);
-        let foreign = match self.escrow_foreign_keys(volume, id).await {
+
+        let foreign_outcome = match self.escrow_foreign_keys(volume, id).await {
             Ok(()) => self.remove_foreign_keys(volume, id).await,
             Err(error) => Err(error),
         };
         let outcome = match self.enforce_once(volume, id).await {
-            Ok(WaitReason::Nothing) => foreign,
+            Ok(WaitReason::Nothing) => foreign_outcome,
             more_urgent => more_urgent,
         };
+
         let waiting = match outcome {
             Err(error) if error.is_volume_specific() => WaitReason::after(&error),
             other => other?,
         };
+
         if matches!(waiting, WaitReason::Refused { .. }) {
             self.enforcement.refusals.insert(id, waiting.clone());
         } else {
             self.enforcement.refusals.remove(&id);
         }
+
         // Only a change that the agent may just have made is attributed to it.
         let may_have_changed = !is_protected(volume) || volume.lacks_regular_unlock();
         let changed = match self.parts.provider.inspect(&volume.path).await {
             Ok(changed) => changed,
             Err(error) => return Ok(self.last_known_report(&volume.path, &error)),
         };
+
         let mut record = self.record(id, None);
         record.protection.observe(&changed, self.parts.clock.now());
         let author = if may_have_changed { Author::Agent } else { Author::Unknown };
         record.observe_unlock_methods(&changed, author, self.parts.clock.now());
         self.parts.volume_store.put(record)?;
+
         Ok(match (&volume.state, waiting) {
             // If the encryption has just ended, the next poll adds the key package first.
             (
@@ -175,19 +191,21 @@ where
     ) -> Result<WaitReason, ReconcileError> {
         let demands = self.demands(volume, id);
         let now = demands.now;
+
         let Some(key) = self.escrowed_key(id)? else {
             let mut record = self.record(id, None);
             record.request_rotation(RotationCause::Person, now);
             self.parts.volume_store.put(record)?;
-            let why = "the receipt for its key is missing or damaged, so it gets a new key";
-            return Ok(WaitReason::Retry(why.to_owned()));
+            let reason = "the receipt for its key is missing or damaged, so it gets a new key";
+            return Ok(WaitReason::Retry(reason.to_owned()));
         };
+
         Ok(match self.parts.provider.enforce(&volume.path, key, demands).await? {
             Enforcement::Done => WaitReason::Nothing,
             Enforcement::Encrypting(progress) => progress.into(),
             Enforcement::Pin => match self.enforcement.pin_refusals.get(&id) {
-                Some((why, at)) if !has_elapsed(at.as_millis(), PIN_RETRY_DELAY, now) => {
-                    why.clone()
+                Some(refusal) if !has_elapsed(refusal.at.as_millis(), PIN_RETRY_DELAY, now) => {
+                    refusal.reason.clone()
                 }
                 _ => WaitReason::Pin,
             },
@@ -195,7 +213,7 @@ where
             Enforcement::Report => {
                 self.enforcement.refusals.get(&id).cloned().unwrap_or(WaitReason::Report)
             }
-            Enforcement::Blocked(why) => WaitReason::Volume(why),
+            Enforcement::Blocked(reason) => WaitReason::Volume(reason),
         })
     }
 
@@ -216,19 +234,24 @@ where
         if !P::ENFORCES_POLICY {
             return self.replace_stale_tpm(&volume, id, Some(&pin)).await;
         }
+
         let Some(key) = self.escrowed_key(id)? else {
-            let is = "waiting for the escrow of its recovery key";
-            return Err(VolumeError::WrongState { path: path.to_owned(), is }.into());
+            let state = "waiting for the escrow of its recovery key";
+            return Err(VolumeError::WrongState { path: path.to_owned(), is: state }.into());
         };
+
         let demands = self.demands(&volume, id);
         if let Err(error) = self.parts.provider.set_pin(path, key, demands, pin, typed_key).await {
             let error = error.into();
-            if let refusal @ WaitReason::Refused { .. } = WaitReason::after(&error) {
-                self.enforcement.pin_refusals.insert(id, (refusal, self.parts.clock.now()));
+            if let reason @ WaitReason::Refused { .. } = WaitReason::after(&error) {
+                let refusal = PinRefusal { reason, at: self.parts.clock.now() };
+                self.enforcement.pin_refusals.insert(id, refusal);
             }
             return Err(error);
         }
+
         tracing::info!(path = %path.display(), "a user has set the startup PIN");
+
         let mut record = self.record(id, None);
         if volume.asks_for_pin() && self.deferred_until(&record).is_some() {
             record.unlock_methods.note_changed_pin();
@@ -236,6 +259,7 @@ where
         } else {
             record.protection.end_suspension();
         }
+
         Ok(self.parts.volume_store.put(record)?)
     }
 }

@@ -1,8 +1,8 @@
 //! Escrows the recovery passwords that other tools have added to a BitLocker volume, and removes
 //! them if the policy requires that.
 //!
-//! These passwords bypass the spool: they can be read from the volume again, and their receipts must
-//! never be mistaken for those of the agent's own key.
+//! These passwords bypass the spool: they can be read from the volume again, and their receipts
+//! must never be mistaken for those of the agent's own key.
 
 use std::collections::BTreeSet;
 
@@ -43,20 +43,27 @@ where
         if volume.state == VolumeState::Locked {
             return Ok(());
         }
-        let (present, now) = (foreign_keys(volume), self.parts.clock.now());
-        let (mut record, mut outcome) = (self.record(id, None), Ok(()));
+
+        let present = foreign_keys(volume);
+        let now = self.parts.clock.now();
+        let mut record = self.record(id, None);
         record.foreign_receipts.retain(|key, _| present.contains(key));
+
+        let mut outcome = Ok(());
         for key in present {
-            let last = record.foreign_receipts.get(&key).copied();
-            if last.is_some_and(|at| !has_elapsed(at, self.options.verify_interval, now)) {
+            let last_receipt_ms = record.foreign_receipts.get(&key).copied();
+            if last_receipt_ms.is_some_and(|at| !has_elapsed(at, self.options.verify_interval, now))
+            {
                 continue;
             }
+
             match self.escrow_foreign_key(volume, id, key).await {
                 Ok(()) => drop(record.foreign_receipts.insert(key, now.as_millis())),
-                Err(error) if last.is_none() => outcome = Err(error),
+                Err(error) if last_receipt_ms.is_none() => outcome = Err(error),
                 Err(error) => tracing::info!(%error, "the next round renews the receipt"),
             }
         }
+
         self.parts.volume_store.put(record)?;
         outcome
     }
@@ -70,6 +77,7 @@ where
     ) -> Result<(), ReconcileError> {
         let password = self.parts.provider.read_foreign_key(&volume.path, key).await?;
         let escrow = self.new_escrow(volume, id, key, KeyVersion::before_foreign(random_u64()));
+
         let failed = |error| ReconcileError::NoReceipt(key, with_causes(&error));
         let servers = &self.parts.servers;
         let sealed = servers.encrypt_key(&escrow, &password, None).await.map_err(failed)?;
@@ -95,7 +103,9 @@ where
         match self.check_change(volume, Change::RemoveDisclosedForeignKey).await {
             Ok(()) => Ok(None),
             Err(VolumeError::Refused { .. }) => Ok(Some(WaitReason::Person(format!(
-                "the disclosed recovery password {} stays, because the disk may belong to somebody else: its owner has to remove the password (manage-bde -protectors -delete)",
+                "the disclosed recovery password {} stays, because the disk may belong to \
+                 somebody else: its owner has to remove the password (manage-bde -protectors \
+                 -delete)",
                 key.prefix()
             )))),
             Err(error) => Err(error.into()),
@@ -137,8 +147,8 @@ where
                 ..
             }) => return Ok(WaitReason::Nothing),
             Err(VolumeError::Refused { refusal, .. }) => {
-                let why = format!("its foreign recovery passwords stay: {refusal}");
-                return Ok(WaitReason::Person(why));
+                let reason = format!("its foreign recovery passwords stay: {refusal}");
+                return Ok(WaitReason::Person(reason));
             }
             checked => checked?,
         }
@@ -146,31 +156,44 @@ where
         let removal = record.foreign_removal.get_or_insert_with(|| present.clone());
         if let Some(added) = present.difference(removal).next() {
             return Ok(WaitReason::Person(format!(
-                "another tool has added the recovery password {} after the agent removed the earlier ones, so it stays: stop that tool, and remove the password (manage-bde -protectors -delete)",
+                "another tool has added the recovery password {} after the agent removed the \
+                 earlier ones, so it stays: stop that tool, and remove the password (manage-bde \
+                 -protectors -delete)",
                 added.prefix()
             )));
         }
+
         // A user who has no other way to unlock the volume may depend on one of the passwords.
         let is_due =
             demands.is_current && !demands.is_key_disclosed && !volume.lacks_regular_unlock();
-        let Some(own) = self.escrowed_key(id)?.filter(|_| is_due) else {
+        let Some(own_key) = self.escrowed_key(id)?.filter(|_| is_due) else {
             return Ok(WaitReason::Nothing);
         };
+
         // Earlier receipts may be from before a restore, so all keys are sent again.
-        let Some(request) = self.parts.spool.kept(id, own.protector()) else {
+        let Some(request) = self.parts.spool.kept(id, own_key.protector()) else {
             self.request_rotation(id)?;
-            let why = "its key can't be sent again, so it gets a new one before others are removed";
-            return Ok(WaitReason::Retry(why.to_owned()));
+            let reason =
+                "its key can't be sent again, so it gets a new one before others are removed";
+            return Ok(WaitReason::Retry(reason.to_owned()));
         };
+
         let receipt = self.parts.servers.escrow(&request).await;
-        receipt.map_err(|error| ReconcileError::NoReceipt(own.protector(), with_causes(&error)))?;
+        receipt
+            .map_err(|error| ReconcileError::NoReceipt(own_key.protector(), with_causes(&error)))?;
         self.parts.volume_store.put(record)?;
+
         for key in present {
             self.escrow_foreign_key(volume, id, key).await?;
-            self.parts.provider.remove_foreign_key(&volume.path, key, own).await?;
-            tracing::info!(path = %volume.path.display(), key = %key.prefix(), "removed a foreign recovery password");
+            self.parts.provider.remove_foreign_key(&volume.path, key, own_key).await?;
+            tracing::info!(
+                path = %volume.path.display(),
+                key = %key.prefix(),
+                "removed a foreign recovery password"
+            );
             self.finish_unlock_change(&volume.path).await;
         }
+
         Ok(WaitReason::Nothing)
     }
 }

@@ -32,6 +32,7 @@ where
             planned.map(|record| record.volume)
         };
         let minted = || VolumeId::new(uuid::Uuid::new_v4());
+
         volume.id.or_else(planned).unwrap_or_else(minted)
     }
 
@@ -46,8 +47,10 @@ where
         {
             record.known = newest.get();
         }
+
         record.observe_unlock_methods(volume, Author::Unknown, self.parts.clock.now());
         record.tpm.observe(volume, self.options.has_secure_boot);
+
         let mut phase = phase(&volume.state);
         if matches!(phase, EncryptionPhase::Encrypted | EncryptionPhase::Encrypting { begun: true })
         {
@@ -60,35 +63,38 @@ where
                 phase = EncryptionPhase::Encrypted;
             }
         }
+
         let receipt = record.receipt.map(|id| KeyName { id, version: record.known() });
         let on_volume = recovery_keys(volume);
         self.load_saved_key(volume, id, receipt, &on_volume).await;
         let verified_key = self.verified_key(volume, id, &mut record, &on_volume).await;
         self.parts.volume_store.put(record.clone())?;
-        let own = self.keys_in_memory.get(&id).filter(|held| !held.failed_verification);
-        let opens = own.is_some_and(|held| held.verification.is_some());
+
+        let in_memory = self.keys_in_memory.get(&id).filter(|key| !key.failed_verification);
+        let key_unlocks = in_memory.is_some_and(|key| key.verification.is_some());
         let availability = self.parts.unlocks.availability(volume, id);
-        let encrypted = phase == EncryptionPhase::Encrypted;
+        let is_encrypted = phase == EncryptionPhase::Encrypted;
         let was_escrowed = on_volume
             .iter()
             .any(|key| record.receipt == Some(key.id) || self.has_receipt(id, key.version));
         let exposed =
-            if encrypted { self.removable_disclosed_keys(volume, id).await } else { Vec::new() };
+            if is_encrypted { self.removable_disclosed_keys(volume, id).await } else { Vec::new() };
+
         Ok(ObservedState {
             phase,
             on_volume: [on_volume, exposed].concat(),
             was_escrowed,
-            unlock_method_due: encrypted
+            unlock_method_due: is_encrypted
                 && availability.unlock_method_pending
-                && (opens || availability.can_unlock),
-            admin_key_due: encrypted
+                && (key_unlocks || availability.can_unlock),
+            admin_key_due: is_encrypted
                 && is_admin_due(volume, &availability)
-                && (opens || availability.can_unlock),
+                && (key_unlocks || availability.can_unlock),
             receipt,
             server_version: record.known(),
             verified: verified_key?,
             escrow_pending: self.parts.spool.waiting().any(|entry| entry.sealed.volume() == id),
-            key_in_memory: own.map(|key| key.name),
+            key_in_memory: in_memory.map(|key| key.name),
             rotation_due: record.is_rotation_due() || self.needs_key_package(volume, &record),
         })
     }
@@ -120,18 +126,26 @@ where
         else {
             return Ok(false);
         };
+
         let name =
             KeyName { id: verification.protector, version: KeyVersion::new(verification.version) };
-        let missing = volume.key_status(name.id).is_none();
-        if !missing || phase(&volume.state) != EncryptionPhase::Encrypted {
+        let is_missing = volume.key_status(name.id).is_none();
+        if !is_missing || phase(&volume.state) != EncryptionPhase::Encrypted {
             return Ok(false);
         }
+
         self.check_change(volume, Change::Repair).await?;
-        let named = self.parts.provider.restore_token(&volume.path, name).await?;
-        if named {
-            tracing::warn!(path = %volume.path.display(), key = %name.id.prefix(), event = "agent.token_restored", "the LUKS token of a recovery key was removed, but not its key slot: restored the token");
+        let is_restored = self.parts.provider.restore_token(&volume.path, name).await?;
+        if is_restored {
+            tracing::warn!(
+                path = %volume.path.display(),
+                key = %name.id.prefix(),
+                event = "agent.token_restored",
+                "the LUKS token of a recovery key was removed, but not its key slot: restored the \
+                 token"
+            );
         }
-        Ok(named)
+        Ok(is_restored)
     }
 
     /// Loads the key that was saved for the duration of the encryption back into memory.
@@ -145,14 +159,18 @@ where
         if self.keys_in_memory.contains_key(&id) {
             return;
         }
+
         match self.parts.unlocks.saved_key(volume, id).await {
             Ok(Some((name, key)))
                 if on_volume.contains(&name) || (receipt == Some(name) && on_volume.is_empty()) =>
             {
-                tracing::info!(path = %volume.path.display(), "continuing with the saved recovery key");
-                let held =
+                tracing::info!(
+                    path = %volume.path.display(),
+                    "continuing with the saved recovery key"
+                );
+                let plaintext =
                     PlaintextKey { name, key, verification: None, failed_verification: false };
-                self.keys_in_memory.insert(id, held);
+                self.keys_in_memory.insert(id, plaintext);
             }
             Ok(None) => {}
             // The saved key may be the only one, whatever the local state shows. It is wiped once
@@ -161,11 +179,21 @@ where
             // The saved key belongs to an encryption that never started.
             Ok(Some(_)) => {
                 if let Err(error) = self.parts.unlocks.wipe_saved(id) {
-                    tracing::error!(path = %volume.path.display(), %error, event = "agent.unused_key_wipe_failed", "a saved recovery key can't be wiped");
+                    tracing::error!(
+                        path = %volume.path.display(),
+                        %error,
+                        event = "agent.unused_key_wipe_failed",
+                        "a saved recovery key can't be wiped"
+                    );
                 }
             }
             Err(error) => {
-                tracing::warn!(path = %volume.path.display(), %error, event = "agent.saved_key_unreadable", "the saved recovery key can't be read");
+                tracing::warn!(
+                    path = %volume.path.display(),
+                    %error,
+                    event = "agent.saved_key_unreadable",
+                    "the saved recovery key can't be read"
+                );
             }
         }
     }
@@ -182,26 +210,30 @@ where
         let Some(verification) = record.verification.clone() else { return Ok(None) };
         let name =
             KeyName { id: verification.protector, version: KeyVersion::new(verification.version) };
+
         let now = self.parts.clock.now();
         let is_due = has_elapsed(verification.verified_at_ms, self.options.verify_interval, now)
             || self.verification_due.contains(&id);
-        if let Some(held) = self.keys_in_memory.get(&id).filter(|held| held.name == name) {
+
+        if let Some(key) = self.keys_in_memory.get(&id).filter(|key| key.name == name) {
             // A key that is in memory is verified again directly: after a restart, and when
             // verification is due.
-            return Ok((held.verification.is_some() && !is_due).then_some(name));
+            return Ok((key.verification.is_some() && !is_due).then_some(name));
         }
+
         // snapd removes the earlier key when it adds the new one.
-        let is_added = |held: &PlaintextKey| on_volume.contains(&held.name);
+        let is_added = |key: &PlaintextKey| on_volume.contains(&key.name);
         if volume.is_managed_by_snapd() && self.keys_in_memory.get(&id).is_some_and(is_added) {
             record.verification = None;
             return Ok(None);
         }
-        let what = if on_volume.contains(&name) {
+
+        let problem = if on_volume.contains(&name) {
             if !is_due {
                 return Ok(Some(name));
             }
             match self.parts.provider.fingerprint(&volume.path, name.id).await {
-                Ok(now) if hex::encode(now.as_bytes()) == verification.fingerprint => None,
+                Ok(current) if hex::encode(current.as_bytes()) == verification.fingerprint => None,
                 Ok(_)
                 | Err(VolumeError::VerificationFailed { .. } | VolumeError::NotAgentKey { .. }) => {
                     Some("has changed")
@@ -215,18 +247,27 @@ where
             Some("is gone")
         };
         self.verification_due.remove(&id);
-        let Some(what) = what else {
+
+        let Some(problem) = problem else {
             if let Some(verification) = &mut record.verification {
                 verification.verified_at_ms = now.as_millis();
             }
             return Ok(Some(name));
         };
+
         let prefix = name.id.prefix();
-        tracing::warn!(path = %volume.path.display(), key = %prefix, what, event = "agent.key_slot_changed", "the slot of a recovery key has changed since the key was verified: generating a new key");
+        tracing::warn!(
+            path = %volume.path.display(),
+            key = %prefix,
+            what = problem,
+            event = "agent.key_slot_changed",
+            "the slot of a recovery key has changed since the key was verified: generating a new \
+             key"
+        );
         record.verification = None;
         record.set_last_event(
             format!(
-                "the slot of key {prefix} (version {}) {what}: a new key takes its place",
+                "the slot of key {prefix} (version {}) {problem}: a new key takes its place",
                 name.version
             ),
             now,
@@ -237,22 +278,23 @@ where
 
 /// Returns true if a key was being added when the agent or cryptsetup exited.
 pub(super) fn has_incomplete_key(volume: &Volume) -> bool {
-    let mut own = volume.protectors.iter().filter_map(|protector| protector.own);
-    own.any(|(_, status)| status == KeyStatus::Incomplete)
+    let mut own_keys = volume.protectors.iter().filter_map(|protector| protector.own);
+    own_keys.any(|(_, status)| status == KeyStatus::Incomplete)
 }
 
 fn is_admin_due(volume: &Volume, availability: &UnlockAvailability) -> bool {
     match &availability.admin {
         AdminKeyStatus::NotNeeded | AdminKeyStatus::Impossible(_) => false,
         AdminKeyStatus::Possible => true,
-        AdminKeyStatus::Stored(kept) => !admin_keys(volume).eq([*kept]),
+        AdminKeyStatus::Stored(stored) => !admin_keys(volume).eq([*stored]),
     }
 }
 
 /// Returns the agent's recovery keys that are on the volume.
 fn recovery_keys(volume: &Volume) -> Vec<KeyName> {
-    let ours = volume.protectors.iter().filter(|one| one.kind == ProtectorType::RecoveryKey);
-    let present = ours.filter_map(|protector| match protector.own {
+    let protectors =
+        volume.protectors.iter().filter(|protector| protector.kind == ProtectorType::RecoveryKey);
+    let present = protectors.filter_map(|protector| match protector.own {
         Some((name, KeyStatus::Present | KeyStatus::Incomplete)) => Some(name),
         Some((_, KeyStatus::Changed)) | None => None,
     });
@@ -272,8 +314,8 @@ fn phase(state: &VolumeState) -> EncryptionPhase {
         VolumeState::Protected | VolumeState::Locked | VolumeState::Suspended => {
             EncryptionPhase::Encrypted
         }
-        VolumeState::Unsupported(why) => EncryptionPhase::Unusable(why.to_string()),
+        VolumeState::Unsupported(reason) => EncryptionPhase::Unusable(reason.to_string()),
         VolumeState::Damaged => EncryptionPhase::Unusable("its header is damaged".to_owned()),
-        VolumeState::Unknown(why) => EncryptionPhase::Unusable(why.clone()),
+        VolumeState::Unknown(reason) => EncryptionPhase::Unusable(reason.clone()),
     }
 }

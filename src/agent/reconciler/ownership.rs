@@ -40,8 +40,10 @@ where
     /// Returns the owner of a volume that this system must leave unchanged; `None` if it may
     /// manage the volume and replace the keys on it.
     pub fn other_owner(&self, volume: &Volume) -> Option<OtherOwner> {
-        let (id, keys) = (volume.id?, agent_keys(volume));
+        let id = volume.id?;
+        let keys = agent_keys(volume);
         let record = self.record(id, None);
+
         let is_taken_over = keys.iter().all(|key| record.taken_over.contains(&key.id));
         // A system that was installed into an existing volume, or copied from an image, has
         // replaced the earlier one. If it has lost a key there, another system uses the volume too.
@@ -50,10 +52,12 @@ where
         if is_taken_over || is_new_system || self.has_own_key(volume, id, &keys) {
             return None;
         }
+
         let known = self.parts.servers.other_keys();
         if keys.iter().any(|key| known.in_use.contains(&key.id)) {
             return Some(OtherOwner::Active);
         }
+
         let recovery: Vec<_> = keys.iter().filter(|key| !key.is_admin()).collect();
         // The other system may have run since a response that was saved before this agent started.
         let is_abandoned = self.report == Some(Ok(()))
@@ -68,21 +72,25 @@ where
     /// these count only if no other recovery key is there.
     fn has_own_key(&self, volume: &Volume, id: VolumeId, keys: &[KeyName]) -> bool {
         let recovery = keys.iter().filter(|key| !key.is_admin());
-        let (own, others): (Vec<&KeyName>, Vec<_>) =
+        let (own_keys, other_keys): (Vec<&KeyName>, Vec<_>) =
             recovery.partition(|key| self.is_own(id, **key));
+
         let is_intact = |key: &&KeyName| volume.key_status(key.id) != Some(KeyStatus::Changed);
         let has_own_admin_key = || {
             let admin = self.parts.unlocks.availability(volume, id).admin;
             keys.iter().any(|key| admin == AdminKeyStatus::Stored(key.id))
         };
-        own.iter().any(is_intact) || (others.is_empty() && (!own.is_empty() || has_own_admin_key()))
+
+        own_keys.iter().any(is_intact)
+            || (other_keys.is_empty() && (!own_keys.is_empty() || has_own_admin_key()))
     }
 
     /// Returns true if the local state shows that this system created a recovery key.
     fn is_own(&self, id: VolumeId, key: KeyName) -> bool {
         let record = self.record(id, None);
         let verified = record.verification.map(|verification| verification.protector);
-        let in_memory = self.keys_in_memory.get(&id).map(|held| held.name.id);
+        let in_memory = self.keys_in_memory.get(&id).map(|plaintext| plaintext.name.id);
+
         let spool = &self.parts.spool;
         let mut spooled = spool.waiting().chain(spool.refused());
         // Without a readable receipt, the servers' response decides.
@@ -90,6 +98,7 @@ where
             let receipt = spool.escrowed_key(id, key.version);
             matches!(receipt, Ok(Some(escrowed)) if escrowed.protector() == key.id)
         };
+
         [verified, record.receipt, record.lost, in_memory].contains(&Some(key.id))
             || spooled.any(|entry| entry.sealed.protector() == key.id)
             || has_receipt()

@@ -24,11 +24,11 @@ where
     /// Returns the outcome of the last report that the servers responded to; `None` if there has
     /// been none since startup.
     pub fn last_report_outcome(&self) -> Option<Result<(), &str>> {
-        self.report.as_ref().map(|taken| taken.as_ref().copied().map_err(String::as_str))
+        self.report.as_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str))
     }
 
-    /// Returns until when a volume's disclosed key waits for a new passphrase, in milliseconds since
-    /// the Unix epoch; `None` if it does not, or a rotation is under way for another reason.
+    /// Returns until when a volume's disclosed key waits for a new passphrase, in milliseconds
+    /// since the Unix epoch; `None` if it does not, or a rotation is under way for another reason.
     pub fn deferred_until(&self, record: &VolumeRecord) -> Option<u64> {
         let key = record.verification.as_ref().filter(|_| !record.is_rotation_due())?.protector;
         self.parts.servers.deferrals().until_ms(record.volume, key)
@@ -42,6 +42,7 @@ where
         volume: VolumeId,
     ) -> Result<(), ReconcileError> {
         let Some(mut record) = self.parts.volume_store.get(volume).cloned() else { return Ok(()) };
+
         let now = self.parts.clock.now();
         if let (Some(max_age), Some(since)) = (self.options.rotate_after, record.escrowed_at_ms)
             && has_elapsed(since, max_age, now)
@@ -50,6 +51,7 @@ where
             record.request_rotation(RotationCause::Age, now);
             self.parts.volume_store.put(record)?;
         }
+
         Ok(())
     }
 
@@ -64,8 +66,10 @@ where
         let Some(mut record) = self.parts.volume_store.get(volume).cloned() else {
             return Ok(false);
         };
+
         record.request_rotation(RotationCause::Person, self.parts.clock.now());
         self.parts.volume_store.put(record)?;
+
         self.try_again();
         Ok(true)
     }

@@ -27,10 +27,13 @@ where
             .as_ref()
             .filter(|verification| verification.version > on_servers.get());
         let Some(key) = lost.map(|verification| verification.protector) else { return Ok(false) };
-        // After a rejection, the next attempt follows a restart: a later restore may have the epoch.
+
+        // After a rejection, the next attempt follows a restart: a later restore may have the
+        // epoch.
         if newest.is_some_and(|newest| newest.id == key) || self.resend_attempts.contains(&key) {
             return Ok(false);
         }
+
         let kept = self.parts.spool.kept(volume, key);
         // Another cluster would store a key that it can never decrypt.
         let Some(sealed) = kept.filter(|sealed| self.parts.servers.is_cluster(sealed.cluster()))
@@ -38,14 +41,23 @@ where
             self.resend_attempts.insert(key);
             return Ok(false);
         };
+
         let now = self.parts.clock.now();
         // The volume counts as unprotected until the new receipt arrives.
         record.lose_receipt(newest.map(|newest| newest.id));
         record.resent = Some(key);
         self.parts.volume_store.put(record)?;
+
         self.parts.spool.put_escrow(&sealed, now)?;
         self.resend_attempts.insert(key);
-        tracing::warn!(%volume, key = %key.prefix(), version = %sealed.version(), event = "agent.key_resent", "the servers lack the key that opens the volume: sending it again");
+
+        tracing::warn!(
+            %volume,
+            key = %key.prefix(),
+            version = %sealed.version(),
+            event = "agent.key_resent",
+            "the servers lack the key that opens the volume: sending it again"
+        );
         Ok(true)
     }
 
@@ -60,10 +72,12 @@ where
         if record.resent.take() != Some(key.id) {
             return Ok(false);
         }
+
         record.restore_receipt(key);
-        let what = "the servers had lost its key, and the agent has sent it again".to_owned();
-        record.set_last_event(what, self.parts.clock.now());
+        let event = "the servers had lost its key, and the agent has sent it again".to_owned();
+        record.set_last_event(event, self.parts.clock.now());
         self.parts.volume_store.put(record)?;
+
         self.resend_attempts.remove(&key.id);
         Ok(true)
     }

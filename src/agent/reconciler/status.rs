@@ -74,14 +74,15 @@ impl WaitReason {
     /// course or is caused by the servers.
     pub fn failure(&self) -> Option<VolumeFailure> {
         match self {
-            Self::Refused { code, why } => Some(VolumeFailure::lossy(*code, why)),
-            Self::Person(why) | Self::Volume(why) | Self::Retry(why) | Self::Inspection(why) => {
-                Some(VolumeFailure::lossy(0, why))
-            }
+            Self::Refused { code, why: reason } => Some(VolumeFailure::lossy(*code, reason)),
+            Self::Person(reason)
+            | Self::Volume(reason)
+            | Self::Retry(reason)
+            | Self::Inspection(reason) => Some(VolumeFailure::lossy(0, reason)),
             Self::OtherSystem(owner @ OtherOwner::Unconfirmed) => {
                 Some(VolumeFailure::lossy(0, owner.reason()))
             }
-            Self::Tpm(why) => Some(VolumeFailure::lossy(0, why)),
+            Self::Tpm(reason) => Some(VolumeFailure::lossy(0, reason)),
             Self::Pin => Some(VolumeFailure::lossy(0, PIN_MESSAGE)),
             _ => None,
         }
@@ -94,6 +95,7 @@ impl WaitReason {
         {
             return Self::Refused { code: code.get(), why: error.to_string() };
         }
+
         match error {
             ReconcileError::NoUnlockMethod
             | ReconcileError::NoSecret
@@ -154,47 +156,60 @@ impl VolumeReport {
     /// waiting for.
     pub fn summary(&self) -> String {
         let path = self.path.display();
-        let is = if self.protected {
+        let protection = if self.protected {
             let version = self.version;
             format!("{path} is protected: version {version} of its key is escrowed and verified")
         } else if self.key_lost {
             format!(
-                "{path} is not protected: the servers have lost the key that opens it, or have another one as the newest, or this machine has a new device id"
+                "{path} is not protected: the servers have lost the key that opens it, or have \
+                 another one as the newest, or this machine has a new device id"
             )
         } else {
             format!("{path} is not protected yet")
         };
+
         match &self.waiting {
-            WaitReason::Nothing => is,
-            WaitReason::Escrow(None) => format!("{is}; a new key is waiting to be escrowed"),
-            WaitReason::Escrow(Some(why)) => {
-                format!("{is}; it is not changed until the servers have a new key: {why}")
+            WaitReason::Nothing => protection,
+            WaitReason::Escrow(None) => {
+                format!("{protection}; a new key is waiting to be escrowed")
             }
-            WaitReason::Report => format!("{is}; its encryption starts after the next report"),
+            WaitReason::Escrow(Some(reason)) => {
+                format!(
+                    "{protection}; it is not changed until the servers have a new key: {reason}"
+                )
+            }
+            WaitReason::Report => {
+                format!("{protection}; its encryption starts after the next report")
+            }
             WaitReason::ExemptionEnd => format!(
-                "{path} is exempt from encryption: it stays unencrypted until the exemption ends (holdfast approval exemption list)"
+                "{path} is exempt from encryption: it stays unencrypted until the exemption ends \
+                 (holdfast approval exemption list)"
             ),
             WaitReason::Encryption { done, total } => {
                 let percent = done.saturating_mul(100).checked_div(*total).unwrap_or(0);
                 format!("{path} is being encrypted: {percent} %")
             }
-            WaitReason::Person(why) | WaitReason::Policy(why) => format!("{is}; {why}"),
-            WaitReason::OtherSystem(owner) => owner.summary(&self.path),
-            WaitReason::Tpm(why) => format!("{path} needs attention: {why}"),
-            WaitReason::Pin => format!("{is}; {PIN_MESSAGE}"),
-            WaitReason::Volume(why) => format!("{is}, and can't be changed now: {why}"),
-            WaitReason::Retry(why) | WaitReason::Refused { why, .. } => {
-                format!("{is}; something failed, retrying: {why}")
+            WaitReason::Person(reason) | WaitReason::Policy(reason) => {
+                format!("{protection}; {reason}")
             }
-            WaitReason::Inspection(why) => {
-                let known = self.key_id.map_or_else(String::new, |key| {
+            WaitReason::OtherSystem(owner) => owner.summary(&self.path),
+            WaitReason::Tpm(reason) => format!("{path} needs attention: {reason}"),
+            WaitReason::Pin => format!("{protection}; {PIN_MESSAGE}"),
+            WaitReason::Volume(reason) => {
+                format!("{protection}, and can't be changed now: {reason}")
+            }
+            WaitReason::Retry(reason) | WaitReason::Refused { why: reason, .. } => {
+                format!("{protection}; something failed, retrying: {reason}")
+            }
+            WaitReason::Inspection(reason) => {
+                let last_key = self.key_id.map_or_else(String::new, |key| {
                     let version = self.version;
                     format!(
                         "; key {} (version {version}) opened it when last checked",
                         key.prefix()
                     )
                 });
-                format!("{path} can't be read now, retrying: {why}{known}")
+                format!("{path} can't be read now, retrying: {reason}{last_key}")
             }
         }
     }
@@ -208,17 +223,25 @@ where
 {
     pub(super) fn waiting(&self, volume: &Volume, id: VolumeId, step: &Step) -> WaitReason {
         match step {
-            Step::Nothing if !volume.protectors.iter().any(|one| one.opens_without_recovery()) => {
+            Step::Nothing
+                if !volume
+                    .protectors
+                    .iter()
+                    .any(|protector| protector.opens_without_recovery()) =>
+            {
                 // Without a key that unlocks the volume, no unlock method can be added, whatever
                 // the user supplies for that.
-                let opens = self.keys_in_memory.contains_key(&id)
+                let can_unlock = self.keys_in_memory.contains_key(&id)
                     || self.parts.unlocks.availability(volume, id).can_unlock;
-                let why =
-                    if opens { ReconcileError::NoUnlockMethod } else { ReconcileError::NoSecret };
-                WaitReason::Person(why.to_string())
+                let error = if can_unlock {
+                    ReconcileError::NoUnlockMethod
+                } else {
+                    ReconcileError::NoSecret
+                };
+                WaitReason::Person(error.to_string())
             }
             Step::Nothing => WaitReason::Nothing,
-            Step::AwaitVolume(why) => WaitReason::Volume(why.clone()),
+            Step::AwaitVolume(reason) => WaitReason::Volume(reason.clone()),
             Step::Exhausted => WaitReason::Volume("the versions of its key are used up".to_owned()),
             _ => {
                 WaitReason::Escrow(self.delivery_error.as_ref().map(|error| error.message.clone()))
@@ -237,15 +260,18 @@ where
         step: &Step,
     ) -> Option<VolumeReport> {
         if P::ENFORCES_POLICY {
-            return self.reason_to_leave(volume, id).map(|why| self.report(volume, id, why));
+            return self.reason_to_leave(volume, id).map(|reason| self.report(volume, id, reason));
         }
+
         if observed.phase != EncryptionPhase::Plain {
             return None;
         }
-        if let Some(exempt) = self.parts.servers.exemptions().exempt_id(self.device.id, volume, id)
-        {
+
+        let exempt_id = self.parts.servers.exemptions().exempt_id(self.device.id, volume, id);
+        if let Some(exempt) = exempt_id {
             return Some(self.report(volume, exempt, WaitReason::ExemptionEnd));
         }
+
         let is_postponed = self.postpones_encryption && *step == Step::BeginEncryption;
         is_postponed.then(|| self.report(volume, id, WaitReason::Report))
     }
@@ -257,13 +283,15 @@ where
         waiting: WaitReason,
     ) -> VolumeReport {
         let record = self.parts.volume_store.get(id);
+
         let encrypted = matches!(volume.state, VolumeState::Protected | VolumeState::Locked);
         let is_present = |key: ProtectorId| {
-            let mut own = volume.protectors.iter().filter_map(|protector| protector.own);
-            own.any(|(name, status)| name.id == key && status == KeyStatus::Present)
+            let mut own_keys = volume.protectors.iter().filter_map(|protector| protector.own);
+            own_keys.any(|(name, status)| name.id == key && status == KeyStatus::Present)
         };
         let verification = record.and_then(|record| record.verification.as_ref());
         let verification = verification.filter(|verification| is_present(verification.protector));
+
         // A lost key still has its receipt on disk.
         let key_lost = verification.is_some_and(|verification| {
             record.is_some_and(|record| record.lost == Some(verification.protector))
@@ -272,13 +300,17 @@ where
             record.is_some_and(|record| record.receipt == Some(verification.protector))
                 || self.has_receipt(id, KeyVersion::new(verification.version))
         });
+
         let mut opened_by = Vec::new();
-        for other in volume.protectors.iter().filter(|one| one.opens_without_recovery()) {
-            let kind = other.kind.to_string();
+        for protector in
+            volume.protectors.iter().filter(|protector| protector.opens_without_recovery())
+        {
+            let kind = protector.kind.to_string();
             if !opened_by.contains(&kind) {
                 opened_by.push(kind);
             }
         }
+
         VolumeReport {
             path: volume.path.clone(),
             volume_id: Some(id),
@@ -296,12 +328,13 @@ where
 
     /// Returns the report for a volume that cannot be inspected, from its last known state.
     pub(super) fn last_known_report(&self, path: &Path, error: &VolumeError) -> VolumeReport {
-        let here = self.parts.volume_store.records().filter(|record| record.path == path);
+        let at_path = self.parts.volume_store.records().filter(|record| record.path == path);
         // Other volumes may have been at this path earlier.
-        let last = here.max_by_key(|record| {
+        let last = at_path.max_by_key(|record| {
             record.verification.as_ref().map(|verification| verification.verified_at_ms)
         });
         let verification = last.and_then(|record| record.verification.as_ref());
+
         VolumeReport {
             path: path.to_owned(),
             volume_id: last.map(|record| record.volume),
@@ -326,14 +359,17 @@ where
     fn needs_person(&self, volume: &Volume, id: VolumeId) -> Option<String> {
         match self.parts.unlocks.availability(volume, id).admin {
             AdminKeyStatus::NotNeeded => None,
-            AdminKeyStatus::Stored(kept) if super::steps::admin_keys(volume).any(|admin| admin == kept) => {
+            AdminKeyStatus::Stored(stored)
+                if super::steps::admin_keys(volume).any(|admin| admin == stored) =>
+            {
                 None
             }
             AdminKeyStatus::Stored(_) | AdminKeyStatus::Possible => Some(
-                "the agent has no key of its own on it: give a passphrase or key file once (holdfast-agent protect)"
+                "the agent has no key of its own on it: give a passphrase or key file once \
+                 (holdfast-agent protect)"
                     .to_owned(),
             ),
-            AdminKeyStatus::Impossible(why) => Some(why),
+            AdminKeyStatus::Impossible(reason) => Some(reason),
         }
     }
 }
@@ -341,49 +377,64 @@ where
 /// Returns instructions for the user if a superseded key may still unlock the volume.
 pub(super) fn leftover_key_message(volume: &Volume) -> Option<String> {
     let (name, slot) = volume.changed_keys().next()?;
-    let (key, version) = (name.id.prefix(), name.version);
+    let key = name.id.prefix();
+    let version = name.version;
     let slot = slot.map_or_else(String::new, |slot| format!(" {slot}"));
+
     Some(format!(
-        "its earlier key {key} (version {version}) may still open it: its key slot{slot} was changed outside the agent. Give the secret that is in the slot now (holdfast-agent prompt, or holdfast-agent protect): a new passphrase stays, and the earlier key from the help desk is removed"
+        "its earlier key {key} (version {version}) may still open it: its key slot{slot} was \
+         changed outside the agent. Give the secret that is in the slot now (holdfast-agent \
+         prompt, or holdfast-agent protect): a new passphrase stays, and the earlier key from the \
+         help desk is removed"
     ))
 }
 
 /// Returns the message for the user when the servers' newest key differs from this agent's.
 pub(super) fn superseded_message(newest: Option<KeyName>) -> String {
-    let has = newest.map_or_else(
+    let server_keys = newest.map_or_else(
         || "no key of this volume".to_owned(),
         |name| format!("key {} (version {}) as the newest", name.id.prefix(), name.version),
     );
+
     format!(
-        "the servers have {has}, which is not the one on it: their data or this machine's was restored from a backup, or another machine uses this device's identity (then enrol one of them again). A new key replaces it"
+        "the servers have {server_keys}, which is not the one on it: their data or this machine's \
+         was restored from a backup, or another machine uses this device's identity (then enrol \
+         one of them again). A new key replaces it"
     )
 }
 
 /// Returns the message for the user when the servers reject a key that was sent again.
 pub(super) fn resend_rejection_message(reason: &str) -> String {
-    let why = match ErrorReason::parse(reason) {
+    let explanation = match ErrorReason::parse(reason) {
         Some(ErrorReason::UnknownEpoch) => {
             "it is encrypted to an escrow key that their backup lacks"
         }
         _ => reason,
     };
+
     format!(
-        "the servers have lost its key and refused it when it was sent again, so it needs a new key: {why}"
+        "the servers have lost its key and refused it when it was sent again, so it needs a new \
+         key: {explanation}"
     )
 }
 
 /// Returns the message for the user when the servers reject a key permanently.
 pub(super) fn rejection_message(reason: &str, current: Option<KeyVersion>) -> String {
-    let why = match (ErrorReason::parse(reason), current) {
+    let explanation = match (ErrorReason::parse(reason), current) {
         (Some(ErrorReason::StaleVersion), Some(current)) => format!(
-            "they have version {current} of this volume's key, which this agent did not escrow: its state was lost or restored, or another machine uses this device's identity"
+            "they have version {current} of this volume's key, which this agent did not escrow: \
+             its state was lost or restored, or another machine uses this device's identity"
         ),
         (Some(ErrorReason::ForeignVolume), _) => {
-            "they have a key with that id for another volume or device: this disk or its state is a copy"
+            "they have a key with that id for another volume or device: this disk or its state is \
+             a copy"
                 .to_owned()
         }
-        (Some(ErrorReason::UnknownEpoch), _) => "it was encrypted to an escrow key that they don't know".to_owned(),
+        (Some(ErrorReason::UnknownEpoch), _) => {
+            "it was encrypted to an escrow key that they don't know".to_owned()
+        }
         _ => reason.to_owned(),
     };
-    format!("the servers refused a key permanently, and a new one replaces it: {why}")
+
+    format!("the servers refused a key permanently, and a new one replaces it: {explanation}")
 }

@@ -37,8 +37,14 @@ where
             Step::EscrowAgain(_) => self.escrow_again(volume, id).await,
             Step::BeginEncryption => self.begin(volume, id).await,
             Step::AbandonEncryption => {
-                tracing::warn!(path = %path.display(), event = "agent.encryption_abandoned", "the recovery key of a new encryption is lost, and no data is encrypted yet: removing the LUKS header");
+                tracing::warn!(
+                    path = %path.display(),
+                    event = "agent.encryption_abandoned",
+                    "the recovery key of a new encryption is lost, and no data is encrypted yet: \
+                     removing the LUKS header"
+                );
                 self.parts.provider.abandon_encryption(path).await?;
+
                 // The volume is unencrypted again, and keeps its assigned id.
                 let mut record = self.record(id, None);
                 record.encrypted = false;
@@ -48,32 +54,40 @@ where
             Step::AddUnlockMethod => self.add_unlock_method(volume, id).await,
             Step::AddKey => {
                 let unlock = self.provided_secret(volume, id).await?;
-                let held = self.key_in_memory(id)?;
-                let (key, name) = (&held.key, held.name);
+                let plaintext = self.key_in_memory(id)?;
+                let key = &plaintext.key;
+                let name = plaintext.name;
                 let added = self.parts.provider.add_recovery_key(path, &unlock, key, name).await;
+
                 // Any earlier verification was of another slot, which has since been removed.
                 if added.is_ok()
-                    && let Some(held) = self.keys_in_memory.get_mut(&id)
+                    && let Some(plaintext) = self.keys_in_memory.get_mut(&id)
                 {
-                    held.verification = None;
+                    plaintext.verification = None;
                 }
+
                 added.or_else(|error| self.failed_with_key(id, error))
             }
             Step::VerifyKey => {
-                let held = self.key_in_memory(id)?;
-                match self.parts.provider.verify_key(path, &held.key, held.name).await {
+                let plaintext = self.key_in_memory(id)?;
+                match self.parts.provider.verify_key(path, &plaintext.key, plaintext.name).await {
                     Ok(verification) => self.record_verification(id, verification),
                     Err(error) => self.failed_with_key(id, error),
                 }
             }
             Step::RemoveKey(old) => {
-                let held = self.key_in_memory(id)?;
-                let verification = held.verification.as_ref();
+                let plaintext = self.key_in_memory(id)?;
+                let verification = plaintext.verification.as_ref();
                 let verification = verification.ok_or(ReconcileError::Bug(
                     "a key is being removed without a verified replacement",
                 ))?;
-                self.parts.provider.remove_protector(path, old.id, verification, &held.key).await?;
+
+                self.parts
+                    .provider
+                    .remove_protector(path, old.id, verification, &plaintext.key)
+                    .await?;
                 self.parts.unlocks.forget_recovery(volume);
+
                 // The key was a disclosed recovery password that the agent did not create.
                 if old.version == KeyVersion::NONE {
                     self.finish_unlock_change(path).await;
@@ -82,17 +96,24 @@ where
             }
             Step::Encrypt => {
                 let unlock = self.unlock_secret(volume, id).await?;
+
                 // Record this before encrypting: it distinguishes the volume from another disk that
                 // later appears at its path.
                 let mut record = self.record(id, None);
                 record.encrypted = true;
                 self.parts.volume_store.put(record)?;
+
                 let provider = self.parts.provider.clone();
                 let from = match volume.state {
                     VolumeState::Encrypting(progress) => progress,
                     _ => Progress { done: 0, total: volume.bytes },
                 };
-                tracing::info!(path = %path.display(), done = from.done, total = from.total, "encrypting");
+                tracing::info!(
+                    path = %path.display(),
+                    done = from.done,
+                    total = from.total,
+                    "encrypting"
+                );
                 self.encryptions.start(provider, path, id, unlock, from);
                 Ok(())
             }
@@ -111,15 +132,18 @@ where
     /// would otherwise fill up with them.
     fn failed_with_key(&mut self, id: VolumeId, error: VolumeError) -> Result<(), ReconcileError> {
         if let VolumeError::VerificationFailed { .. } | VolumeError::NotAgentKey { .. } = &error
-            && let Some(held) = self.keys_in_memory.get_mut(&id)
+            && let Some(plaintext) = self.keys_in_memory.get_mut(&id)
         {
-            (held.failed_verification, held.verification) = (true, None);
-            let key = held.name.id;
+            plaintext.failed_verification = true;
+            plaintext.verification = None;
+
+            let key = plaintext.name.id;
             let mut record = self.record(id, None);
             record.verification =
                 record.verification.filter(|verification| verification.protector != key);
             self.parts.volume_store.put(record)?;
         }
+
         Err(error.into())
     }
 
@@ -141,12 +165,15 @@ where
     /// Returns the error of a volume's failed encryption, until it is retried.
     fn failure(&mut self, volume: &Volume, id: VolumeId) -> Option<WaitReason> {
         let error = self.encryptions.failure(id, self.parts.clock.now())?;
-        let (is_wrong, why) = (matches!(error, VolumeError::WrongSecret { .. }), error.to_string());
-        let by_own = self.keys_in_memory.get(&id).is_some_and(|held| held.verification.is_some());
-        if is_wrong && !by_own {
+        let is_wrong = matches!(error, VolumeError::WrongSecret { .. });
+        let reason = error.to_string();
+        let has_verified_key =
+            self.keys_in_memory.get(&id).is_some_and(|key| key.verification.is_some());
+
+        if is_wrong && !has_verified_key {
             self.reject_input(volume, id);
         }
-        Some(WaitReason::Retry(why))
+        Some(WaitReason::Retry(reason))
     }
 
     /// Returns a secret that unlocks the volume now: the in-memory key if it is verified on the
@@ -156,9 +183,10 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<UnlockSecret, ReconcileError> {
-        let held = self.keys_in_memory.get(&id).filter(|held| held.verification.is_some());
-        match held {
-            Some(held) => Ok(UnlockSecret::of_recovery_key(&held.key)),
+        let plaintext =
+            self.keys_in_memory.get(&id).filter(|plaintext| plaintext.verification.is_some());
+        match plaintext {
+            Some(plaintext) => Ok(UnlockSecret::of_recovery_key(&plaintext.key)),
             None => self.tested_secret(volume, id).await,
         }
     }
@@ -171,27 +199,37 @@ where
         id: VolumeId,
     ) -> Result<UnlockSecret, ReconcileError> {
         let mut unlock = self.provided_secret(volume, id).await?;
-        let mut tried = self.parts.provider.test_secret(&volume.path, &unlock).await;
-        if matches!(tried, Err(VolumeError::WrongSecret { .. }))
+        let mut outcome = self.parts.provider.test_secret(&volume.path, &unlock).await;
+
+        if matches!(outcome, Err(VolumeError::WrongSecret { .. }))
             && unlock.origin() == UnlockOrigin::AdminKey
         {
             // The admin key's slot is damaged. A secret that the user supplied works too.
-            tracing::warn!(path = %volume.path.display(), event = "agent.admin_key_rejected", "the agent's own key does not open the volume: generating a new one");
+            tracing::warn!(
+                path = %volume.path.display(),
+                event = "agent.admin_key_rejected",
+                "the agent's own key does not open the volume: generating a new one"
+            );
             self.parts.unlocks.mark_admin_key_lost(volume);
             unlock = self.provided_secret(volume, id).await?;
-            tried = self.parts.provider.test_secret(&volume.path, &unlock).await;
+            outcome = self.parts.provider.test_secret(&volume.path, &unlock).await;
         }
-        if let Err(VolumeError::WrongSecret { .. }) = &tried
-            && let Some(other) = unlock.with_line_end_toggled()
+
+        if let Err(VolumeError::WrongSecret { .. }) = &outcome
+            && let Some(toggled) = unlock.with_line_end_toggled()
         {
-            tried = self.parts.provider.test_secret(&volume.path, &other).await;
-            if tried.is_ok() {
-                tracing::info!(path = %volume.path.display(), "the secret given opens the volume with a line end added or removed");
-                self.parts.unlocks.replace_secret(volume, other.duplicate());
-                return Ok(other);
+            outcome = self.parts.provider.test_secret(&volume.path, &toggled).await;
+            if outcome.is_ok() {
+                tracing::info!(
+                    path = %volume.path.display(),
+                    "the secret given opens the volume with a line end added or removed"
+                );
+                self.parts.unlocks.replace_secret(volume, toggled.duplicate());
+                return Ok(toggled);
             }
         }
-        match tried {
+
+        match outcome {
             Ok(()) => Ok(unlock),
             Err(VolumeError::WrongSecret { .. }) => {
                 self.reject_input(volume, id);
@@ -213,13 +251,18 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<UnlockSecret, ReconcileError> {
-        let is_token = |one: &Protector| one.own.is_none() && one.kind != ProtectorType::Passphrase;
-        let why = match volume.protectors.iter().all(is_token) {
-            _ if self.wrong_secret.contains(&id) => ReconcileError::WrongSecret,
-            true => ReconcileError::NoPassphrase,
-            false => ReconcileError::NoSecret,
+        let is_token = |protector: &Protector| {
+            protector.own.is_none() && protector.kind != ProtectorType::Passphrase
         };
-        self.parts.unlocks.unlock_secret(volume).await?.ok_or(why)
+        let error = if self.wrong_secret.contains(&id) {
+            ReconcileError::WrongSecret
+        } else if volume.protectors.iter().all(is_token) {
+            ReconcileError::NoPassphrase
+        } else {
+            ReconcileError::NoSecret
+        };
+
+        self.parts.unlocks.unlock_secret(volume).await?.ok_or(error)
     }
 
     /// Discards a supplied secret that does not unlock the volume, and remembers only that it was
@@ -237,9 +280,11 @@ where
         id: VolumeId,
     ) -> Result<(), ReconcileError> {
         if matches!(volume.state, VolumeState::Plain { .. }) {
-            let settled = self.parts.unlocks.pending_regular_unlock(volume).await?.is_some();
-            return if settled { Ok(()) } else { Err(ReconcileError::NoUnlockMethod) };
+            let has_unlock_method =
+                self.parts.unlocks.pending_regular_unlock(volume).await?.is_some();
+            return if has_unlock_method { Ok(()) } else { Err(ReconcileError::NoUnlockMethod) };
         }
+
         self.parts.provider.check_key_capacity(&volume.path).await?;
         self.tested_secret(volume, id).await.map(drop)
     }
@@ -254,10 +299,12 @@ where
         version: KeyVersion,
     ) -> Result<(), ReconcileError> {
         self.check_key_can_be_added(volume, id).await?;
+
         if P::ENFORCES_POLICY {
             let is_plain = matches!(volume.state, VolumeState::Plain { .. });
             // The key is added now, and the recovery screen would ask for a key that no server has.
             self.parts.servers.check_available()?;
+
             // After a crash, only this record shows that the key is not another system's.
             let mut record = self.record(id, None);
             record.adding = Some(version.get());
@@ -266,21 +313,26 @@ where
             }
             self.parts.volume_store.put(record)?;
         }
-        let (kind, taken) = (self.options.key_kind, &self.taken_ids);
-        let made = self.parts.provider.new_key(&volume.path, kind, version, taken).await;
+
+        let kind = self.options.key_kind;
+        let taken = &self.taken_ids;
+        let generated = self.parts.provider.new_key(&volume.path, kind, version, taken).await;
         // If Windows refuses the agent's key, the foreign ones are all that the help desk can get.
-        if made.is_err()
+        if generated.is_err()
             && let Err(error) = self.escrow_foreign_keys(volume, id).await
         {
             tracing::info!(%error, "the next round tries again");
         }
-        let NewKey { name, key, package } = made?;
+
+        let NewKey { name, key, package } = generated?;
         let escrow = self.new_escrow(volume, id, name.id, observed.server_version);
         let sealed = self.parts.servers.encrypt_key(&escrow, &key, package.as_ref()).await?;
+
         // The previous key is no longer needed: whatever it was saved for, the volume has other
         // keys.
         self.keys_in_memory.remove(&id);
         self.parts.unlocks.wipe_saved(id)?;
+
         self.parts.spool.put_escrow(&sealed, self.parts.clock.now())?;
         self.keys_in_memory
             .insert(id, PlaintextKey { name, key, verification: None, failed_verification: false });
@@ -308,11 +360,19 @@ where
     /// Escrows the in-memory key again as the next version, because the servers have lost it and it
     /// is the volume's only key.
     async fn escrow_again(&mut self, volume: &Volume, id: VolumeId) -> Result<(), ReconcileError> {
-        let held = self.key_in_memory(id)?;
-        let escrow = self.new_escrow(volume, id, held.name.id, self.record(id, None).known());
-        let sealed = self.parts.servers.encrypt_key(&escrow, &held.key, None).await?;
+        let plaintext = self.key_in_memory(id)?;
+        let escrow = self.new_escrow(volume, id, plaintext.name.id, self.record(id, None).known());
+        let sealed = self.parts.servers.encrypt_key(&escrow, &plaintext.key, None).await?;
         self.parts.spool.put_escrow(&sealed, self.parts.clock.now())?;
-        tracing::warn!(path = %volume.path.display(), key = %escrow.protector.prefix(), version = %sealed.version(), event = "agent.key_escrowed_again", "the servers have lost the only key of a volume that is being encrypted: escrowing it again");
+
+        tracing::warn!(
+            path = %volume.path.display(),
+            key = %escrow.protector.prefix(),
+            version = %sealed.version(),
+            event = "agent.key_escrowed_again",
+            "the servers have lost the only key of a volume that is being encrypted: escrowing it \
+             again"
+        );
         Ok(())
     }
 
@@ -325,16 +385,22 @@ where
     ) -> Result<(), ReconcileError> {
         let record = self.record(id, None);
         let is_waiting = self.parts.spool.waiting().any(|entry| entry.sealed.volume() == id);
-        let held = self.keys_in_memory.get(&id).filter(|held| held.verification.is_some());
-        let is_lost = held.is_some_and(|held| record.receipt != Some(held.name.id));
+        let plaintext =
+            self.keys_in_memory.get(&id).filter(|plaintext| plaintext.verification.is_some());
+        let is_lost = plaintext.is_some_and(|plaintext| record.receipt != Some(plaintext.name.id));
         if is_waiting || !is_lost || record.known().next().is_none() {
             return Ok(());
         }
+
         match self.escrow_again(volume, id).await {
             Err(error) if error.is_volume_specific() => {
                 // This is retried on every poll, and the status already shows what the servers
                 // have.
-                tracing::debug!(path = %volume.path.display(), %error, "the only key of the volume can't be escrowed again now");
+                tracing::debug!(
+                    path = %volume.path.display(),
+                    %error,
+                    "the only key of the volume can't be escrowed again now"
+                );
                 Ok(())
             }
             other => other,
@@ -347,25 +413,36 @@ where
         if self.parts.unlocks.pending_regular_unlock(volume).await?.is_none() {
             return Err(ReconcileError::NoUnlockMethod);
         }
-        let held = self.key_in_memory(id)?;
+
+        let plaintext = self.key_in_memory(id)?;
         let now = self.parts.clock.now();
         let mut record = self.record(id, None);
-        match self.parts.unlocks.save_key(volume, id, held.name, &held.key).await {
+        match self.parts.unlocks.save_key(volume, id, plaintext.name, &plaintext.key).await {
             // A key that has been stored in a file, even encrypted, must not stay in use for years.
             Ok(true) => record.request_rotation(RotationCause::Kept, now),
             Ok(false) => {}
             Err(error) => {
-                tracing::warn!(path = %volume.path.display(), %error, event = "agent.key_save_failed", "the recovery key can't be saved on this machine during the encryption");
+                tracing::warn!(
+                    path = %volume.path.display(),
+                    %error,
+                    event = "agent.key_save_failed",
+                    "the recovery key can't be saved on this machine during the encryption"
+                );
                 record.set_last_event(
-                    format!("if the machine restarts before the encryption is complete, the recovery key from the help desk is needed: {error}"),
+                    format!(
+                        "if the machine restarts before the encryption is complete, the recovery \
+                         key from the help desk is needed: {error}"
+                    ),
                     now,
                 );
             }
         }
+
         self.parts.volume_store.put(record)?;
-        let held = self.key_in_memory(id)?;
-        let plan = EncryptionPlan { volume: id, key: held.name };
-        let begun = self.parts.provider.begin_encryption(&volume.path, &plan, &held.key);
+
+        let plaintext = self.key_in_memory(id)?;
+        let plan = EncryptionPlan { volume: id, key: plaintext.name };
+        let begun = self.parts.provider.begin_encryption(&volume.path, &plan, &plaintext.key);
         let verification = begun.await?;
         self.record_verification(id, verification)
     }
@@ -379,26 +456,42 @@ where
         if record.verification.as_ref().is_none_or(|known| known.protector != verification.key().id)
         {
             let KeyName { id: key, version } = verification.key();
-            let (path, key, is_escrowed) =
-                (record.path.display(), key.prefix(), record.receipt == Some(key));
+            let path = record.path.display();
+            let is_escrowed = record.receipt == Some(key);
+            let key = key.prefix();
             if is_escrowed {
-                tracing::info!(%path, %key, %version, "a new recovery key is escrowed and opens the volume");
+                tracing::info!(
+                    %path,
+                    %key,
+                    %version,
+                    "a new recovery key is escrowed and opens the volume"
+                );
             } else {
-                tracing::warn!(%path, %key, %version, event = "agent.key_not_escrowed", "the servers don't have the recovery key that opens the volume: replacing it");
+                tracing::warn!(
+                    %path,
+                    %key,
+                    %version,
+                    event = "agent.key_not_escrowed",
+                    "the servers don't have the recovery key that opens the volume: replacing it"
+                );
             }
         }
-        (record.adding, record.taken_over) = Default::default();
+
+        record.adding = None;
+        record.taken_over.clear();
         record.verification = Some(VerificationRecord {
             protector: verification.key().id,
             version: verification.key().version.get(),
             fingerprint: hex::encode(verification.fingerprint().as_bytes()),
             verified_at_ms: self.parts.clock.now().as_millis(),
         });
+
         self.parts.volume_store.put(record)?;
         self.parts.spool.keep_only(id, verification.key().id);
         self.verification_due.remove(&id);
-        if let Some(held) = self.keys_in_memory.get_mut(&id) {
-            held.verification = Some(verification);
+
+        if let Some(plaintext) = self.keys_in_memory.get_mut(&id) {
+            plaintext.verification = Some(verification);
         }
         Ok(())
     }
@@ -406,18 +499,22 @@ where
     /// Adds the agent's admin key to the volume if it is missing, and removes admin keys that are
     /// no longer stored.
     async fn add_admin_key(&mut self, volume: &Volume, id: VolumeId) -> Result<(), ReconcileError> {
-        let by = self.unlock_secret(volume, id).await?;
-        let (path, provider) = (&volume.path, &self.parts.provider);
+        let unlock = self.unlock_secret(volume, id).await?;
+        let path = &volume.path;
+        let provider = &self.parts.provider;
+
         let (name, key) = self
             .parts
             .unlocks
             .admin_key(volume)
             .await?
             .ok_or(ReconcileError::Bug("the agent can have no key of its own"))?;
+
         let admins: Vec<ProtectorId> = admin_keys(volume).collect();
         if !admins.contains(&name.id) {
-            provider.add_recovery_key(path, &by, &key, name).await?;
+            provider.add_recovery_key(path, &unlock, &key, name).await?;
         }
+
         let verification = provider.verify_key(path, &key, name).await?;
         for stale in admins.into_iter().filter(|admin| *admin != name.id) {
             provider.remove_protector(path, stale, &verification, &key).await?;
@@ -431,23 +528,26 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<(), ReconcileError> {
-        let new = self
+        let method = self
             .parts
             .unlocks
             .pending_regular_unlock(volume)
             .await?
             .ok_or(ReconcileError::NoUnlockMethod)?;
-        let by = self.unlock_secret(volume, id).await?;
+        let unlock = self.unlock_secret(volume, id).await?;
+
         // Only `protect` supplies an unlock method, and only an administrator can run it.
         self.begin_unlock_change(volume, Change::RequestedUnlockMethod, Author::administrator())
             .await?;
-        let added = match new {
+
+        let added = match method {
             RegularUnlock::Secret(secret) => {
-                self.parts.provider.add_unlock(&volume.path, &by, &secret).await
+                self.parts.provider.add_unlock(&volume.path, &unlock, &secret).await
             }
-            RegularUnlock::Tpm => self.parts.provider.add_tpm(&volume.path, &by).await,
+            RegularUnlock::Tpm => self.parts.provider.add_tpm(&volume.path, &unlock).await,
         };
         self.finish_unlock_change(&volume.path).await;
+
         Ok(added?)
     }
 
@@ -457,7 +557,13 @@ where
         if matches!(waiting, WaitReason::Escrow(Some(_)))
             && let Err(error) = self.parts.unlocks.save_input(volume, id).await
         {
-            tracing::warn!(path = %volume.path.display(), %error, event = "agent.secret_save_failed", "the secret given for the volume can't be saved: it has to be given again if the agent restarts before using it");
+            tracing::warn!(
+                path = %volume.path.display(),
+                %error,
+                event = "agent.secret_save_failed",
+                "the secret given for the volume can't be saved: it has to be given again if the \
+                 agent restarts before using it"
+            );
         }
     }
 
@@ -466,15 +572,22 @@ where
     pub(super) fn wipe_secrets(&mut self, volume: &Volume, id: VolumeId) {
         self.keys_in_memory.remove(&id);
         if let Err(error) = self.parts.unlocks.wipe_saved(id) {
-            tracing::error!(path = %volume.path.display(), %error, event = "agent.saved_key_wipe_failed", "a saved recovery key can't be wiped");
+            tracing::error!(
+                path = %volume.path.display(),
+                %error,
+                event = "agent.saved_key_wipe_failed",
+                "a saved recovery key can't be wiped"
+            );
         }
+
         if !self.report_follows {
             self.parts.unlocks.forget(volume);
         }
     }
 }
 
-/// Returns the kind of change that a step makes or prepares; `None` if it leaves the volume as it is.
+/// Returns the kind of change that a step makes or prepares; `None` if it leaves the volume as it
+/// is.
 fn change_of(step: &Step, volume: &Volume) -> Option<Change> {
     let is_plain = matches!(volume.state, VolumeState::Plain { .. });
 
@@ -502,7 +615,8 @@ fn change_of(step: &Step, volume: &Volume) -> Option<Change> {
 
 /// Returns the ids of the agent's admin keys that are on the volume.
 pub(super) fn admin_keys(volume: &Volume) -> impl Iterator<Item = ProtectorId> {
-    let admins = volume.protectors.iter().filter(|one| one.kind == ProtectorType::AdminKey);
+    let admins =
+        volume.protectors.iter().filter(|protector| protector.kind == ProtectorType::AdminKey);
     admins.filter_map(|protector| match protector.own {
         Some((name, KeyStatus::Present | KeyStatus::Incomplete)) => Some(name.id),
         Some((_, KeyStatus::Changed)) | None => None,

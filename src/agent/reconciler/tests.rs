@@ -104,7 +104,8 @@ fn assert_protected(world: &World, report: &VolumeReport) {
 
 #[tokio::test]
 async fn plain_volume_is_escrowed_then_encrypted_with_the_escrowed_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     let report = round(&mut reconciler).await;
     assert_protected(&world, &report);
@@ -120,7 +121,8 @@ async fn plain_volume_is_escrowed_then_encrypted_with_the_escrowed_key() {
 async fn agent_resumes_after_a_crash_before_or_after_any_step() {
     let mut died = 0;
     for step in 0.. {
-        let (fs, world) = (disk(), World::new());
+        let fs = disk();
+        let world = World::new();
         world.0.lock().crash_at = Some(step);
         let mut reconciler = start(&fs, &world);
         if is_done(&round(&mut reconciler).await) {
@@ -142,7 +144,8 @@ async fn agent_resumes_after_a_crash_before_or_after_any_step() {
 async fn interrupted_rotation_ends_with_exactly_one_newer_key() {
     let mut died = 0;
     for step in 0.. {
-        let (fs, world) = (disk(), World::new());
+        let fs = disk();
+        let world = World::new();
         let mut reconciler = start(&fs, &world);
         round(&mut reconciler).await;
         let old = world.0.lock().disclosed();
@@ -175,7 +178,8 @@ async fn request_rotation_via_report(world: &World, reconciler: &mut TestReconci
 
 #[tokio::test]
 async fn plain_volume_stays_unchanged_while_servers_are_down() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     world.0.lock().servers_up = false;
     for _ in 0..3 {
@@ -189,7 +193,8 @@ async fn plain_volume_stays_unchanged_while_servers_are_down() {
 
 #[tokio::test]
 async fn outage_after_key_is_spooled_blocks_encryption() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     // Encrypting the key succeeds, and then the servers stop responding.
     world.0.lock().crash_at = Some(0);
@@ -204,7 +209,8 @@ async fn outage_after_key_is_spooled_blocks_encryption() {
 
 #[tokio::test]
 async fn invalid_receipt_does_not_permit_encryption() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     world.0.lock().forged = true;
     let report = round(&mut reconciler).await;
@@ -214,7 +220,8 @@ async fn invalid_receipt_does_not_permit_encryption() {
 
 #[tokio::test]
 async fn key_package_is_escrowed_with_its_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     world.0.lock().package = Some(vec![7; 300]);
     assert_protected(&world, &round(&mut start(&fs, &world)).await);
     assert_eq!(world.0.lock().sealed_package, Some(vec![7; 300]));
@@ -222,7 +229,8 @@ async fn key_package_is_escrowed_with_its_key() {
 
 #[tokio::test]
 async fn version_conflict_leads_to_a_new_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     world.0.lock().current = KeyVersion::new(6);
     let report = round(&mut reconciler).await;
@@ -245,7 +253,8 @@ async fn agent_that_lost_its_state_generates_a_new_key() {
 
 #[tokio::test]
 async fn changed_key_slot_leads_to_a_new_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let now = Arc::new(ManualClock(AtomicU64::new(NOW.as_millis())));
     let mut reconciler = start_at(&fs, &world, now.clone());
     round(&mut reconciler).await;
@@ -268,7 +277,8 @@ async fn changed_key_slot_leads_to_a_new_key() {
 
 #[tokio::test]
 async fn unchanged_key_is_verified_again_every_day() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let now = Arc::new(ManualClock(AtomicU64::new(NOW.as_millis())));
     let mut reconciler = start_at(&fs, &world, now.clone());
     let first = NOW.as_millis();
@@ -285,7 +295,8 @@ async fn unchanged_key_is_verified_again_every_day() {
 
 #[tokio::test]
 async fn key_is_rotated_by_age_or_on_request() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let now = Arc::new(ManualClock(AtomicU64::new(NOW.as_millis())));
     let mut reconciler = start_at(&fs, &world, now.clone());
     let id = round(&mut reconciler).await.volume_id.unwrap();
@@ -308,7 +319,8 @@ async fn key_is_rotated_by_age_or_on_request() {
 
 #[tokio::test]
 async fn volume_without_unlock_secret_keeps_its_previous_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     let id = round(&mut reconciler).await.volume_id.unwrap();
     world.0.lock().secret_known = false;
@@ -328,7 +340,8 @@ async fn volume_without_unlock_secret_keeps_its_previous_key() {
 
 #[tokio::test]
 async fn failing_unlock_method_does_not_block_rotation() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     let id = round(&mut reconciler).await.volume_id.unwrap();
     let old = world.0.lock().disclosed();
@@ -342,7 +355,8 @@ async fn failing_unlock_method_does_not_block_rotation() {
 #[tokio::test]
 async fn different_newest_key_on_servers_leads_to_a_new_key() {
     for newest in [0, 1, 9] {
-        let (fs, world) = (disk(), World::new());
+        let fs = disk();
+        let world = World::new();
         let mut reconciler = start(&fs, &world);
         let id = round(&mut reconciler).await.volume_id.unwrap();
         reconciler.request_rotation(id).unwrap();
@@ -360,7 +374,8 @@ async fn different_newest_key_on_servers_leads_to_a_new_key() {
 
 #[tokio::test]
 async fn keys_copied_with_another_machines_disk_are_removed() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     round(&mut reconciler).await;
     // The other machine's keys have their own versions, which may be higher.
@@ -373,7 +388,8 @@ async fn keys_copied_with_another_machines_disk_are_removed() {
 
 #[tokio::test]
 async fn nothing_starts_without_a_regular_unlock_method() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     world.0.lock().secret_known = false;
     let report = round(&mut reconciler).await;
@@ -386,7 +402,8 @@ async fn nothing_starts_without_a_regular_unlock_method() {
 
 #[tokio::test]
 async fn keys_per_round_are_limited_when_servers_reject_all() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     world.0.lock().refuses_all = true;
     for _ in 0..40 {
@@ -400,7 +417,8 @@ async fn keys_per_round_are_limited_when_servers_reject_all() {
 
 #[tokio::test]
 async fn new_plain_disk_at_an_encrypted_disks_path_gets_its_own_id() {
-    let (fs, other) = (disk(), World::new());
+    let fs = disk();
+    let other = World::new();
     let first = round(&mut start(&fs, &World::new())).await.volume_id;
     let report = round(&mut start(&fs, &other)).await;
     assert_protected(&other, &report);
@@ -410,7 +428,8 @@ async fn new_plain_disk_at_an_encrypted_disks_path_gets_its_own_id() {
 #[tokio::test]
 async fn failed_encryption_is_retried_after_a_delay_or_on_request() {
     for by_person in [false, true] {
-        let (fs, world) = (disk(), World::new());
+        let fs = disk();
+        let world = World::new();
         let now = Arc::new(ManualClock(AtomicU64::new(NOW.as_millis())));
         let mut reconciler = start_at(&fs, &world, now.clone());
         world.0.lock().crash_at = Some(4);
@@ -433,7 +452,8 @@ async fn failed_encryption_is_retried_after_a_delay_or_on_request() {
 
 #[tokio::test]
 async fn passphrase_that_cannot_be_added_yet_is_retained() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     round(&mut reconciler).await;
     // Only the recovery key unlocks the volume, and the user has not supplied it yet.

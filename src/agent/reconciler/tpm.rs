@@ -1,7 +1,7 @@
 //! Replaces stale TPM enrolments, and only on request: a changed PCR can be an attack.
 //!
-//! A request names the digest of the stale slots and of the boot state. It therefore cannot apply to
-//! a later change, nor a second time.
+//! A request names the digest of the stale slots and of the boot state. It therefore cannot apply
+//! to a later change, nor a second time.
 
 use holdfast_core::crypto::Secret;
 use holdfast_core::domain::VolumeId;
@@ -21,7 +21,8 @@ pub(super) struct TpmRequests {
 }
 
 fn needs_pin(volume: &Volume) -> bool {
-    volume.protectors.iter().filter_map(|one| one.kind.tpm_repair()).any(|(_, needs_pin)| needs_pin)
+    let mut repairs = volume.protectors.iter().filter_map(|protector| protector.kind.tpm_repair());
+    repairs.any(|(_, needs_pin)| needs_pin)
 }
 
 impl<P, S, U> Reconciler<P, S, U>
@@ -43,6 +44,7 @@ where
         if !is_local && !self.tpm_requests.ordered.contains(&digest) {
             return None;
         }
+
         let history = self.record(id, None).tpm;
         let objection = history.objection(volume, self.options.has_secure_boot, is_local);
         Some(objection.map_or(Ok(digest), Err))
@@ -65,7 +67,7 @@ where
             None if !volume
                 .protectors
                 .iter()
-                .any(|it| matches!(it.kind, ProtectorType::StaleTpm(_))) =>
+                .any(|protector| matches!(protector.kind, ProtectorType::StaleTpm(_))) =>
             {
                 WaitReason::Nothing
             }
@@ -79,9 +81,11 @@ where
         volume: &Volume,
         id: VolumeId,
     ) -> Result<(), ReconcileError> {
-        let is_local =
-            volume.stale_tpm_digest().is_some_and(|it| self.tpm_requests.local.contains(&it));
+        let is_local = volume
+            .stale_tpm_digest()
+            .is_some_and(|digest| self.tpm_requests.local.contains(&digest));
         let author = if is_local { Author::administrator() } else { Author::Agent };
+
         self.begin_unlock_change(volume, Change::RequestedUnlockMethod, author).await?;
         let repaired = self.replace_stale_tpm(volume, id, None).await;
         self.finish_unlock_change(&volume.path).await;
@@ -96,13 +100,16 @@ where
         pin: Option<&Secret>,
     ) -> Result<(), ReconcileError> {
         let Some(Ok(digest)) = self.tpm_request(volume, id) else {
-            let (path, is) = (volume.path.clone(), "not waiting for a new TPM enrolment");
-            return Err(crate::VolumeError::WrongState { path, is }.into());
+            let path = volume.path.clone();
+            let state = "not waiting for a new TPM enrolment";
+            return Err(crate::VolumeError::WrongState { path, is: state }.into());
         };
+
         let unlock = self.unlock_secret(volume, id).await?;
         self.parts.provider.repair_tpm(&volume.path, &unlock, digest, pin).await?;
-        self.tpm_requests.local.retain(|one| *one != digest);
-        self.tpm_requests.ordered.retain(|one| *one != digest);
+
+        self.tpm_requests.local.retain(|requested| *requested != digest);
+        self.tpm_requests.ordered.retain(|requested| *requested != digest);
         tracing::info!(path = %volume.path.display(), "replaced a stale TPM enrolment");
         Ok(())
     }

@@ -37,6 +37,7 @@ where
         if !record.unlock_methods.expect_change_by(author) {
             return Err(ReconcileError::TooManyUnlockChanges);
         }
+
         Ok(self.parts.volume_store.put(record)?)
     }
 
@@ -49,8 +50,15 @@ where
             record.observe_unlock_methods(&volume, Author::Agent, self.parts.clock.now());
             Ok::<_, ReconcileError>(self.parts.volume_store.put(record)?)
         };
+
         if let Err(error) = observe.await {
-            tracing::warn!(path = %path.display(), %error, event = "agent.unlock_change_postponed", "a change of the volume's unlock methods can't be recorded now: a later round reports it");
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                event = "agent.unlock_change_postponed",
+                "a change of the volume's unlock methods can't be recorded now: a later round \
+                 reports it"
+            );
         }
     }
 
@@ -61,8 +69,9 @@ where
             let request = record.unlock_methods.next_request(self.device.id, record.volume)?;
             Some((record.volume, request))
         };
-        let all = self.parts.volume_store.records().filter_map(next);
-        all.min_by_key(|(_, request)| request.detected_at_ms)
+
+        let requests = self.parts.volume_store.records().filter_map(next);
+        requests.min_by_key(|(_, request)| request.detected_at_ms)
     }
 
     /// Removes a change that the servers have accepted from its volume's queue.

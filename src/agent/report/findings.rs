@@ -19,33 +19,49 @@ pub(super) const fn method(kind: FindingKind) -> v1::UnlockMethod {
 
 /// Returns the findings of a volume, including its untested TPM enrolments.
 pub(crate) fn reported_findings(volume: &Volume) -> Vec<v1::Finding> {
-    let mut all: Vec<_> = volume.findings.iter().map(|it| encode(volume, it)).collect();
-    for protector in volume.protectors.iter().filter(|one| !volume.has_finding_for(one.slot)) {
+    let mut reported: Vec<_> =
+        volume.findings.iter().map(|finding| encode(volume, finding)).collect();
+    for protector in
+        volume.protectors.iter().filter(|protector| !volume.has_finding_for(protector.slot))
+    {
         if let ProtectorType::UntestedTpm { has_pin, name, .. } = protector.kind {
             let method = if has_pin { v1::UnlockMethod::TpmPin } else { v1::UnlockMethod::Tpm };
             let finding = Finding::acceptable(protector.slot, "", name.to_owned());
-            all.push(v1::Finding { method: method.into(), ..encode(volume, &finding) });
+            reported.push(v1::Finding { method: method.into(), ..encode(volume, &finding) });
         }
     }
-    if all.len() <= MAX_VOLUME_FINDINGS {
-        return all;
+
+    if reported.len() <= MAX_VOLUME_FINDINGS {
+        return reported;
     }
+
     // None may be dropped, so they are combined into one of each kind that nothing accepts.
-    let ids: Vec<u8> = all.iter().flat_map(|finding| finding.id.to_be_bytes()).collect();
-    all.dedup_by_key(|finding| finding.method);
-    all.truncate(MAX_VOLUME_FINDINGS);
+    let ids: Vec<u8> = reported.iter().flat_map(|finding| finding.id.to_be_bytes()).collect();
+    reported.dedup_by_key(|finding| finding.method);
+    reported.truncate(MAX_VOLUME_FINDINGS);
+
     let id = short_hash(&[&ids]);
-    all.iter().map(|it| v1::Finding { id, method: it.method, ..Default::default() }).collect()
+    reported
+        .iter()
+        .map(|finding| v1::Finding { id, method: finding.method, ..Default::default() })
+        .collect()
 }
 
 fn encode(volume: &Volume, finding: &Finding) -> v1::Finding {
-    let slot = volume.protectors.iter().find(|one| one.slot.is_some() && one.slot == finding.slot);
+    let slot = volume
+        .protectors
+        .iter()
+        .find(|protector| protector.slot.is_some() && protector.slot == finding.slot);
     let identity = slot.and_then(|slot| slot.identity.as_ref());
-    let subject = identity.map_or(finding.text.as_bytes(), |it| it.as_bytes());
+    let subject = identity.map_or(finding.text.as_bytes(), |identity| identity.as_bytes());
+
     // A token such as grub-tpm2 must be able to meet the policy's rule for the TPM.
-    let names_tpm =
-        |one: &Protector| matches!(&one.kind, ProtectorType::Other(it) if it.contains("tpm"));
+    let names_tpm = |protector: &Protector| match &protector.kind {
+        ProtectorType::Other(name) => name.contains("tpm"),
+        _ => false,
+    };
     let is_tpm = finding.kind == FindingKind::Unexamined && slot.is_some_and(names_tpm);
+
     v1::Finding {
         id: short_hash(&[&[finding.kind as u8], subject]),
         method: if is_tpm { v1::UnlockMethod::Tpm } else { method(finding.kind) }.into(),
@@ -66,8 +82,9 @@ mod tests {
             volume.add_finding(Finding::acceptable(None, "", format!("token:{number}")));
         }
         assert_eq!(reported_findings(&volume).len(), 8);
+
         volume.add_finding(Finding::exposed(None, String::new()));
         let combined = reported_findings(&volume);
-        assert!(combined.len() == 2 && combined.iter().all(|it| it.name.is_empty()));
+        assert!(combined.len() == 2 && combined.iter().all(|finding| finding.name.is_empty()));
     }
 }

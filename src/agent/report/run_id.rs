@@ -62,6 +62,7 @@ mod tests {
         let at = |previous, ms| Run::at(previous, Timestamp::from_millis(ms));
         let first = at(None, MAX_GAP_MS);
         let later = at(Some(first), 2 * MAX_GAP_MS);
+
         assert_eq!(later.id, first.id);
         assert_ne!(at(Some(later), 3 * MAX_GAP_MS + 1).id, first.id);
         assert_ne!(at(Some(later), MAX_GAP_MS - 1).id, first.id);

@@ -25,8 +25,8 @@ pub(crate) struct LearnedAddresses {
     /// the cluster by another route, such as a load balancer, and may be unable to reach them.
     is_preferred: bool,
     /// The earlier learned addresses at which the cluster last responded; empty once it has
-    /// responded at the current ones. A mistyped public address would otherwise cut off every device
-    /// whose configured servers have been replaced.
+    /// responded at the current ones. A mistyped public address would otherwise cut off every
+    /// device whose configured servers have been replaced.
     last_working: Vec<String>,
     /// The configured addresses at that time. If an administrator changes them, the learned
     /// addresses no longer apply.
@@ -47,15 +47,18 @@ impl LearnedAddresses {
         let mut usable: Vec<Address> = usable.take(MAX_LEARNED_ADDRESSES).collect();
         usable.sort();
         usable.dedup();
+
         let is_preferred = responder.is_some_and(|responder| usable.contains(responder));
         let last_working = previous.filter(|_| !is_preferred).map(|previous| {
-            let has_responded = parse(&previous.addresses).any(|one| Some(&one) == responder);
+            let has_responded =
+                parse(&previous.addresses).any(|address| Some(&address) == responder);
             if previous.is_preferred || has_responded {
                 previous.addresses
             } else {
                 previous.last_working
             }
         });
+
         (!usable.is_empty()).then(|| Self {
             is_preferred,
             last_working: last_working.unwrap_or_default(),
@@ -87,6 +90,7 @@ pub(crate) fn in_call_order(
         lists.insert(usize::from(rng.random_ratio(1, CONFIGURED_FIRST_ONE_IN)), working);
         lists.push(&learned.addresses);
     }
+
     let mut ordered = Vec::new();
     for list in lists.into_iter().filter(|list| !list.is_empty()) {
         let mut addresses: Vec<Address> = parse(list).collect();
@@ -106,20 +110,24 @@ mod tests {
 
     /// Returns 300 call orders, each as the concatenation of its distinct hosts.
     fn orders(configured: &str, offered: &str, responder: &str) -> Vec<String> {
-        let (configured, responder) = (list(configured), format!("{responder}:1").parse().unwrap());
+        let configured = list(configured);
+        let responder = format!("{responder}:1").parse().unwrap();
         let learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured, None);
+
         let order = |_| {
             let order = in_call_order(&configured, learned.as_ref(), &mut rand::rng());
             let mut seen = std::collections::BTreeSet::new();
             let hosts = order.iter().flatten().map(Address::host);
             hosts.filter(|host| seen.insert(*host)).collect::<String>()
         };
+
         (0..300).map(order).collect()
     }
 
     #[test]
     fn members_usually_come_first_and_the_configured_addresses_remain() {
         let orders = orders("a b c", "b c d", "b");
+
         assert!(orders.iter().all(|order| order.len() == 4 && order.contains('a')));
         let members_first = orders.iter().filter(|order| order.ends_with('a')).count();
         assert!((200..300).contains(&members_first), "{members_first}");
@@ -134,12 +142,14 @@ mod tests {
 
     #[test]
     fn addresses_that_worked_are_kept_until_the_new_ones_respond() {
-        let (configured, mut learned) = (list("a"), None);
+        let configured = list("a");
+        let mut learned = None;
         for (offered, responder, known) in
             [("b c", "b", "abc"), ("x", "b", "abcx"), ("y", "c", "abcy"), ("y", "y", "ay")]
         {
             let responder = format!("{responder}:1").parse().unwrap();
             learned = LearnedAddresses::new(&list(offered), Some(&responder), &configured, learned);
+
             let order = in_call_order(&configured, learned.as_ref(), &mut rand::rng());
             let hosts: std::collections::BTreeSet<_> =
                 order.iter().flatten().map(Address::host).collect();
@@ -153,6 +163,7 @@ mod tests {
         let long = "a".repeat(300);
         assert_eq!(learn(&list(&format!("a..b - a/b [:::] {long}"))), None);
         assert_eq!(learn(&list("a..b [::1] a a")).unwrap().addresses, list("[::1] a"));
+
         let many: Vec<String> = (1..1000).map(|port| format!("a:{port}")).collect();
         assert_eq!(learn(&many).unwrap().addresses.len(), 16);
     }

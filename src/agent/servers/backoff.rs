@@ -31,13 +31,15 @@ mod tests {
         let mut longest = [Duration::ZERO; 14];
         let mut shortest = [MAX_DELAY; 14];
         for seed in 0..500 {
-            let (mut backoff, mut rng) = (CALL_BACKOFF, StdRng::seed_from_u64(seed));
+            let mut backoff = CALL_BACKOFF;
+            let mut rng = StdRng::seed_from_u64(seed);
             for (longest, shortest) in longest.iter_mut().zip(&mut shortest) {
                 let pause = backoff.next_with_full_jitter(None, &mut rng);
                 *longest = pause.max(*longest);
                 *shortest = pause.min(*shortest);
             }
         }
+
         for (failures, (longest, shortest)) in (0..).zip(longest.into_iter().zip(shortest)) {
             let bound = INITIAL_DELAY.saturating_mul(1 << failures).min(MAX_DELAY);
             assert!(longest <= bound && longest > bound.mul_f64(0.9), "{failures}: {longest:?}");
@@ -50,19 +52,24 @@ mod tests {
 
     #[test]
     fn success_resets_the_backoff() {
-        let (mut backoff, mut rng) = (CALL_BACKOFF, StdRng::seed_from_u64(1));
+        let mut backoff = CALL_BACKOFF;
+        let mut rng = StdRng::seed_from_u64(1);
         let last = (0..20).map(|_| backoff.next_with_full_jitter(None, &mut rng)).last();
         assert!(last.is_some() && backoff.failures() == 20);
+
         backoff.reset();
         assert!(backoff.next_with_full_jitter(None, &mut rng) <= INITIAL_DELAY);
     }
 
     #[test]
     fn requested_delay_is_honoured_up_to_an_hour() {
-        let (mut backoff, mut rng) = (CALL_BACKOFF, StdRng::seed_from_u64(1));
+        let mut backoff = CALL_BACKOFF;
+        let mut rng = StdRng::seed_from_u64(1);
+
         let retry_after = Duration::from_secs(30);
         let pause = backoff.next_with_full_jitter(Some(retry_after), &mut rng);
         assert!(pause >= retry_after && pause <= retry_after + INITIAL_DELAY, "{pause:?}");
+
         let pause = backoff.next_with_full_jitter(Some(Duration::MAX), &mut rng);
         assert!(pause <= MAX_REQUESTED_DELAY + 2 * INITIAL_DELAY, "{pause:?}");
     }

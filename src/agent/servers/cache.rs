@@ -68,13 +68,26 @@ impl ServerCache {
     pub(crate) fn open(state_dir: &Path) -> Self {
         let file = StateFile::<ServerState>::new(StateFs, state_dir.join("servers.json"));
         let state = file.read().unwrap_or_else(|error| {
-            tracing::error!(path = %file.path().display(), %error, event = "agent.server_cache_unreadable", "the saved escrow key epoch and policy can't be read: the next ones that a server presents are accepted");
+            tracing::error!(
+                path = %file.path().display(),
+                %error,
+                event = "agent.server_cache_unreadable",
+                "the saved escrow key epoch and policy can't be read: the next ones that a server \
+                 presents are accepted"
+            );
             None
         });
         let state = state.unwrap_or_default();
+
         if let Err(error) = state.policy.parse::<toml::Table>() {
-            tracing::warn!(path = %file.path().display(), %error, event = "agent.policy_cache_damaged", "the saved policy is damaged: the next report brings it again");
+            tracing::warn!(
+                path = %file.path().display(),
+                %error,
+                event = "agent.policy_cache_damaged",
+                "the saved policy is damaged: the next report brings it again"
+            );
         }
+
         Self { file, state: Mutex::new(state) }
     }
 
@@ -90,15 +103,30 @@ impl ServerCache {
     /// write is retried with the next key or report.
     pub(crate) fn save_epoch(&self, newest: EscrowEpoch, suite: CipherSuite) {
         let mut state = self.state.lock();
-        let (cluster, epoch) = (newest.cluster, newest.epoch.get());
+        let cluster = newest.cluster;
+        let epoch = newest.epoch.get();
         let seen = state.escrow_key.replace(SavedEpoch { cluster, epoch, suite });
+
         // The epoch is signed and newer, so refusing it would only leave a volume without a key.
         // But a restore of an older backup reverts the suite without anyone having chosen that.
         if seen.is_some_and(|seen| seen.cluster == cluster && suite.is_downgrade_from(seen.suite)) {
-            tracing::warn!(epoch, %suite, event = "agent.escrow_suite_downgraded", "the escrow key no longer has a post-quantum cipher suite: new recovery keys are encrypted without one. If that is not intended, run `holdfast escrow-key rotate --suite x-wing`");
+            tracing::warn!(
+                epoch,
+                %suite,
+                event = "agent.escrow_suite_downgraded",
+                "the escrow key no longer has a post-quantum cipher suite: new recovery keys are \
+                 encrypted without one. If that is not intended, run `holdfast escrow-key rotate \
+                 --suite x-wing`"
+            );
         }
+
         if let Err(error) = self.update_file(state.escrow_key, |_| {}) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.escrow_epoch_save_failed", "the epoch of the newest escrow key can't be saved");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.escrow_epoch_save_failed",
+                "the epoch of the newest escrow key can't be saved"
+            );
         }
     }
 
@@ -107,9 +135,10 @@ impl ServerCache {
     pub(crate) fn rules(&self) -> Rules {
         let mut known: toml::Table = self.state.lock().policy.parse().unwrap_or_default();
         known.retain(|name, value| {
-            let one = toml::Table::from_iter([(name.to_owned(), value.clone())]);
-            one.try_into::<Rules>().is_ok()
+            let rule = toml::Table::from_iter([(name.to_owned(), value.clone())]);
+            rule.try_into::<Rules>().is_ok()
         });
+
         known.try_into().unwrap_or_default()
     }
 
@@ -120,9 +149,15 @@ impl ServerCache {
             tracing::info!(policy = text.trim_end().replace('\n', ", "), "the policy has changed");
             text.clone_into(&mut state.policy);
         }
+
         let change = |saved: &mut ServerState| text.clone_into(&mut saved.policy);
         if let Err(error) = self.update_file(state.escrow_key, change) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the policy can't be saved");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.policy_cache_save_failed",
+                "the policy can't be saved"
+            );
         }
     }
 
@@ -137,9 +172,15 @@ impl ServerCache {
         let ends = if remaining_ms == 0 { 0 } else { now.as_millis().saturating_add(remaining_ms) };
         let mut state = self.state.lock();
         state.grace_ends_ms = Some(ends);
+
         let change = |saved: &mut ServerState| saved.grace_ends_ms = Some(ends);
         if let Err(error) = self.update_file(state.escrow_key, change) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the end of the grace period can't be saved");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.policy_cache_save_failed",
+                "the end of the grace period can't be saved"
+            );
         }
     }
 
@@ -152,9 +193,15 @@ impl ServerCache {
     pub(crate) fn save_exemptions(&self, exemptions: Exemptions) {
         let mut state = self.state.lock();
         state.exemptions = exemptions.clone();
+
         let change = |saved: &mut ServerState| saved.exemptions = exemptions;
         if let Err(error) = self.update_file(state.escrow_key, change) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the exemptions from the policy can't be saved");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.policy_cache_save_failed",
+                "the exemptions from the policy can't be saved"
+            );
         }
     }
 
@@ -167,9 +214,15 @@ impl ServerCache {
     pub(crate) fn save_deferrals(&self, deferrals: Deferrals) {
         let mut state = self.state.lock();
         state.deferrals = deferrals.clone();
+
         let change = |saved: &mut ServerState| saved.deferrals = deferrals;
         if let Err(error) = self.update_file(state.escrow_key, change) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the deferred rotations can't be saved");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.policy_cache_save_failed",
+                "the deferred rotations can't be saved"
+            );
         }
     }
 
@@ -182,9 +235,15 @@ impl ServerCache {
     pub(crate) fn save_other_keys(&self, keys: OtherKeys) {
         let mut state = self.state.lock();
         state.other_keys = keys.clone();
+
         let change = |saved: &mut ServerState| saved.other_keys = keys;
         if let Err(error) = self.update_file(state.escrow_key, change) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.policy_cache_save_failed", "the list of other systems' keys can't be saved");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.policy_cache_save_failed",
+                "the list of other systems' keys can't be saved"
+            );
         }
     }
 
@@ -202,10 +261,17 @@ impl ServerCache {
             let addresses = learned.addresses.join(", ");
             tracing::info!(addresses, "the addresses of the servers have changed");
         }
+
         let change = |saved: &mut ServerState| saved.addresses = Some(learned);
         if let Err(error) = self.update_file(state.escrow_key, change) {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.server_addresses_save_failed", "the addresses of the servers can't be saved: they are lost if the agent restarts");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.server_addresses_save_failed",
+                "the addresses of the servers can't be saved: they are lost if the agent restarts"
+            );
         }
+
         previous != state.addresses
     }
 
@@ -240,12 +306,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = ServerCache::open(dir.path());
         assert_eq!(first.newest_epoch(CLUSTER), epoch(0));
+
         for number in [1, 2] {
             first.save_epoch(epoch(number), CipherSuite::X25519);
-            for newest in [&first, &ServerCache::open(dir.path())] {
-                assert_eq!(newest.newest_epoch(CLUSTER), epoch(number));
+            for cache in [&first, &ServerCache::open(dir.path())] {
+                assert_eq!(cache.newest_epoch(CLUSTER), epoch(number));
             }
         }
+
         let other = ClusterId::from_bytes([8; 16]);
         assert_eq!(first.newest_epoch(other), EscrowEpoch { cluster: other, epoch: Epoch::new(0) });
     }
@@ -253,14 +321,15 @@ mod tests {
     #[test]
     fn damaged_or_newer_format_file_is_ignored_and_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let newest = ServerCache::open(dir.path());
-        newest.save_epoch(epoch(3), CipherSuite::X25519);
-        let good = std::fs::read_to_string(newest.file.path()).unwrap();
+        let cache = ServerCache::open(dir.path());
+        cache.save_epoch(epoch(3), CipherSuite::X25519);
+        let good = std::fs::read_to_string(cache.file.path()).unwrap();
+
         for bad in ["", "{", &good.replace("v1", "v2"), &good.replace("3", "-3")] {
-            crate::config::tests::write(newest.file.path(), bad);
-            let again = ServerCache::open(dir.path());
-            assert_eq!(again.newest_epoch(CLUSTER), epoch(0), "{bad}");
-            again.save_epoch(epoch(1), CipherSuite::X25519);
+            crate::config::tests::write(cache.file.path(), bad);
+            let reopened = ServerCache::open(dir.path());
+            assert_eq!(reopened.newest_epoch(CLUSTER), epoch(0), "{bad}");
+            reopened.save_epoch(epoch(1), CipherSuite::X25519);
             assert_eq!(ServerCache::open(dir.path()).newest_epoch(CLUSTER), epoch(1));
         }
     }
@@ -270,8 +339,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cache = ServerCache::open(dir.path());
         assert_eq!(cache.rules(), Rules::default());
+
         cache.save_policy("report_minutes = 30\n");
         assert_eq!(ServerCache::open(dir.path()).rules().report_minutes, Some(30));
+
         cache.save_policy("from_the_future = 1\nescrow_key_packages = false\n");
         let known = Rules { escrow_key_packages: Some(false), ..Rules::default() };
         assert_eq!(cache.rules(), known);
@@ -282,9 +353,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [configured, offered] = ["a:1", "b:1"].map(|address| vec![address.to_owned()]);
         let learned = LearnedAddresses::new(&offered, None, &configured, None).unwrap();
+
         assert!(ServerCache::open(dir.path()).save_addresses(learned.clone()));
         let cache = ServerCache::open(dir.path());
         assert!(!cache.save_addresses(learned.clone()));
+
         assert_eq!(cache.addresses(&configured), Some(learned));
         assert_eq!(cache.addresses(&["c:1".to_owned()]), None);
     }
@@ -297,9 +370,11 @@ mod tests {
             (cache.newest_epoch(CLUSTER), cache.rules().report_minutes)
         };
         let cache = ServerCache::open(dir.path());
+
         cache.save_epoch(epoch(1), CipherSuite::X25519);
         cache.save_policy("report_minutes = 30\n");
         assert_eq!(saved(), (epoch(1), Some(30)));
+
         // A hostile server must not be able to reset or freeze the epoch with an oversized policy.
         cache.save_policy(&"#".repeat(2 * 1024 * 1024));
         cache.save_epoch(epoch(2), CipherSuite::X25519);

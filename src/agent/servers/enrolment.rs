@@ -48,7 +48,8 @@ pub enum EnrolmentError {
     /// The certificate is due for renewal according to the local clock, but not according to the
     /// servers' clocks.
     #[error(
-        "this machine's clock is ahead: it shows {}, and by the servers' clocks it is too early to renew the certificate. Set the clock",
+        "this machine's clock is ahead: it shows {}, and by the servers' clocks it is too early \
+         to renew the certificate. Set the clock",
         time(.0.as_millis())
     )]
     ClockAhead(Timestamp),
@@ -63,10 +64,14 @@ pub enum EnrolmentError {
     },
     /// The certificate has expired, the servers refuse to renew it, and there is no valid token.
     #[error(
-        "it expired at {} and can't be renewed: get a token from an administrator, and enrol again (holdfast-agent enrol --again FILE). {}{}",
+        "it expired at {} and can't be renewed: get a token from an administrator, and enrol \
+         again (holdfast-agent enrol --again FILE). {}{}",
         time(.at.as_millis()),
         with_causes(.refusal.as_ref()),
-        .token_refusal.as_ref().map(|why| format!(". The token in token_file was refused: {why}")).unwrap_or_default()
+        .token_refusal
+            .as_ref()
+            .map(|reason| format!(". The token in token_file was refused: {reason}"))
+            .unwrap_or_default()
     )]
     NotRenewable {
         /// The time at which the device's certificate expired.
@@ -78,7 +83,8 @@ pub enum EnrolmentError {
     },
     /// The agent would enrol again, but the only key of a volume belongs to the present device.
     #[error(
-        "this machine enrols again once its volumes are encrypted, because their keys can't be replaced before"
+        "this machine enrols again once its volumes are encrypted, because their keys can't be \
+         replaced before"
     )]
     Encrypting,
     /// The servers rejected the request or did not respond.
@@ -89,7 +95,8 @@ pub enum EnrolmentError {
 /// Returns the message, with advice, for a certificate that expired at the given time.
 pub(crate) fn expired_message(at: Timestamp) -> String {
     format!(
-        "it expired at {} by this machine's clock: the agent renews it once it reaches a server; otherwise enrol again (holdfast-agent enrol FILE)",
+        "it expired at {} by this machine's clock: the agent renews it once it reaches a server; \
+         otherwise enrol again (holdfast-agent enrol FILE)",
         time(at.as_millis())
     )
 }
@@ -131,15 +138,17 @@ pub fn certificate(
     if machine.is_copy || !path.try_exists()? {
         return Ok(None);
     }
+
     let device = machine.device();
     let identity = Identity::load(&path, &path).map_err(|error| {
-        let what = with_causes(&error);
-        EnrolmentError::Servers(ClientError::File { path: path.clone(), what })
+        let problem = with_causes(&error);
+        EnrolmentError::Servers(ClientError::File { path: path.clone(), what: problem })
     })?;
     let leaf = identity.leaf();
+
     // A command may have enrolled the machine again since it was identified.
-    let own = leaf.uri.ends_with(&format!("/{}", Actor::Agent(device)));
-    let der = identity.chain().first().filter(|_| own);
+    let is_own = leaf.uri.ends_with(&format!("/{}", Actor::Agent(device)));
+    let der = identity.chain().first().filter(|_| is_own);
     Ok(der.map(|der| Certificate {
         device,
         not_after: leaf.not_after,
@@ -191,11 +200,13 @@ pub async fn enrol(
     // An enrolled agent must be able to start and report without any free disk space.
     Spool::create(&StateFs.into(), &config.state_dir.join(spool::DIRECTORY))?;
     VolumeStateStore::create(&StateFs.into(), &config.state_dir.join(store::DIRECTORY))?;
+
     // A key that was saved in a disk image would give all its copies one device id.
     let key_path = config.state_dir.join(format!("identity.{}.key", machine.hardware_id()));
     let key = next_key(&key_path)?;
     let client = anonymous_client(config)?;
-    let got = client.enrol(token, machine.firmware_uuid, &key).await?;
+    let issued = client.enrol(token, machine.firmware_uuid, &key).await?;
+
     // Enrolment with a token supersedes all earlier certificates, and their pending renewal.
     for path in [previous_path(&config.state_dir), next_key_path(&config.state_dir)] {
         match std::fs::remove_file(path) {
@@ -203,8 +214,10 @@ pub async fn enrol(
             Ok(()) | Err(_) => {}
         }
     }
-    save_identity(config, (&key, &key_path), &got)?;
-    Ok((Machine::identify(config, &platform::machine()?), got))
+
+    save_identity(config, &key, &key_path, &issued)?;
+
+    Ok((Machine::identify(config, &platform::machine()?), issued))
 }
 
 /// Renews the certificate, authenticating with the current one.
@@ -217,9 +230,9 @@ pub async fn renew(
     old: &Certificate,
 ) -> Result<NewCertificate, EnrolmentError> {
     let key = next_key(&next_key_path(&config.state_dir))?;
-    let got = client.renew_certificate(old.device, Fingerprint::of(&old.der), &key).await?;
-    install_renewed(config, old, &key, &got)?;
-    Ok(got)
+    let renewed = client.renew_certificate(old.device, Fingerprint::of(&old.der), &key).await?;
+    install_renewed(config, old, &key, &renewed)?;
+    Ok(renewed)
 }
 
 /// Renews the certificate after it has expired. TLS rejects such a certificate, so the request is
@@ -231,10 +244,11 @@ pub(crate) async fn renew_expired(
     let path = identity_path(&config.state_dir);
     let old_key = DeviceKey::from_pem(&read_private(&path, MAX_FILE_BYTES)?)?;
     let key = next_key(&next_key_path(&config.state_dir))?;
+
     let client = anonymous_client(config)?;
-    let got = client.renew_expired_certificate(old.device, (&old.der, &old_key), &key).await?;
-    install_renewed(config, old, &key, &got)?;
-    Ok(got)
+    let renewed = client.renew_expired_certificate(old.device, (&old.der, &old_key), &key).await?;
+    install_renewed(config, old, &key, &renewed)?;
+    Ok(renewed)
 }
 
 /// Installs a renewed certificate, and keeps the one that it replaces as the previous certificate.
@@ -242,28 +256,32 @@ pub(crate) fn install_renewed(
     config: &Config,
     old: &Certificate,
     key: &DeviceKey,
-    got: &NewCertificate,
+    renewed: &NewCertificate,
 ) -> Result<(), EnrolmentError> {
     // A certificate from servers whose clocks were ahead is not valid yet, and ends too late.
     let is_premature = chain_not_before(&[&old.der]).is_ok_and(|begins| SystemClock.now() < begins);
-    if got.not_after_ms < old.not_after.as_millis() && !is_premature {
-        let what = "the new certificate ends before the one that it is to follow".to_owned();
-        return Err(ClientError::BadResponse(what).into());
+    if renewed.not_after_ms < old.not_after.as_millis() && !is_premature {
+        let problem = "the new certificate ends before the one that it is to follow".to_owned();
+        return Err(ClientError::BadResponse(problem).into());
     }
+
     let before = read_private(&identity_path(&config.state_dir), MAX_FILE_BYTES)?;
     replace_private(&previous_path(&config.state_dir), &before)?;
-    save_identity(config, (key, &next_key_path(&config.state_dir)), got)
+    save_identity(config, key, &next_key_path(&config.state_dir), renewed)
 }
 
 /// Swaps the newest certificate, which the servers reject, with the previous one. Returns false if
 /// there is no unexpired previous certificate.
 pub(crate) fn fall_back(config: &Config, now: Timestamp) -> io::Result<bool> {
-    let (path, previous) = (identity_path(&config.state_dir), previous_path(&config.state_dir));
-    if !Identity::load(&previous, &previous).is_ok_and(|known| now < known.leaf().not_after) {
+    let path = identity_path(&config.state_dir);
+    let previous = previous_path(&config.state_dir);
+    if !Identity::load(&previous, &previous).is_ok_and(|identity| now < identity.leaf().not_after) {
         return Ok(false);
     }
-    let [newest, before] =
-        [read_private(&path, MAX_FILE_BYTES)?, read_private(&previous, MAX_FILE_BYTES)?];
+
+    let newest = read_private(&path, MAX_FILE_BYTES)?;
+    let before = read_private(&previous, MAX_FILE_BYTES)?;
+
     replace_private(&path, &before)?;
     replace_private(&previous, &newest)?;
     Ok(true)
@@ -299,10 +317,16 @@ fn next_key(path: &Path) -> Result<DeviceKey, EnrolmentError> {
         match DeviceKey::from_pem(&pem) {
             Ok(key) => return Ok(key),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, event = "agent.next_key_invalid", "the saved key for the next certificate is not valid: generating a new one")
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    event = "agent.next_key_invalid",
+                    "the saved key for the next certificate is not valid: generating a new one"
+                )
             }
         }
     }
+
     let key = DeviceKey::generate()?;
     replace_private(path, key.expose_pem().as_bytes())?;
     Ok(key)
@@ -310,22 +334,31 @@ fn next_key(path: &Path) -> Result<DeviceKey, EnrolmentError> {
 
 fn save_identity(
     config: &Config,
-    (key, key_path): (&DeviceKey, &Path),
-    got: &NewCertificate,
+    key: &DeviceKey,
+    key_path: &Path,
+    issued: &NewCertificate,
 ) -> Result<(), EnrolmentError> {
-    let Some(first) = got.chain.first() else {
+    let Some(first) = issued.chain.first() else {
         return Err(ClientError::BadResponse("there is no certificate in it".to_owned()).into());
     };
+
     let mut pem = key.expose_pem();
     // Allocate the full size up front, so that no reallocation leaves part of the key in memory.
     let certificate = certificate_pem(first);
-    let mut both = zeroize::Zeroizing::new(String::with_capacity(pem.len() + certificate.len()));
-    both.push_str(&pem);
-    both.push_str(&certificate);
+    let mut identity =
+        zeroize::Zeroizing::new(String::with_capacity(pem.len() + certificate.len()));
+    identity.push_str(&pem);
+    identity.push_str(&certificate);
     zeroize::Zeroize::zeroize(&mut *pem);
-    replace_private(&identity_path(&config.state_dir), both.as_bytes())?;
+
+    replace_private(&identity_path(&config.state_dir), identity.as_bytes())?;
     if let Err(error) = std::fs::remove_file(key_path) {
-        tracing::warn!(%error, event = "agent.next_key_remove_failed", "the file of the next certificate's key can't be removed");
+        tracing::warn!(
+            %error,
+            event = "agent.next_key_remove_failed",
+            "the file of the next certificate's key can't be removed"
+        );
     }
+
     Ok(())
 }

@@ -178,13 +178,14 @@ impl DeliveryError {
     }
 
     fn for_all_entries(error: &ClientError) -> Self {
-        let (kind, what) = (error.kind(), with_causes(error));
-        Self { kind, message: what, retry_after: error.retry_after(), partial: false }
+        let kind = error.kind();
+        let message = with_causes(error);
+        Self { kind, message, retry_after: error.retry_after(), partial: false }
     }
 
     fn for_entry(name: &str, error: &ClientError) -> Self {
-        let what = format!("{name}: {}", with_causes(error));
-        Self { message: what, partial: true, ..Self::for_all_entries(error) }
+        let message = format!("{name}: {}", with_causes(error));
+        Self { message, partial: true, ..Self::for_all_entries(error) }
     }
 
     fn for_unsaved_response(name: &str, error: &SpoolError) -> Self {
@@ -211,10 +212,10 @@ pub struct UploadRound {
 impl UploadRound {
     /// Records a delivery error. An error that affects everything replaces one that affects only
     /// some entries.
-    fn record_error(&mut self, found: DeliveryError) {
+    fn record_error(&mut self, error: DeliveryError) {
         match &mut self.delivery_error {
-            Some(known) if known.partial && found.partial => known.join(found),
-            known => *known = Some(found),
+            Some(known) if known.partial && error.partial => known.join(error),
+            known => *known = Some(error),
         }
     }
 }
@@ -226,10 +227,12 @@ pub async fn deliver(spool: &mut Spool, servers: &(impl Servers + Sync)) -> Uplo
     let mut round = UploadRound::default();
     let mut skipped = Vec::new();
     while let Some(entry) = next(spool, &skipped) {
-        let (number, version, volume) =
-            (entry.number, entry.sealed.version(), entry.sealed.volume());
+        let number = entry.number;
+        let version = entry.sealed.version();
+        let volume = entry.sealed.volume();
         let key = format!("version {version} of the key of volume {volume}");
         let unsaved = |error| DeliveryError::for_unsaved_response(&key, &error);
+
         let outcome = match servers.escrow(&entry.sealed).await {
             Ok(receipt) => spool
                 .delivered(number, &receipt)
@@ -244,6 +247,7 @@ pub async fn deliver(spool: &mut Spool, servers: &(impl Servers + Sync)) -> Uplo
                 return round;
             }
         };
+
         match outcome {
             Ok(event) => round.events.push(event),
             Err(error) => {
@@ -252,6 +256,7 @@ pub async fn deliver(spool: &mut Spool, servers: &(impl Servers + Sync)) -> Uplo
             }
         }
     }
+
     report(spool, servers, &mut round).await;
     round
 }
@@ -262,36 +267,54 @@ fn next(spool: &Spool, skipped: &[VolumeId]) -> Option<SpooledEscrow> {
 
 async fn report(spool: &mut Spool, servers: &(impl Servers + Sync), round: &mut UploadRound) {
     let Some(waiting) = spool.report().cloned() else { return };
+
     match servers.report(&waiting.request).await {
-        Ok(answer) => {
+        Ok(response) => {
             spool.report_delivered(waiting.number);
-            let due = answer.rotation_due_volume_ids.iter().filter_map(|id| match id.parse() {
+
+            let due = response.rotation_due_volume_ids.iter().filter_map(|id| match id.parse() {
                 Ok(volume) => Some(volume),
                 Err(error) => {
-                    tracing::warn!(%error, event = "agent.invalid_rotation_volume_id", "a server requested a key rotation for an invalid volume id");
+                    tracing::warn!(
+                        %error,
+                        event = "agent.invalid_rotation_volume_id",
+                        "a server requested a key rotation for an invalid volume id"
+                    );
                     None
                 }
             });
             let rotation_due = due.collect();
-            let newest = answer.newest_keys.iter().filter_map(|newest| match newest_key(newest) {
-                Ok(newest) => Some(newest),
-                Err(error) => {
-                    tracing::warn!(%error, event = "agent.invalid_newest_key_id", "a server returned an invalid key id");
-                    None
-                }
-            });
+
+            let newest =
+                response.newest_keys.iter().filter_map(|newest| match newest_key(newest) {
+                    Ok(newest) => Some(newest),
+                    Err(error) => {
+                        tracing::warn!(
+                            %error,
+                            event = "agent.invalid_newest_key_id",
+                            "a server returned an invalid key id"
+                        );
+                        None
+                    }
+                });
             let newest = newest.collect();
-            let exposed = answer.exposed_key_ids.iter().filter_map(|id| match id.parse() {
+
+            let exposed = response.exposed_key_ids.iter().filter_map(|id| match id.parse() {
                 Ok(key) => Some(key),
                 Err(error) => {
-                    tracing::warn!(%error, event = "agent.invalid_disclosed_key_id", "a server returned an invalid id of a disclosed recovery password");
+                    tracing::warn!(
+                        %error,
+                        event = "agent.invalid_disclosed_key_id",
+                        "a server returned an invalid id of a disclosed recovery password"
+                    );
                     None
                 }
             });
             let exposed = exposed.collect();
+
             round.events.push(UploadEvent::Reported { rotation_due, newest, exposed });
-            if !answer.tpm_orders.is_empty() {
-                round.events.push(UploadEvent::TpmOrders(answer.tpm_orders));
+            if !response.tpm_orders.is_empty() {
+                round.events.push(UploadEvent::TpmOrders(response.tpm_orders));
             }
         }
         // Drop the report: the next one contains the complete state again.
@@ -308,6 +331,7 @@ fn newest_key(newest: &v1::NewestKey) -> Result<(VolumeId, Option<KeyName>), Fie
     if newest.version == 0 {
         return Ok((volume, None));
     }
+
     let name =
         KeyName { id: newest.protector_id.parse()?, version: KeyVersion::new(newest.version) };
     Ok((volume, Some(name)))
@@ -316,8 +340,8 @@ fn newest_key(newest: &v1::NewestKey) -> Result<(VolumeId, Option<KeyName>), Fie
 fn is_permanent(error: &ClientError) -> bool {
     // A malformed field stays malformed. Only a rejection by a server counts, not a validation
     // error in this client.
-    let of_server = matches!(error, ClientError::Refused(_));
-    of_server
+    let is_from_server = matches!(error, ClientError::Refused(_));
+    is_from_server
         && (error.kind() == ErrorKind::Invalid
             || ErrorReason::is_among(error.reason(), &PERMANENT_REASONS))
 }
@@ -352,7 +376,14 @@ fn is_entry_specific(error: &ClientError) -> bool {
 
 fn refused(entry: &SpooledEscrow, error: &ClientError) -> UploadEvent {
     let volume = entry.sealed.volume();
-    tracing::warn!(%volume, version = %entry.sealed.version(), %error, event = "agent.key_rejected", "the servers refused a recovery key permanently");
+    tracing::warn!(
+        %volume,
+        version = %entry.sealed.version(),
+        %error,
+        event = "agent.key_rejected",
+        "the servers refused a recovery key permanently"
+    );
+
     let current = match error {
         ClientError::Refused(refusal) => refusal.current_version,
         _ => None,

@@ -93,9 +93,11 @@ impl SpooledEscrow {
         let cluster = ClusterId::from_slice(&message.cluster).map_err(malformed)?;
         let request = message.request.ok_or_else(|| missing("request"))?;
         let sealed = SealedEscrow::from_message(cluster, request).map_err(malformed)?;
+
         if sealed.device() != device {
             return Err(Damage::ForeignDevice(sealed.device()));
         }
+
         Ok(Self { number, created_at: Timestamp::from_millis(message.created_at_ms), sealed })
     }
 }
@@ -117,9 +119,11 @@ impl SpooledReport {
         let message: ReportMessage = unframe(REPORT, bytes)?;
         let request = message.request.ok_or_else(|| missing("request"))?;
         let stated: DeviceId = request.device_id.parse().map_err(malformed)?;
+
         if stated != device {
             return Err(Damage::ForeignDevice(stated));
         }
+
         let created_at = Timestamp::from_millis(message.created_at_ms);
         Ok(Self { number: message.number, created_at, request })
     }
@@ -136,11 +140,13 @@ fn missing(name: &str) -> Damage {
 fn frame(kind: u8, message: &impl Message) -> Vec<u8> {
     let length = message.encoded_len();
     let mut bytes = Vec::with_capacity(HEADER_BYTES.saturating_add(length));
+
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&FORMAT.to_le_bytes());
     bytes.extend_from_slice(&[kind, 0]);
     // The length always fits, because requests are at most 1 MiB.
     bytes.extend_from_slice(&u32::try_from(length).unwrap_or(u32::MAX).to_le_bytes());
+
     let payload = message.encode_to_vec();
     let sum = crc32c::crc32c_append(crc32c::crc32c(&bytes), &payload);
     bytes.extend_from_slice(&sum.to_le_bytes());
@@ -152,24 +158,27 @@ fn unframe<M: Message + Default>(kind: u8, bytes: &[u8]) -> Result<M, Damage> {
     let (header, payload) = bytes.split_at_checked(HEADER_BYTES).ok_or(Damage::NoEntry)?;
     let (covered, sum) =
         header.split_at_checked(CHECKSUMMED_HEADER_BYTES).ok_or(Damage::NoEntry)?;
-    let &[m0, m1, m2, m3, f0, f1, found, _, l0, l1, l2, l3] = covered else {
+    let &[m0, m1, m2, m3, f0, f1, stated_kind, _, l0, l1, l2, l3] = covered else {
         return Err(Damage::NoEntry);
     };
     if [m0, m1, m2, m3] != *MAGIC {
         return Err(Damage::NoEntry);
     }
+
     let format = u16::from_le_bytes([f0, f1]);
     let computed = crc32c::crc32c_append(crc32c::crc32c(covered), payload);
     // Check the version first: a later format may store its checksum elsewhere.
     if format > FORMAT {
         return Err(Damage::Newer(format));
     }
+
     let length = usize::try_from(u32::from_le_bytes([l0, l1, l2, l3])).unwrap_or(usize::MAX);
     if sum != computed.to_le_bytes() || length != payload.len() || format != FORMAT {
         return Err(Damage::Corrupt);
     }
-    if found != kind {
-        return Err(Damage::Malformed(format!("it is of kind {found} and not {kind}")));
+    if stated_kind != kind {
+        return Err(Damage::Malformed(format!("it is of kind {stated_kind} and not {kind}")));
     }
+
     M::decode(payload).map_err(|error| Damage::Malformed(error.to_string()))
 }

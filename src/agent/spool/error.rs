@@ -24,7 +24,8 @@ pub enum SpoolError {
     Broken(String),
     /// The spool is full, and no entry may be discarded.
     #[error(
-        "the spool is full: {what}; nothing is dropped from it, so no new key is generated until a server has accepted some"
+        "the spool is full: {what}; nothing is dropped from it, so no new key is generated until \
+         a server has accepted some"
     )]
     Full {
         /// A description of the spool limit that was reached: the number of keys or their total
@@ -36,7 +37,8 @@ pub enum SpoolError {
     ForeignDevice(DeviceId),
     /// The escrow is for a different cluster than a pending escrow of the same volume.
     #[error(
-        "the escrow is for cluster {0}, but another one of this volume is waiting for another cluster"
+        "the escrow is for cluster {0}, but another one of this volume is waiting for another \
+         cluster"
     )]
     ForeignCluster(ClusterId),
     /// An escrow of this volume with the same or a later version is already pending.

@@ -42,6 +42,9 @@ impl Spool {
     ) -> Result<Option<EscrowedKey>, SpoolError> {
         let file = self.receipt(volume, version)?;
         let subject = file.and_then(|file| serde_json::from_slice::<ReceiptSubject>(&file).ok());
-        Ok(subject.map(|it| EscrowedKey { volume: it.volume_id, protector: it.protector_id }))
+        Ok(subject.map(|subject| EscrowedKey {
+            volume: subject.volume_id,
+            protector: subject.protector_id,
+        }))
     }
 }

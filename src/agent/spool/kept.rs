@@ -20,6 +20,7 @@ impl Spool {
             ..entry.sealed.message().clone()
         };
         let copy = SealedEscrow::from_message(entry.sealed.cluster(), request)?;
+
         let path = self.kept_path(copy.volume(), copy.protector());
         self.write(&path, &SpooledEscrow::encode(&copy, entry.created_at))
     }
@@ -31,10 +32,16 @@ impl Spool {
         let entry = read.and_then(|bytes| {
             SpooledEscrow::decode(0, &bytes, self.device).map_err(|damage| damage.to_string())
         });
+
         match entry {
             Ok(entry) => Some(entry.sealed),
             Err(error) => {
-                tracing::warn!(path = %path.display(), %error, event = "agent.kept_escrow_unusable", "a key that the servers lack can't be sent again: the volume needs a new key");
+                tracing::warn!(
+                    path = %path.display(),
+                    %error,
+                    event = "agent.kept_escrow_unusable",
+                    "a key that the servers lack can't be sent again: the volume needs a new key"
+                );
                 None
             }
         }
@@ -42,14 +49,21 @@ impl Spool {
 
     /// Removes the kept requests of a volume, except that of the key that is verified on it.
     pub fn keep_only(&self, volume: VolumeId, key: ProtectorId) {
-        let (dir, kept) = (self.dir.join(KEPT_DIR), self.kept_path(volume, key));
+        let dir = self.dir.join(KEPT_DIR);
+        let kept = self.kept_path(volume, key);
+
         let removed = self.fs.read_dir(&dir).and_then(|names| {
             let of_volume = names.iter().filter(|name| name.starts_with(&volume.to_string()));
             let mut others = of_volume.map(|name| dir.join(name)).filter(|path| *path != kept);
             others.try_for_each(|path| self.fs.remove_file(&path))
         });
+
         if let Err(error) = removed {
-            tracing::warn!(%error, event = "agent.spool_entry_remove_failed", "a finished entry can't be removed from the spool");
+            tracing::warn!(
+                %error,
+                event = "agent.spool_entry_remove_failed",
+                "a finished entry can't be removed from the spool"
+            );
         }
     }
 

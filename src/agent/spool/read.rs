@@ -19,12 +19,13 @@ impl Spool {
     pub(super) fn read_small(&self, path: &Path) -> io::Result<Vec<u8>> {
         let length = self.fs.file_len(path)?;
         if length > MAX_FILE_BYTES {
-            let what = format!(
+            let problem = format!(
                 "{} has {length} bytes, and at most {MAX_FILE_BYTES} are read",
                 path.display()
             );
-            return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
+            return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
         }
+
         self.fs.read_file(path)
     }
 
@@ -49,14 +50,18 @@ impl Spool {
         let mut entries = BTreeMap::new();
         for name in self.sweep(&self.dir.join(dir))? {
             let path = self.dir.join(dir).join(&name);
-            let number = name.strip_suffix(SEALED).and_then(|n| u64::from_str_radix(n, 16).ok());
+            let number =
+                name.strip_suffix(SEALED).and_then(|digits| u64::from_str_radix(digits, 16).ok());
             let Some(number) = number else {
                 self.damaged.push(DamagedFile { path, damage: Damage::NoEntry });
                 continue;
             };
+
             // Count damaged entries too, because their files must never be overwritten.
             self.next_number = self.next_number.max(number.saturating_add(1));
-            let read = self.read_small(&path).map_err(|e| Damage::Unreadable(e.to_string()));
+
+            let read =
+                self.read_small(&path).map_err(|error| Damage::Unreadable(error.to_string()));
             let entry = read.and_then(|bytes| {
                 let entry = SpooledEscrow::decode(number, &bytes, self.device)?;
                 Ok((entry, length(&bytes)))
@@ -69,6 +74,7 @@ impl Spool {
                 Err(damage) => self.damaged.push(DamagedFile { path, damage }),
             }
         }
+
         Ok(entries)
     }
 
@@ -77,7 +83,8 @@ impl Spool {
         if !self.fs.exists(&path)? {
             return Ok(());
         }
-        let read = self.read_small(&path).map_err(|e| Damage::Unreadable(e.to_string()));
+
+        let read = self.read_small(&path).map_err(|error| Damage::Unreadable(error.to_string()));
         match read.and_then(|bytes| SpooledReport::decode(&bytes, self.device)) {
             Ok(report) => {
                 self.next_report = report.number.saturating_add(1);
@@ -86,6 +93,7 @@ impl Spool {
             // The next report replaces the damaged one: it is newer and from this device.
             Err(damage) => self.damaged.push(DamagedFile { path, damage }),
         }
+
         Ok(())
     }
 }

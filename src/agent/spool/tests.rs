@@ -98,7 +98,8 @@ fn a_power_cut_while_an_entry_is_set_aside_loses_nothing() {
         spool.is_ok_and(|mut spool| spool.set_aside(number).is_ok())
     };
     at_every_power_cut(&fs, set_aside, |spool, done| {
-        let (waiting, refused) = (spool.waiting().count(), spool.refused().count());
+        let waiting = spool.waiting().count();
+        let refused = spool.refused().count();
         assert_eq!(waiting + refused, 1);
         assert!(!done || refused == 1);
     });
@@ -289,7 +290,8 @@ fn failed_fsync_blocks_writes_until_the_spool_is_reopened() {
 #[test]
 fn delivered_entry_is_not_pending_even_if_file_removal_fails() {
     let fs = disk();
-    let (mut spool, escrow) = (open(&fs), sealed(1, 1));
+    let mut spool = open(&fs);
+    let escrow = sealed(1, 1);
     let number = spool.put_escrow(&escrow, NOW).unwrap();
     // The file has already been removed externally, so the spool's own removal fails.
     fs.remove_file(&dir().join(format!("escrows/{number:016x}.sealed"))).unwrap();

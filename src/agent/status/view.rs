@@ -30,6 +30,7 @@ impl Show for StatusView {
         } else {
             format!("not running; status as of {}", time(status.as_of_ms))
         };
+
         let mut output = TextOutput::new().key_values([
             ("agent", agent),
             ("device", format!("{device} ({})", dash(&status.host_name))),
@@ -37,8 +38,12 @@ impl Show for StatusView {
             ("servers", self.servers()),
             ("addresses", dash(&status.server_addresses.join(", "))),
             ("waiting", self.spool()),
-            ("verdict", status.verdict.as_ref().map_or("none yet", |it| &it.summary).to_owned()),
+            (
+                "verdict",
+                status.verdict.as_ref().map_or("none yet", |verdict| &verdict.summary).to_owned(),
+            ),
         ]);
+
         for fault in &status.faults {
             output = output.line(format!(
                 "{}: {} (since {})",
@@ -50,9 +55,11 @@ impl Show for StatusView {
         for notice in status.notice.iter().chain(&status.logins_note) {
             output = output.line(notice);
         }
+
         if status.volumes.is_empty() {
             return output.line("no volumes were seen yet");
         }
+
         let rows = status.volumes.iter().map(|volume| {
             [
                 volume.path.display().to_string(),
@@ -65,10 +72,12 @@ impl Show for StatusView {
         });
         output = output.line("");
         output = output.table(["volume", "state", "since", "key", "verified", "opened by"], rows);
+
         output = status.volumes.iter().fold(output.line(""), VolumeStatus::append_details);
         output = output.lines(status.network_unlock_notes.clone());
         status.network_unlock.iter().fold(output, |output, binding| {
-            let (path, phrase) = (binding.path.display(), binding.status.phrase());
+            let path = binding.path.display();
+            let phrase = binding.status.phrase();
             let separator = if binding.cause.is_empty() { "" } else { ": " };
             output.line(format!("{path}: network unlock is {phrase}{separator}{}", binding.cause))
         })
@@ -85,9 +94,11 @@ impl VolumeStatus {
         for finding in &volume.findings {
             output = output.line(format!("{path}: {finding}"));
         }
-        if let Some(why) = &volume.needs_person {
-            output = output.line(format!("{path}: its key can't be rotated automatically: {why}"));
+        if let Some(reason) = &volume.needs_person {
+            output =
+                output.line(format!("{path}: its key can't be rotated automatically: {reason}"));
         }
+
         match &volume.last_event {
             Some(event) => output.line(format!("{path}, at {}: {}", time(event.at_ms), event.what)),
             None => output,
@@ -108,10 +119,12 @@ impl StatusView {
         let spool = &self.status.spool;
         let waiting: Vec<_> = spool.keys.iter().filter(|key| !key.refused).collect();
         let report = if spool.report { "a report" } else { "nothing" };
+
         match waiting.first() {
             None => report.to_owned(),
             Some(oldest) => {
-                let (keys, since) = (waiting.len(), time(oldest.created_at_ms));
+                let keys = waiting.len();
+                let since = time(oldest.created_at_ms);
                 let more = if spool.report { " and a report" } else { "" };
                 format!("{keys} keys since {since}{more}")
             }

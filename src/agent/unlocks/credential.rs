@@ -129,12 +129,14 @@ impl Credentials {
                 "{program} is not installed, and the agent needs it to save a key of its own"
             ));
         }
+
         let host_is_safe = || {
             is_encrypted_at_rest(&self.options.kernel, Path::new(HOST_KEY)).unwrap_or_else(|error| {
                 tracing::debug!(%error, "can't tell whether the host key is on an encrypted disk");
                 false
             })
         };
+
         match (self.options.seal_with, purpose) {
             (SealWith::Never, _) => {
                 Err("the configuration forbids the agent a key of its own".to_owned())
@@ -145,23 +147,27 @@ impl Credentials {
                     .to_owned())
             }
             (SealWith::Host, _) => Ok(vec![KeySource::Host]),
-            // The encrypted disk protects the host key. A TPM would add a way to lose the credential:
-            // one update of the Secure Boot lists changes PCR 7 on a whole fleet.
+            // The encrypted disk protects the host key. A TPM would add a way to lose the
+            // credential: one update of the Secure Boot lists changes PCR 7 on a whole fleet.
             (SealWith::Auto, _) if host_is_safe() => Ok(vec![KeySource::Host]),
             (SealWith::Auto, _) => {
-                let mut means = Vec::new();
+                let mut sources = Vec::new();
                 if self.has_tpm() {
-                    means.push(KeySource::Tpm2);
+                    sources.push(KeySource::Tpm2);
                 }
+
                 // A key that is on the disk for a few hours, next to data that is not encrypted
                 // yet, exposes little.
                 if purpose == Purpose::InterimKey {
-                    means.push(KeySource::Host);
+                    sources.push(KeySource::Host);
                 }
-                if means.is_empty() {
-                    return Err("the agent can't save a key of its own safely: there is no TPM2, and the machine's key is on a disk that is not encrypted".to_owned());
+
+                if sources.is_empty() {
+                    return Err("the agent can't save a key of its own safely: there is no TPM2, \
+                         and the machine's key is on a disk that is not encrypted"
+                        .to_owned());
                 }
-                Ok(means)
+                Ok(sources)
             }
         }
     }
@@ -181,12 +187,14 @@ impl Credentials {
             if length > MAX_FILE_BYTES {
                 return Err(io::Error::other(format!("it has {length} bytes")));
             }
+
             let credential: Credential = serde_json::from_slice(&std::fs::read(&path)?)?;
             if credential.format != FORMAT || credential.volume != volume {
                 return Err(io::Error::other("it is of another format or volume"));
             }
             Ok(Some(credential))
         };
+
         read().map_err(|error| failed(purpose, volume, "read", error.to_string()))
     }
 
@@ -196,30 +204,35 @@ impl Credentials {
         purpose: Purpose,
         volume: VolumeId,
         name: KeyName,
-        (secret, about): (&[u8], CredentialMetadata),
+        secret: &[u8],
+        metadata: CredentialMetadata,
     ) -> Result<(), VolumeError> {
-        let means =
-            self.key_sources(purpose).map_err(|why| failed(purpose, volume, "kept", why))?;
+        let sources =
+            self.key_sources(purpose).map_err(|reason| failed(purpose, volume, "kept", reason))?;
+
         let mut outcome = Err(ProgramError::Other("there is no way".to_owned()));
-        for means in means {
-            let with = self.encrypt_args(means);
-            outcome = self.call("encrypt", purpose, volume, &with, secret).await;
+        for source in sources {
+            let args = self.encrypt_args(source);
+            outcome = self.call("encrypt", purpose, volume, &args, secret).await;
             let Ok(sealed) = &outcome else { continue };
             let sealed = std::str::from_utf8(sealed).map_err(|error| error.to_string());
-            let sealed = sealed.map_err(|why| failed(purpose, volume, "kept", why))?;
+            let sealed = sealed.map_err(|reason| failed(purpose, volume, "kept", reason))?;
+
             let credential = Credential {
                 format: FORMAT.to_owned(),
                 volume,
                 key: name.id,
                 version: name.version,
-                behind: about.behind,
-                contents: about.contents,
-                sealed_with: means,
+                behind: metadata.behind,
+                contents: metadata.contents,
+                sealed_with: source,
                 sealed: sealed.split_whitespace().collect(),
             };
+
             let written = write(&self.path(purpose, volume), &credential);
             return written.map_err(|error| failed(purpose, volume, "kept", error.to_string()));
         }
+
         outcome.map(drop).map_err(|error| call_failed(purpose, volume, "kept", &error))
     }
 
@@ -231,8 +244,8 @@ impl Credentials {
     ) -> Result<Secret, VolumeError> {
         let volume = credential.volume;
         let sealed = credential.sealed.as_bytes();
-        let with = self.decrypt_args(credential.sealed_with);
-        let opened = self.call("decrypt", purpose, volume, &with, sealed).await;
+        let args = self.decrypt_args(credential.sealed_with);
+        let opened = self.call("decrypt", purpose, volume, &args, sealed).await;
         opened.map(Secret::from).map_err(|error| call_failed(purpose, volume, "opened", &error))
     }
 
@@ -240,13 +253,15 @@ impl Credentials {
     /// credential still cannot be decrypted, the credential was encrypted with another TPM or host
     /// key. systemd-creds itself reports this only in its message text.
     pub(super) async fn round_trip_works(&self, purpose: Purpose, credential: &Credential) -> bool {
-        let (volume, means) = (credential.volume, credential.sealed_with);
-        let with = self.encrypt_args(means);
-        let Ok(sealed) = self.call("encrypt", purpose, volume, &with, PROBE).await else {
+        let volume = credential.volume;
+        let source = credential.sealed_with;
+        let args = self.encrypt_args(source);
+        let Ok(sealed) = self.call("encrypt", purpose, volume, &args, PROBE).await else {
             return false;
         };
+
         let opened =
-            self.call("decrypt", purpose, volume, &self.decrypt_args(means), &sealed).await;
+            self.call("decrypt", purpose, volume, &self.decrypt_args(source), &sealed).await;
         opened.is_ok_and(|opened| *opened == PROBE)
     }
 
@@ -256,9 +271,11 @@ impl Credentials {
         if !self.has_tpm() {
             return Err("this machine has no TPM2".to_owned());
         }
-        let (purpose, nil_volume) = (Purpose::InterimKey, VolumeId::from_bytes([0; 16]));
-        let with = self.encrypt_args(KeySource::Tpm2);
-        self.call("encrypt", purpose, nil_volume, &with, PROBE)
+
+        let purpose = Purpose::InterimKey;
+        let nil_volume = VolumeId::from_bytes([0; 16]);
+        let args = self.encrypt_args(KeySource::Tpm2);
+        self.call("encrypt", purpose, nil_volume, &args, PROBE)
             .await
             .map(drop)
             .map_err(|error| error.to_string())
@@ -272,23 +289,26 @@ impl Credentials {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 other => usize::try_from(other?.len()).map_err(io::Error::other)?,
             };
+
             std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
             let mut file = File::options().write(true).open(&path)?;
             file.write_all(&vec![0; length])?;
             file.sync_all()?;
+
             std::fs::remove_file(&path)?;
             File::open(parent(&path))?.sync_all()
         };
+
         wipe().map_err(|error: io::Error| failed(purpose, volume, "wiped", error.to_string()))
     }
 
-    fn encrypt_args(&self, means: KeySource) -> [String; 3] {
-        [format!("--with-key={}", means.as_str()), self.tpm(), TPM2_PCRS.to_owned()]
+    fn encrypt_args(&self, source: KeySource) -> [String; 3] {
+        [format!("--with-key={}", source.as_str()), self.tpm(), TPM2_PCRS.to_owned()]
     }
 
     /// Returns the arguments for decryption. The PCRs are recorded in the ciphertext.
-    fn decrypt_args(&self, means: KeySource) -> Vec<String> {
-        match means {
+    fn decrypt_args(&self, source: KeySource) -> Vec<String> {
+        match source {
             KeySource::Tpm2 => vec![self.tpm()],
             KeySource::Host => Vec::new(),
         }
@@ -303,33 +323,35 @@ impl Credentials {
         verb: &str,
         purpose: Purpose,
         volume: VolumeId,
-        with: &[String],
+        extra_args: &[String],
         input: &[u8],
     ) -> Result<zeroize::Zeroizing<Vec<u8>>, ProgramError> {
         // The name is authenticated with the ciphertext, so one credential cannot be substituted
         // for another.
         let name = format!("--name=holdfast-{}-{volume}", purpose.as_str());
         let mut args = vec![verb.into(), name.into()];
-        args.extend(with.iter().map(Into::into));
+        args.extend(extra_args.iter().map(Into::into));
         args.extend(["-".into(), "-".into()]);
-        let (path, deadline) = (&self.options.systemd_creds, self.options.deadline);
+
+        let path = &self.options.systemd_creds;
+        let deadline = self.options.deadline;
         Program { path, deadline }.run(&args, input).await
     }
 }
 
-fn failed(purpose: Purpose, volume: VolumeId, what: &'static str, why: String) -> VolumeError {
-    call_failed(purpose, volume, what, &ProgramError::Other(why))
+fn failed(purpose: Purpose, volume: VolumeId, action: &'static str, reason: String) -> VolumeError {
+    call_failed(purpose, volume, action, &ProgramError::Other(reason))
 }
 
 fn call_failed(
     purpose: Purpose,
     volume: VolumeId,
-    what: &'static str,
+    action: &'static str,
     error: &ProgramError,
 ) -> VolumeError {
     VolumeError::Credential {
         name: format!("{volume}.{}", purpose.as_str()),
-        what,
+        what: action,
         why: error.to_string(),
         is_tpm_lockout: matches!(error, ProgramError::TpmLockout),
     }
@@ -340,10 +362,12 @@ fn call_failed(
 fn write(path: &Path, credential: &Credential) -> io::Result<()> {
     let directory = parent(path);
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+
     let mut file = tempfile::NamedTempFile::new_in(directory)?;
     file.write_all(serde_json::to_string_pretty(credential)?.as_bytes())?;
     file.as_file().set_permissions(Permissions::from_mode(0o400))?;
     file.as_file().sync_all()?;
+
     file.persist(path).map_err(|error| error.error)?;
     File::open(directory)?.sync_all()?;
     File::open(parent(directory))?.sync_all()

@@ -32,16 +32,18 @@ impl ContentId {
         if let Some(id) = volume.id {
             return Ok(Self::Luks2(id));
         }
+
         let path = volume.path.clone();
         let name = volume.path.to_string_lossy();
         let read = dependencies::call(&name, deadline, move || file_system(&path)).await;
-        let found = read.map_err(|e| VolumeError::io(volume.path.display().to_string(), e))?;
-        Ok(found.map_or(Self::Other, Self::FileSystem))
+        let uuid =
+            read.map_err(|error| VolumeError::io(volume.path.display().to_string(), error))?;
+        Ok(uuid.map_or(Self::Other, Self::FileSystem))
     }
 }
 
 fn file_system(path: &Path) -> io::Result<Option<String>> {
-    Ok(file_system_at(&File::open(path)?, 0)?.map(|found| hex::encode(found.uuid)))
+    Ok(file_system_at(&File::open(path)?, 0)?.map(|file_system| hex::encode(file_system.uuid)))
 }
 
 /// The user's input for a volume, held for as long as it is needed.

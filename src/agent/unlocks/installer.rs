@@ -20,10 +20,11 @@ impl SystemUnlocks {
         {
             return Ok(());
         }
+
         let id = ProtectorId::new(uuid::Uuid::new_v4());
         let name = KeyName { id, version: KeyVersion::NONE };
-        let content = (bytes, CredentialMetadata::default());
-        self.credentials.store(Purpose::Installer, MACHINE, name, content).await
+        let metadata = CredentialMetadata::default();
+        self.credentials.store(Purpose::Installer, MACHINE, name, bytes, metadata).await
     }
 
     pub(super) fn has_installer(&self) -> Result<bool, VolumeError> {
@@ -35,6 +36,7 @@ impl SystemUnlocks {
         let Some(credential) = self.credentials.find(Purpose::Installer, MACHINE)? else {
             return Ok(None);
         };
+
         let is_transient = |error: &VolumeError| {
             matches!(error, VolumeError::Credential { is_tpm_lockout: true, .. })
         };
@@ -44,10 +46,16 @@ impl SystemUnlocks {
         {
             opened = self.credentials.open(Purpose::Installer, &credential).await;
             if let Some(error) = opened.as_ref().err().filter(|error| !is_transient(error)) {
-                tracing::warn!(%error, event = "agent.installer_secret_lost", "the installer's passphrase can no longer be decrypted: new key slots are not tested with it");
+                tracing::warn!(
+                    %error,
+                    event = "agent.installer_secret_lost",
+                    "the installer's passphrase can no longer be decrypted: new key slots are not \
+                     tested with it"
+                );
                 return self.credentials.wipe(Purpose::Installer, MACHINE).map(|()| None);
             }
         }
+
         Ok(UnlockSecret::new(UnlockOrigin::Passphrase, opened?).ok())
     }
 }

@@ -117,7 +117,8 @@ fn file_system(uuid: u8) -> Vec<u8> {
 #[tokio::test]
 async fn input_for_one_disk_does_not_apply_to_another_at_its_path() {
     let dir = tempfile::tempdir().unwrap();
-    let (unlocks, path) = (machine(dir.path()), dir.path().join("disk"));
+    let unlocks = machine(dir.path());
+    let path = dir.path().join("disk");
     let plain = volume(&path, None);
     let give = async || {
         let secret = Secret::new(b"correct horse".to_vec());
@@ -179,7 +180,8 @@ async fn input_for_a_volume_waiting_for_servers_survives_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("disk");
     write(&path, &file_system(1));
-    let (plain, id) = (volume(&path, None), VolumeId::new(uuid::Uuid::new_v4()));
+    let plain = volume(&path, None);
+    let id = VolumeId::new(uuid::Uuid::new_v4());
     let secret = Secret::new(b"correct horse".to_vec());
     let secret = UnlockSecret::new(UnlockOrigin::Passphrase, secret).ok();
     let first = machine(dir.path());

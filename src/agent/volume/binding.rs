@@ -66,6 +66,7 @@ impl UnlockOrders {
                 replace: order.replace,
             })
         };
+
         Some(Self {
             device: device.parse().ok()?,
             allowed: orders.allowed,
@@ -75,11 +76,12 @@ impl UnlockOrders {
     }
 
     pub(crate) fn of_volume(&self, volume: VolumeId) -> impl Iterator<Item = &ListedBinding> {
-        self.bindings.iter().filter(move |one| one.volume == volume)
+        self.bindings.iter().filter(move |binding| binding.volume == volume)
     }
 
     pub(crate) fn record_creation(&mut self, volume: VolumeId, id: BindingId) {
-        let (status, cause) = (BindingStatus::Untested, String::new());
+        let status = BindingStatus::Untested;
+        let cause = String::new();
         self.bindings.push(ListedBinding { id, volume, status, cause, replace: false });
     }
 
@@ -87,15 +89,17 @@ impl UnlockOrders {
     /// removal revokes the binding itself, and a passed test the volume's older bindings.
     pub(crate) fn record_status(&mut self, id: BindingId, status: BindingStatus, cause: &str) {
         let mut tested = None;
-        for one in self.bindings.iter_mut().rev() {
-            if one.id == id {
-                (one.status, one.cause) = (status, cause.to_owned());
-                tested = status.is_tested().then_some(one.volume);
-            } else if tested == Some(one.volume) {
-                one.status = BindingStatus::Removed;
+        for binding in self.bindings.iter_mut().rev() {
+            if binding.id == id {
+                binding.status = status;
+                cause.clone_into(&mut binding.cause);
+                tested = status.is_tested().then_some(binding.volume);
+            } else if tested == Some(binding.volume) {
+                binding.status = BindingStatus::Removed;
             }
         }
-        self.bindings.retain(|one| one.status != BindingStatus::Removed);
+
+        self.bindings.retain(|binding| binding.status != BindingStatus::Removed);
     }
 }
 
@@ -123,7 +127,7 @@ impl BindingBlocker {
     /// Returns the blocker of a discovered volume on a device that may use network unlock.
     pub(crate) fn of(volume: &Volume, rules: &Rules, needs_several_factors: bool) -> Option<Self> {
         let has_key_file =
-            volume.protectors.iter().any(|one| one.kind == ProtectorType::ExternalKey);
+            volume.protectors.iter().any(|protector| protector.kind == ProtectorType::ExternalKey);
 
         match volume.kind {
             VolumeKind::RemovableData => Some(Self::Removable),
@@ -168,7 +172,10 @@ pub(crate) fn next_step(
 ) -> Option<BindingStep> {
     let mut live = Vec::new();
     for listed in orders.of_volume(volume) {
-        let urls = present.iter().find(|one| one.id == listed.id).and_then(|one| one.urls.as_ref());
+        let urls = present
+            .iter()
+            .find(|binding| binding.id == listed.id)
+            .and_then(|binding| binding.urls.as_ref());
         match (urls, goal) {
             (Some(urls), BindingGoal::Bound(_)) if urls.device == orders.device => {
                 live.push((listed, &urls.servers));
@@ -176,15 +183,16 @@ pub(crate) fn next_step(
             _ => return Some(BindingStep::Revoke(listed.id)),
         }
     }
+
     let BindingGoal::Bound(servers) = goal else {
-        return present.first().map(|one| BindingStep::Remove(one.id));
+        return present.first().map(|binding| BindingStep::Remove(binding.id));
     };
 
     // The orders do not cover the machine's earlier device ids, whose bindings may still boot it.
     let has_successor = live.iter().any(|(listed, _)| listed.status.is_tested());
-    let is_obsolete = |one: &&&Binding| match &one.urls {
+    let is_obsolete = |binding: &&&Binding| match &binding.urls {
         Some(urls) if urls.device != orders.device => has_successor,
-        _ => live.iter().all(|(listed, _)| listed.id != one.id),
+        _ => live.iter().all(|(listed, _)| listed.id != binding.id),
     };
     if let Some(obsolete) = present.iter().find(is_obsolete) {
         return Some(BindingStep::Remove(obsolete.id));
@@ -199,6 +207,7 @@ pub(crate) fn next_step(
         let wanted = choose_addresses(servers, &BTreeSet::new());
         return (!wanted.is_empty()).then_some(BindingStep::Create(wanted));
     };
+
     let wanted = choose_addresses(servers, current);
     Some(if wanted.is_empty() || (!newest.replace && wanted == *current) {
         BindingStep::Assess(newest.clone())
@@ -212,15 +221,19 @@ pub(crate) fn next_step(
 
 /// Returns one address per server: the one in the `current` token, or else preferably an IPv4
 /// address, because an initramfs configures only IPv4 by default. If a lookup has failed, the
-/// token's addresses stay until another server moves, because any of them may belong to that server.
+/// token's addresses stay until another server moves, because any of them may belong to that
+/// server.
 fn choose_addresses(
     servers: &[Vec<SocketAddr>],
     current: &BTreeSet<SocketAddr>,
 ) -> BTreeSet<SocketAddr> {
-    let has_moved = |all: &Vec<_>| !all.is_empty() && all.iter().all(|it| !current.contains(it));
+    let has_moved = |addresses: &Vec<_>| {
+        !addresses.is_empty() && addresses.iter().all(|address| !current.contains(address))
+    };
     if servers.iter().any(Vec::is_empty) && !servers.iter().any(has_moved) {
         return current.clone();
     }
+
     let rank = |address: &SocketAddr| (!current.contains(address), *address);
-    servers.iter().filter_map(|all| all.iter().copied().min_by_key(rank)).collect()
+    servers.iter().filter_map(|addresses| addresses.iter().copied().min_by_key(rank)).collect()
 }

@@ -6,15 +6,16 @@ use super::{ProtectorType, Volume};
 
 /// Returns the operating system volume, followed by the fixed data volumes that it unlocks
 /// automatically, by drive letter. Windows does not need a volume that only a user unlocks.
-pub(super) fn system_then_automatic(found: &[Volume]) -> Vec<VolumeId> {
+pub(super) fn system_then_automatic(volumes: &[Volume]) -> Vec<VolumeId> {
     let is_needed = |volume: &&Volume| match volume.kind {
         VolumeKind::OperatingSystem => !volume.protectors.is_empty(),
         VolumeKind::FixedData => {
-            volume.protectors.iter().any(|one| one.kind == ProtectorType::ExternalKey)
+            volume.protectors.iter().any(|protector| protector.kind == ProtectorType::ExternalKey)
         }
         VolumeKind::RemovableData => false,
     };
-    let mut needed: Vec<_> = found.iter().filter(is_needed).collect();
+
+    let mut needed: Vec<_> = volumes.iter().filter(is_needed).collect();
     needed.sort_by_key(|volume| (volume.kind != VolumeKind::OperatingSystem, &volume.path));
     needed.iter().filter_map(|volume| volume.id).collect()
 }
@@ -35,13 +36,15 @@ mod tests {
             protectors: vec![Protector { kind: method, own: None, slot: None, identity: None }],
             ..Volume::bare(Path::new(letter), Some(id(number)), VolumeState::Protected)
         };
-        let found = [
+
+        let volumes = [
             drive(1, "E:", FixedData, ExternalKey),
             drive(2, "B:", FixedData, ExternalKey),
             drive(3, "F:", FixedData, Passphrase),
             drive(4, "G:", RemovableData, ExternalKey),
             drive(5, "C:", OperatingSystem, Tpm),
         ];
-        assert_eq!(system_then_automatic(&found), [5, 2, 1].map(id));
+
+        assert_eq!(system_then_automatic(&volumes), [5, 2, 1].map(id));
     }
 }

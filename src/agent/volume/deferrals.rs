@@ -15,10 +15,14 @@ pub struct Deferrals(BTreeMap<VolumeId, (ProtectorId, u64)>);
 impl Deferrals {
     /// Reads the deferrals in the response to a report. A malformed id defers nothing.
     pub(crate) fn of(response: &v1::ReportComplianceResponse) -> Self {
-        let read = |one: &v1::DeferredRotation| {
-            let newest = response.newest_keys.iter().find(|key| key.volume_id == one.volume_id)?;
-            Some((one.volume_id.parse().ok()?, (newest.protector_id.parse().ok()?, one.until_ms)))
+        let read = |rotation: &v1::DeferredRotation| {
+            let newest =
+                response.newest_keys.iter().find(|key| key.volume_id == rotation.volume_id)?;
+            let volume = rotation.volume_id.parse().ok()?;
+            let key = newest.protector_id.parse().ok()?;
+            Some((volume, (key, rotation.until_ms)))
         };
+
         let listed = response.deferred_rotations.iter().take(limits::MAX_DEVICE_VOLUMES);
         Self(listed.filter_map(read).collect())
     }

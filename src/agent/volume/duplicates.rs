@@ -28,25 +28,37 @@ pub(crate) struct Duplicate {
 
 impl fmt::Display for Duplicate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (path, of) = (self.path.display(), self.of.display());
+        let path = self.path.display();
+        let original = self.of.display();
         write!(
             f,
-            "another disk has the same id: {path} is a copy of {of} (a clone or snapshot) and stays as it is; detach it, or give it an id of its own"
+            "another disk has the same id: {path} is a copy of {original} (a clone or snapshot) \
+             and stays as it is; detach it, or give it an id of its own"
         )
     }
 }
 
-/// Keeps one volume per id in `found`, and returns the others. Prefers the volume that is in use,
+/// The claim of a volume to be the managed one among those with its id. The fields are compared
+/// in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    in_use: bool,
+    has_key: bool,
+    is_at_known_path: bool,
+}
+
+/// Keeps one volume per id in `volumes`, and returns the others. Prefers the volume that is in use,
 /// then the one with the last verified key, and only then the one at the last known path, because
 /// disk names change. `file_of` returns the backing file of a loop device.
 pub(crate) fn remove_duplicates<'a>(
-    found: &mut Vec<Volume>,
+    volumes: &mut Vec<Volume>,
     record_of: impl Fn(VolumeId) -> Option<&'a VolumeRecord>,
     file_of: impl Fn(&Path) -> Option<PathBuf>,
 ) -> Vec<Duplicate> {
     let mut chosen = BTreeMap::new();
-    for volume in found.iter() {
+    for volume in volumes.iter() {
         let Some(id) = volume.id else { continue };
+
         // Being attached does not count as in use: while cryptsetup encrypts a file, it attaches a
         // loop device of its own.
         let in_use = volume.state == VolumeState::Protected || !volume.mount_points.is_empty();
@@ -55,35 +67,52 @@ pub(crate) fn remove_duplicates<'a>(
         let has_key = verification.is_some_and(|verification| {
             volume.key_status(verification.protector) == Some(KeyStatus::Present)
         });
-        let rank = (in_use, has_key, record.is_some_and(|record| record.path == volume.path));
+        let is_at_known_path = record.is_some_and(|record| record.path == volume.path);
+        let rank = Rank { in_use, has_key, is_at_known_path };
+
         let (best, path) = chosen.entry(id).or_insert_with(|| (rank, volume.path.clone()));
         if rank > *best {
-            (*best, *path) = (rank, volume.path.clone());
+            *best = rank;
+            path.clone_from(&volume.path);
         }
     }
+
     let bytes_of = |path: &Path| file_of(path).unwrap_or_else(|| path.to_owned());
-    let (mut duplicates, mut findings) = (Vec::new(), Vec::new());
-    found.retain(|volume| {
-        let of = volume.id.and_then(|id| chosen.get(&id)).map(|(_, path)| path);
-        let Some(of) = of.filter(|of| **of != volume.path) else { return true };
-        let (path, is_same) = (volume.path.clone(), bytes_of(&volume.path) == bytes_of(of));
+    let mut duplicates = Vec::new();
+    let mut findings = Vec::new();
+    volumes.retain(|volume| {
+        let original_path = volume.id.and_then(|id| chosen.get(&id)).map(|(_, path)| path);
+        let Some(original_path) =
+            original_path.filter(|original_path| **original_path != volume.path)
+        else {
+            return true;
+        };
+        let path = volume.path.clone();
+        let is_same = bytes_of(&volume.path) == bytes_of(original_path);
+
         // A copy has the same volume key, so whatever opens the copy also decrypts the original.
-        let opening = volume.findings.iter().filter(|it| it.kind != FindingKind::Unexamined);
+        let opening =
+            volume.findings.iter().filter(|finding| finding.kind != FindingKind::Unexamined);
         for finding in opening.filter(|_| !is_same) {
             let text = format!("on its copy {}, {}", path.display(), finding.text);
-            findings.push((of.clone(), Finding::new(finding.kind, None, text)));
+            findings.push((original_path.clone(), Finding::new(finding.kind, None, text)));
         }
-        duplicates.push(Duplicate { path, of: of.clone(), is_same_storage: is_same });
+
+        duplicates.push(Duplicate { path, of: original_path.clone(), is_same_storage: is_same });
         false
     });
-    for (of, finding) in findings {
-        let Some(original) = found.iter_mut().find(|volume| volume.path == of) else { continue };
+
+    for (original_path, finding) in findings {
+        let Some(original) = volumes.iter_mut().find(|volume| volume.path == original_path) else {
+            continue;
+        };
         // The original's own finding comes first, because the user is asked to repair that one.
         if finding.kind != FindingKind::InstallerPassphrase || !original.has_installer_passphrase()
         {
             original.add_finding(Finding::exposed(None, finding.text));
         }
     }
+
     duplicates
 }
 
@@ -128,27 +157,32 @@ mod tests {
     /// Returns the path that is kept and the duplicate, for two volumes with one id. The disk at
     /// `/dev/vdb` was managed before and had the key.
     fn deduplicate(volumes: [Volume; 2]) -> (PathBuf, Duplicate) {
-        let mut found = Vec::from(volumes);
+        let mut discovered = Vec::from(volumes);
         let file_of = |path: &Path| path.ends_with("loop0").then(|| "/srv/disk.img".into());
-        let (fingerprint, verified_at_ms) = (String::new(), 0);
+        let fingerprint = String::new();
+        let verified_at_ms = 0;
         let verification =
             VerificationRecord { protector: KEY, version: 1, fingerprint, verified_at_ms };
         let mut record = VolumeRecord::new(ID, Path::new("/dev/vdb"));
         record.verification = Some(verification);
-        let mut deduplicate = remove_duplicates(&mut found, |_| Some(&record), file_of);
-        assert_eq!((found.len(), deduplicate.len()), (1, 1));
-        (found.remove(0).path, deduplicate.remove(0))
+
+        let mut duplicates = remove_duplicates(&mut discovered, |_| Some(&record), file_of);
+        assert_eq!((discovered.len(), duplicates.len()), (1, 1));
+        (discovered.remove(0).path, duplicates.remove(0))
     }
 
     #[test]
     fn exposed_key_of_a_copy_exposes_the_original() {
-        let mut found = [("/dev/vda", VolumeState::Protected), ("/dev/vdb", VolumeState::Locked)]
-            .map(volume)
-            .to_vec();
-        found[1].add_finding(Finding::exposed(Some(3), "a key is exposed".to_owned()));
-        remove_duplicates(&mut found, |_| None, |_| None);
+        let mut discovered =
+            [("/dev/vda", VolumeState::Protected), ("/dev/vdb", VolumeState::Locked)]
+                .map(volume)
+                .to_vec();
+        discovered[1].add_finding(Finding::exposed(Some(3), "a key is exposed".to_owned()));
+
+        remove_duplicates(&mut discovered, |_| None, |_| None);
+
         let text = "on its copy /dev/vdb, a key is exposed".to_owned();
-        assert_eq!(found[0].findings, [Finding::exposed(None, text)]);
+        assert_eq!(discovered[0].findings, [Finding::exposed(None, text)]);
     }
 
     #[test]
@@ -162,9 +196,9 @@ mod tests {
             original.findings.extend(original_has_it.then(|| finding.clone()));
             copy.add_finding(finding);
 
-            let mut found = vec![original, copy];
-            remove_duplicates(&mut found, |_| None, |_| None);
-            let kinds: Vec<_> = found[0].findings.iter().map(|finding| finding.kind).collect();
+            let mut discovered = vec![original, copy];
+            remove_duplicates(&mut discovered, |_| None, |_| None);
+            let kinds: Vec<_> = discovered[0].findings.iter().map(|finding| finding.kind).collect();
             assert_eq!(kinds, [expected]);
         }
     }
@@ -179,6 +213,7 @@ mod tests {
         ] {
             let (path, duplicate) = deduplicate(volumes.map(volume));
             assert_eq!((path.as_path(), duplicate.path.as_path()), (kept.as_ref(), copy.as_ref()));
+
             let paths = without_duplicates(
                 vec![copy.into(), kept.into()],
                 std::slice::from_ref(&duplicate),
@@ -200,6 +235,7 @@ mod tests {
             slot: None,
             identity: None,
         });
+
         assert_eq!(deduplicate([copy, disk]).0, Path::new("/dev/vda"));
     }
 
@@ -207,7 +243,9 @@ mod tests {
     fn file_and_its_loop_device_are_one_volume_without_a_fault() {
         let volumes =
             [("/srv/disk.img", VolumeState::Locked), ("/dev/loop0", VolumeState::Protected)];
+
         let (path, duplicate) = deduplicate(volumes.map(volume));
+
         assert_eq!(path, Path::new("/dev/loop0"));
         assert_eq!(
             without_duplicates(vec!["/srv/disk.img".into()], std::slice::from_ref(&duplicate)),

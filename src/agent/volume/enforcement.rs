@@ -87,13 +87,15 @@ impl Volume {
     /// Returns true if only recovery keys unlock the volume.
     pub(crate) fn lacks_regular_unlock(&self) -> bool {
         use ProtectorType::{RecoveryKey, RecoveryPassword};
-        self.protectors.iter().all(|one| matches!(one.kind, RecoveryKey | RecoveryPassword(_)))
+        self.protectors
+            .iter()
+            .all(|protector| matches!(protector.kind, RecoveryKey | RecoveryPassword(_)))
     }
 
     /// Returns true if the TPM unlocks the volume only with a PIN.
     pub(crate) fn asks_for_pin(&self) -> bool {
         use ProtectorType::{Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey};
-        let kinds = || self.protectors.iter().map(|one| &one.kind);
+        let kinds = || self.protectors.iter().map(|protector| &protector.kind);
         kinds().any(|kind| matches!(kind, TpmPin | TpmPinStartupKey))
             && !kinds().any(|kind| matches!(kind, Tpm | TpmStartupKey))
     }
@@ -107,28 +109,41 @@ impl ProtectionHistory {
     /// Updates the history with the volume's present state.
     pub fn observe(&mut self, volume: &Volume, now: Timestamp) {
         use ProtectorType as Type;
+
         let is_system = volume.kind == VolumeKind::OperatingSystem;
-        let others = || volume.protectors.iter().filter(|it| it.own.is_none()).map(|it| &it.kind);
+        let others = || {
+            volume
+                .protectors
+                .iter()
+                .filter(|protector| protector.own.is_none())
+                .map(|protector| &protector.kind)
+        };
         let had_secret = others()
-            .any(|it| matches!(it, Type::TpmPin | Type::TpmPinStartupKey | Type::Passphrase));
+            .any(|kind| matches!(kind, Type::TpmPin | Type::TpmPinStartupKey | Type::Passphrase));
         let had_token = others().any(|kind| match kind {
             Type::TpmStartupKey | Type::TpmPinStartupKey => true,
             // Beside the TPM, a key file only serves for recovery.
             Type::ExternalKey => {
-                is_system && !others().any(|it| matches!(it, Type::Tpm | Type::TpmPin))
+                is_system && !others().any(|kind| matches!(kind, Type::Tpm | Type::TpmPin))
             }
             Type::SmartCard | Type::Other(_) => volume.depends_on_unlock_methods(),
             _ => false,
         });
+
         self.had_secret |= had_secret;
         self.had_token |= had_token;
+
         // A clock that was set back must not prolong a wait.
         let earliest = |since: Option<u64>| Some(since.unwrap_or(u64::MAX).min(now.as_millis()));
         match volume.state {
             VolumeState::Plain { .. } => self.end_suspension(),
-            VolumeState::Encrypting(_) => (self.was_on, self.off_since_ms) = (Some(false), None),
+            VolumeState::Encrypting(_) => {
+                self.was_on = Some(false);
+                self.off_since_ms = None;
+            }
             VolumeState::Protected | VolumeState::Locked if volume.lacks_regular_unlock() => {
-                (self.was_on, self.off_since_ms) = (Some(true), None);
+                self.was_on = Some(true);
+                self.off_since_ms = None;
                 self.recovery_only_since_ms = earliest(self.recovery_only_since_ms);
             }
             VolumeState::Protected | VolumeState::Locked => {
@@ -142,8 +157,9 @@ impl ProtectionHistory {
             }
             VolumeState::Suspended => {
                 // No machine is delivered with a recovery password.
-                let has_password = volume.protectors.iter().any(|it| it.own.is_some())
-                    || others().any(|it| matches!(it, Type::RecoveryPassword(_)));
+                let has_password =
+                    volume.protectors.iter().any(|protector| protector.own.is_some())
+                        || others().any(|kind| matches!(kind, Type::RecoveryPassword(_)));
                 self.was_on.get_or_insert(has_password);
                 self.off_since_ms = earliest(self.off_since_ms);
             }

@@ -35,7 +35,8 @@ impl Exemptions {
         volume: &Volume,
         id: VolumeId,
     ) -> Option<VolumeId> {
-        let unmanaged = volume.mount_points.first().map(|at| plain_id(device, at));
+        let unmanaged =
+            volume.mount_points.first().map(|mount_point| plain_id(device, mount_point));
         let listed =
             [Some(id), unmanaged].into_iter().flatten().find(|id| self.volumes.contains(id));
         listed.or(self.device.then_some(id))

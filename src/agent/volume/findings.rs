@@ -48,9 +48,9 @@ impl Finding {
 
     /// Creates the finding for an unexamined method that the policy can accept by `name`. The
     /// remedy never is a removal, because the machine may have no other way to boot.
-    pub(crate) fn acceptable(slot: Option<u8>, what: &str, name: String) -> Self {
+    pub(crate) fn acceptable(slot: Option<u8>, problem: &str, name: String) -> Self {
         let text =
-            format!("{what}: if you trust it, add {name:?} to accept_unexamined in the policy");
+            format!("{problem}: if you trust it, add {name:?} to accept_unexamined in the policy");
         Self { name, ..Self::unexamined(slot, text) }
     }
 }
@@ -68,15 +68,15 @@ impl Volume {
         for protector in self.protectors.clone() {
             let ProtectorType::Other(name) = protector.kind else { continue };
             if !self.has_finding_for(protector.slot) {
-                let what = format!("the agent cannot examine the unlock method {name:?}");
+                let problem = format!("the agent cannot examine the unlock method {name:?}");
                 self.add_finding(match protector.slot {
                     Some(slot) => {
-                        let what = format!("{what} in key slot {slot}");
-                        Finding::acceptable(Some(slot), &what, format!("token:{name}"))
+                        let problem = format!("{problem} in key slot {slot}");
+                        Finding::acceptable(Some(slot), &problem, format!("token:{name}"))
                     }
                     None => Finding::unexamined(
                         None,
-                        format!("{what}: replace it with a supported method"),
+                        format!("{problem}: replace it with a supported method"),
                     ),
                 });
             }
@@ -97,8 +97,9 @@ impl Volume {
                 | VolumeState::Suspended
                 | VolumeState::Unsupported(Unsupported::NullCipher | Unsupported::Decrypting)
         );
+
         // The keys on a volume with the installer's passphrase need no remedy of their own.
-        let needs_no_secret = |one: &Finding| one.kind <= FindingKind::EmptyPassphrase;
+        let needs_no_secret = |finding: &Finding| finding.kind <= FindingKind::EmptyPassphrase;
         is_unprotected || self.findings.iter().any(needs_no_secret)
     }
 

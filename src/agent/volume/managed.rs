@@ -47,19 +47,23 @@ pub(crate) struct ManagedVolumes {
 impl ManagedVolumes {
     pub(crate) fn open(state_dir: &Path) -> Self {
         let file = StateFile::new(StateFs, state_dir.join("care.json"));
-        let (kept, seen, read_error) = match file.read() {
+        let (persistent, seen, read_error) = match file.read() {
             Ok(Some(ManagedVolumesFile { paths, volumes })) => (paths, volumes, None),
             Ok(None) => Default::default(),
             Err(error) => (Vec::new(), BTreeMap::new(), Some(error.to_string())),
         };
-        Self { file, persistent: kept, seen: Mutex::new(seen), transient: Vec::new(), read_error }
+
+        Self { file, persistent, seen: Mutex::new(seen), transient: Vec::new(), read_error }
     }
 
     /// Returns a message for the user if the list of managed volumes could not be read.
     pub(crate) fn fault(&self) -> Option<String> {
         let file = self.file.path().display();
         self.read_error.as_ref().map(|read_error| {
-            format!("the list of managed volumes can't be read from {file}: add each volume again (holdfast-agent protect): {read_error}")
+            format!(
+                "the list of managed volumes can't be read from {file}: add each volume again \
+                 (holdfast-agent protect): {read_error}"
+            )
         })
     }
 
@@ -70,12 +74,15 @@ impl ManagedVolumes {
         if name.is_none() && !self.transient.iter().any(|known| known == path) {
             self.transient.push(path.to_owned());
         }
+
         let new = name.filter(|name| !self.persistent.contains(name));
         if new.is_some() || self.read_error.is_some() {
             let paths: Vec<PathBuf> = self.persistent.iter().cloned().chain(new).collect();
             self.write(&paths, &self.seen.lock())?;
-            (self.persistent, self.read_error) = (paths, None);
+            self.persistent = paths;
+            self.read_error = None;
         }
+
         Ok(())
     }
 
@@ -85,28 +92,38 @@ impl ManagedVolumes {
 
     /// Records which volumes are at the saved paths, so that they can be recognised as detached
     /// later.
-    fn record_seen(&self, found: &[Volume]) {
+    fn record_seen(&self, discovered: &[Volume]) {
         let mut seen = self.seen.lock();
         let before = seen.clone();
         for name in &self.persistent {
-            let path = platform::path_of(name, found);
-            let volume = found.iter().find(|volume| Some(&volume.path) == path.as_ref());
+            let path = platform::path_of(name, discovered);
+            let volume = discovered.iter().find(|volume| Some(&volume.path) == path.as_ref());
             if let Some(id) = volume.and_then(|volume| volume.id) {
                 seen.insert(name.clone(), id);
             }
         }
+
         if *seen != before
             && let Err(error) = self.write(&self.persistent, &seen)
         {
-            tracing::warn!(path = %self.file.path().display(), %error, event = "agent.managed_volumes_save_failed", "the list of managed volumes can't be saved");
+            tracing::warn!(
+                path = %self.file.path().display(),
+                %error,
+                event = "agent.managed_volumes_save_failed",
+                "the list of managed volumes can't be saved"
+            );
         }
     }
 
-    /// Returns the paths of those of the `found` volumes that no administrator has named.
-    pub(crate) fn unrequested(&self, configured: &[PathBuf], found: &[Volume]) -> Vec<PathBuf> {
+    /// Returns the paths of those of the `discovered` volumes that no administrator has named.
+    pub(crate) fn unrequested(
+        &self,
+        configured: &[PathBuf],
+        discovered: &[Volume],
+    ) -> Vec<PathBuf> {
         let names = configured.iter().chain(&self.persistent).chain(&self.transient);
-        let named: Vec<_> = names.filter_map(|name| platform::path_of(name, found)).collect();
-        found
+        let named: Vec<_> = names.filter_map(|name| platform::path_of(name, discovered)).collect();
+        discovered
             .iter()
             .map(|volume| volume.path.clone())
             .filter(|path| !named.contains(path))
@@ -118,27 +135,30 @@ impl ManagedVolumes {
     pub(crate) fn paths(
         &self,
         configured: &[PathBuf],
-        found: &[Volume],
+        discovered: &[Volume],
         volume_store: &VolumeStateStore,
     ) -> Vec<PathBuf> {
-        let ours = |volume: &&Volume| {
+        let is_ours = |volume: &&Volume| {
             // While the earlier id is present too, the volume is a copy.
             let earlier = volume_store.under_earlier_id(volume).map(|record| record.volume);
             volume.id.is_some_and(|id| volume_store.get(id).is_some())
-                || (earlier.is_some() && found.iter().all(|other| other.id != earlier))
+                || (earlier.is_some() && discovered.iter().all(|other| other.id != earlier))
         };
-        let ours = found.iter().filter(ours).map(|volume| volume.path.clone());
-        self.record_seen(found);
+        let ours = discovered.iter().filter(is_ours).map(|volume| volume.path.clone());
+
+        self.record_seen(discovered);
         let seen = self.seen.lock();
         // A protected disk may be detached. It is found again wherever it is reattached.
         let is_detached = |name: &&PathBuf| {
             let known = seen.get(*name).and_then(|id| volume_store.get(*id));
-            platform::path_of(name, found).is_none() && known.is_some_and(|record| record.encrypted)
+            platform::path_of(name, discovered).is_none()
+                && known.is_some_and(|record| record.encrypted)
         };
-        let kept = self.persistent.iter().filter(|name| !is_detached(name));
-        let named = configured.iter().chain(kept).chain(&self.transient);
+        let attached = self.persistent.iter().filter(|name| !is_detached(name));
+        let named = configured.iter().chain(attached).chain(&self.transient);
         let named =
-            named.map(|name| platform::path_of(name, found).unwrap_or_else(|| name.clone()));
+            named.map(|name| platform::path_of(name, discovered).unwrap_or_else(|| name.clone()));
+
         let mut paths: Vec<PathBuf> = Vec::new();
         for path in named.chain(ours) {
             if !paths.contains(&path) && paths.len() < limits::MAX_DEVICE_VOLUMES {
@@ -160,16 +180,20 @@ mod tests {
     fn file_stays_managed_after_restart_but_unstable_device_name_does_not() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
-        let (file, device) = (root.join("volume"), PathBuf::from("/dev/null"));
+        let file = root.join("volume");
+        let device = PathBuf::from("/dev/null");
         std::fs::File::create(&file).unwrap();
         let volume_store = VolumeStateStore::open(StdFs, &root.join("volumes")).unwrap();
         let mut managed = ManagedVolumes::open(&root);
+
         for path in [&file, &device, &file] {
             managed.add(path, None).unwrap();
         }
+
         assert_eq!(managed.paths(&[], &[], &volume_store), [file.clone(), device]);
-        let again = ManagedVolumes::open(&root);
-        assert_eq!(again.paths(std::slice::from_ref(&file), &[], &volume_store), [file]);
+
+        let reopened = ManagedVolumes::open(&root);
+        assert_eq!(reopened.paths(std::slice::from_ref(&file), &[], &volume_store), [file]);
     }
 
     #[test]
@@ -177,11 +201,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("care.json");
         assert_eq!(ManagedVolumes::open(dir.path()).fault(), None, "nothing was given yet");
+
         // One path with a persistent name, and one without.
         for path in [file.as_path(), Path::new("/dev/null")] {
             StdFs.write_atomically(&file, b"{").unwrap();
             let mut managed = ManagedVolumes::open(dir.path());
             assert!(managed.fault().unwrap().contains("holdfast-agent protect"));
+
             managed.add(path, None).unwrap();
             assert_eq!((managed.fault(), ManagedVolumes::open(dir.path()).fault()), (None, None));
         }
@@ -191,21 +217,25 @@ mod tests {
     fn protected_volume_may_be_detached_but_unprotected_one_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
-        let (path, id) = (root.join("volume"), VolumeId::new(uuid::Uuid::new_v4()));
+        let path = root.join("volume");
+        let id = VolumeId::new(uuid::Uuid::new_v4());
         std::fs::File::create(&path).unwrap();
         let mut volume_store = VolumeStateStore::open(StdFs, &root.join("volumes")).unwrap();
         let mut record = VolumeRecord::new(id, &path);
         volume_store.put(record.clone()).unwrap();
+
         let mut managed = ManagedVolumes::open(&root);
         managed.add(&path, None).unwrap();
-        let found = Volume::bare(&path, Some(id), VolumeState::Protected);
+        let volume = Volume::bare(&path, Some(id), VolumeState::Protected);
         assert_eq!(
-            managed.paths(&[], std::slice::from_ref(&found), &volume_store),
+            managed.paths(&[], std::slice::from_ref(&volume), &volume_store),
             std::slice::from_ref(&path)
         );
+
         std::fs::remove_file(&path).unwrap();
         let managed = ManagedVolumes::open(&root);
         assert_eq!(managed.paths(&[], &[], &volume_store), [path]);
+
         record.encrypted = true;
         volume_store.put(record).unwrap();
         assert!(managed.paths(&[], &[], &volume_store).is_empty());

@@ -52,7 +52,9 @@ impl OtherOwner {
         match self {
             Self::Active => "it belongs to another system, whose recovery key the servers hold",
             Self::Unconfirmed => {
-                "it has keys of another system that the servers have not confirmed: start that system and its agent, detach the disk, or see \"Two systems on one computer\" in the manual"
+                "it has keys of another system that the servers have not confirmed: start that \
+                 system and its agent, detach the disk, or see \"Two systems on one computer\" in \
+                 the manual"
             }
         }
     }

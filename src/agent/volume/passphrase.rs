@@ -43,6 +43,6 @@ impl Volume {
             || self
                 .findings
                 .iter()
-                .any(|it| it.kind == FindingKind::Unexamined && it.slot.is_some())
+                .any(|finding| finding.kind == FindingKind::Unexamined && finding.slot.is_some())
     }
 }

@@ -82,7 +82,8 @@ pub enum Refusal {
     Exempt,
     /// No administrator has asked for enforcement.
     #[error(
-        "enforcement is off, so the agent only escrows and reports: set the policy rule enforce_on_windows, or run holdfast-agent protect"
+        "enforcement is off, so the agent only escrows and reports: set the policy rule \
+         enforce_on_windows, or run holdfast-agent protect"
     )]
     NotEnforced,
     /// The volume is removable.
@@ -90,22 +91,26 @@ pub enum Refusal {
     Removable,
     /// This product encrypts disks of the machine.
     #[error(
-        "{0} loads at boot, and BitLocker on top of it can make Windows unbootable: decrypt with that product, and remove it"
+        "{0} loads at boot, and BitLocker on top of it can make Windows unbootable: decrypt with \
+         that product, and remove it"
     )]
     OtherProduct(&'static str),
     /// Another installation of Windows starts from the volume.
     #[error(
-        "it holds another Windows, which would no longer start: protect it from that Windows, or exempt the volume"
+        "it holds another Windows, which would no longer start: protect it from that Windows, or \
+         exempt the volume"
     )]
     SecondWindows,
     /// The machine runs Windows Server.
     #[error(
-        "this machine is a server, where the agent changes only named volumes: run holdfast-agent protect, or exempt the device"
+        "this machine is a server, where the agent changes only named volumes: run holdfast-agent \
+         protect, or exempt the device"
     )]
     Server,
     /// The volume is on this kind of disk.
     #[error(
-        "it is on {0} disk, which other machines could no longer read: run holdfast-agent protect, or exempt the volume"
+        "it is on {0} disk, which other machines could no longer read: run holdfast-agent \
+         protect, or exempt the volume"
     )]
     Detachable(&'static str),
 }
@@ -189,6 +194,7 @@ impl Change {
                 return Err(VolumeError::Refused { path: path.to_owned(), refusal });
             }
         }
+
         Ok(())
     }
 }

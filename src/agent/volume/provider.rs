@@ -32,8 +32,8 @@ pub trait VolumeProvider: Send + Sync {
     /// True if the provider implements the methods for bindings.
     const HAS_NETWORK_UNLOCK: bool = false;
 
-    /// Returns the paths of those of the `found` volumes that are managed because of the policy.
-    fn required_volumes(&self, _found: &[Volume], _rules: &Rules) -> Vec<PathBuf> {
+    /// Returns the paths of those of the `volumes` that are managed because of the policy.
+    fn required_volumes(&self, _volumes: &[Volume], _rules: &Rules) -> Vec<PathBuf> {
         Vec::new()
     }
 
@@ -96,8 +96,8 @@ pub trait VolumeProvider: Send + Sync {
         _pin: Secret,
         _typed_key: Option<RecoveryKey>,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send {
-        let is = "not waiting for a PIN";
-        std::future::ready(Err(VolumeError::WrongState { path: path.to_owned(), is }))
+        let state = "not waiting for a PIN";
+        std::future::ready(Err(VolumeError::WrongState { path: path.to_owned(), is: state }))
     }
 
     /// Returns all volumes of the machine, and the configured ones. A volume that cannot be
@@ -214,16 +214,16 @@ pub trait VolumeProvider: Send + Sync {
         async { Ok(()) }
     }
 
-    /// Returns the paths of those of the `found` volumes that belong to the running system and are
+    /// Returns the paths of those of the `volumes` that belong to the running system and are
     /// managed by default. None of them is unencrypted, so this never causes an encryption.
-    fn system_volumes(&self, _found: &[Volume]) -> Vec<PathBuf> {
+    fn system_volumes(&self, _volumes: &[Volume]) -> Vec<PathBuf> {
         Vec::new()
     }
 
-    /// Returns the ids of the encrypted volumes among `found` that the boot needs, in the order in
-    /// which it unlocks them.
-    fn boot_order(&self, found: &[Volume]) -> Vec<VolumeId> {
-        super::boot::system_then_automatic(found)
+    /// Returns the ids of the encrypted `volumes` that the boot needs, in the order in which it
+    /// unlocks them.
+    fn boot_order(&self, volumes: &[Volume]) -> Vec<VolumeId> {
+        super::boot::system_then_automatic(volumes)
     }
 
     /// Returns a tested secret for the volume that the machine holds without the agent, such as a
@@ -336,8 +336,8 @@ pub trait VolumeProvider: Send + Sync {
         _approved: u64,
         _pin: Option<&Secret>,
     ) -> impl Future<Output = Result<(), VolumeError>> + Send {
-        let is = "not waiting for a new TPM enrolment";
-        std::future::ready(Err(VolumeError::WrongState { path: path.to_owned(), is }))
+        let state = "not waiting for a new TPM enrolment";
+        std::future::ready(Err(VolumeError::WrongState { path: path.to_owned(), is: state }))
     }
 
     /// Returns true if this machine is set up as a Holdfast server.

@@ -29,6 +29,14 @@ pub enum UnlockOrigin {
     System,
 }
 
+/// The result of testing a secret on one key slot.
+#[derive(Debug)]
+#[cfg_attr(not(target_os = "linux"), allow(dead_code, reason = "only LUKS2 has key slots"))]
+struct SlotTest {
+    slot: Fingerprint,
+    opens: bool,
+}
+
 /// A secret that unlocks a volume, as the exact bytes that its slot requires.
 #[derive(Debug)]
 pub struct UnlockSecret {
@@ -36,7 +44,7 @@ pub struct UnlockSecret {
     bytes: Secret,
     /// Whether the secret opens each key slot on which it or a copy was tested. A test can take
     /// seconds and a gibibyte, and a cache elsewhere would need a hash of the secret.
-    tests: Arc<Mutex<Vec<(Fingerprint, bool)>>>,
+    tests: Arc<Mutex<Vec<SlotTest>>>,
 }
 
 impl UnlockSecret {
@@ -88,13 +96,13 @@ impl UnlockSecret {
     /// Returns whether the secret opens a key slot; `None` if that has not been tested.
     #[cfg(target_os = "linux")]
     pub(crate) fn test_result(&self, slot: Fingerprint) -> Option<bool> {
-        self.tests.lock().iter().find(|(tested, _)| *tested == slot).map(|(_, opens)| *opens)
+        self.tests.lock().iter().find(|test| test.slot == slot).map(|test| test.opens)
     }
 
     /// Records whether the secret opens a key slot.
     #[cfg(target_os = "linux")]
     pub(crate) fn record_test(&self, slot: Fingerprint, opens: bool) {
-        self.tests.lock().push((slot, opens));
+        self.tests.lock().push(SlotTest { slot, opens });
     }
 
     /// Returns a user's secret with its line ending removed, or with one added if it has none.
@@ -104,9 +112,11 @@ impl UnlockSecret {
         if !matches!(self.origin, UnlockOrigin::Passphrase | UnlockOrigin::KeyFile) {
             return None;
         }
+
         let bytes = self.expose_secret();
-        let other = without_line_end(bytes).map_or_else(|| [bytes, b"\n"].concat(), <[u8]>::to_vec);
-        Self::new(self.origin, Secret::new(other)).ok()
+        let toggled =
+            without_line_end(bytes).map_or_else(|| [bytes, b"\n"].concat(), <[u8]>::to_vec);
+        Self::new(self.origin, Secret::new(toggled)).ok()
     }
 
     /// Returns true if the secret is one line of text including its line ending, which a user
@@ -133,10 +143,11 @@ mod tests {
 
     #[test]
     fn user_secret_has_a_variant_with_the_line_ending_toggled() {
-        let other = |origin, bytes: &[u8]| {
+        let toggled = |origin, bytes: &[u8]| {
             let secret = UnlockSecret::new(origin, Secret::new(bytes.to_vec())).unwrap();
-            secret.with_line_end_toggled().map(|other| other.expose_secret().to_vec())
+            secret.with_line_end_toggled().map(|toggled| toggled.expose_secret().to_vec())
         };
+
         for (given, expected) in [
             (&b"correct horse"[..], Some(&b"correct horse\n"[..])),
             (b"correct horse\n", Some(b"correct horse")),
@@ -144,9 +155,9 @@ mod tests {
             (b"two\nlines\n\n", Some(b"two\nlines\n")),
             (b"\n", None),
         ] {
-            assert_eq!(other(UnlockOrigin::Passphrase, given).as_deref(), expected);
+            assert_eq!(toggled(UnlockOrigin::Passphrase, given).as_deref(), expected);
         }
-        assert_eq!(other(UnlockOrigin::AdminKey, b"correct horse"), None);
+        assert_eq!(toggled(UnlockOrigin::AdminKey, b"correct horse"), None);
     }
 
     #[test]
@@ -155,12 +166,13 @@ mod tests {
             let secret = UnlockSecret::new(UnlockOrigin::Passphrase, Secret::new(bytes.to_vec()));
             secret.unwrap().is_terminated_line()
         };
+
         assert!(
             is_terminated_line("pferd, hölzern\r\n".as_bytes())
                 && is_terminated_line(b"correct horse\n")
         );
-        for other in [&b"correct horse"[..], b"two\nlines\n", b"\xff\xfe\n", b"\0\n"] {
-            assert!(!is_terminated_line(other), "{other:?}");
+        for bytes in [&b"correct horse"[..], b"two\nlines\n", b"\xff\xfe\n", b"\0\n"] {
+            assert!(!is_terminated_line(bytes), "{bytes:?}");
         }
     }
 }

@@ -170,6 +170,7 @@ impl VolumeRecord {
         self.known = version.get();
         self.receipt = Some(protector);
         self.escrowed_at_ms = Some(at.as_millis());
+
         // The lost key may have been escrowed again.
         self.lost = self.lost.filter(|lost| *lost != protector);
     }
@@ -184,6 +185,7 @@ impl VolumeRecord {
                 .as_ref()
                 .filter(|verification| verification.version == self.known);
             self.lose_receipt(newest.map(|verification| verification.protector));
+
             // The rotation request referred to an obsolete version, and a new key is generated in
             // any case.
             self.rotation_due = None;
@@ -194,35 +196,44 @@ impl VolumeRecord {
     /// is the servers' key, if known.
     pub fn lose_receipt(&mut self, newest: Option<ProtectorId>) {
         self.foreign_receipts.values_mut().for_each(|at| *at = 0);
+
         let receipt = self.receipt.take();
-        let opens = self
+        let unlocking_key = self
             .verification
             .as_ref()
             .map(|verification| verification.protector)
             .or(receipt)
             .or(self.lost);
-        self.lost = opens.filter(|key| Some(*key) != newest);
+        self.lost = unlocking_key.filter(|key| Some(*key) != newest);
     }
 
     /// Records that the servers have regained the key that they had lost. The key's age is
     /// unchanged.
     pub fn restore_receipt(&mut self, newest: KeyName) {
-        (self.known, self.receipt, self.lost) = (newest.version.get(), Some(newest.id), None);
+        self.known = newest.version.get();
+        self.receipt = Some(newest.id);
+        self.lost = None;
     }
 
     /// Queues the change of the volume's unlock methods since their last observation, if any.
-    pub(crate) fn observe_unlock_methods(&mut self, volume: &Volume, by: Author, now: Timestamp) {
+    pub(crate) fn observe_unlock_methods(
+        &mut self,
+        volume: &Volume,
+        author: Author,
+        now: Timestamp,
+    ) {
         // The first observation precedes the first escrow, unless the record was lost.
         if self.known > 0 {
             self.unlock_methods.assume_none_seen();
         }
+
         let verified = self.verification.as_ref().map(|verification| verification.protector);
-        self.unlock_methods.observe(volume, by, verified, now);
+        self.unlock_methods.observe(volume, author, verified, now);
     }
 
     /// Records an unusual event concerning the key.
-    pub fn set_last_event(&mut self, what: String, now: Timestamp) {
-        self.last_event = Some(KeyEvent { what, at_ms: now.as_millis() });
+    pub fn set_last_event(&mut self, description: String, now: Timestamp) {
+        self.last_event = Some(KeyEvent { what: description, at_ms: now.as_millis() });
     }
 
     /// Records a request to rotate the current newest key.
@@ -258,6 +269,7 @@ impl VolumeStateStore {
     pub fn open(fs: impl Into<Fs>, dir: &Path) -> io::Result<Self> {
         let fs = fs.into();
         Self::create(&fs, dir)?;
+
         let mut records = BTreeMap::new();
         for name in fs.read_dir(dir)? {
             let path = dir.join(&name);
@@ -268,14 +280,21 @@ impl VolumeStateStore {
             let Some(volume) = name.strip_suffix(SUFFIX).and_then(|id| id.parse().ok()) else {
                 continue;
             };
+
             match read(&fs, &path, volume) {
                 Ok(record) => records.extend(record.map(|record| (volume, record))),
                 Err(error) => {
                     let path = path.display();
-                    tracing::error!(%path, %error, event = "agent.volume_record_unreadable", "the record of a volume can't be read: the volume gets a new key");
+                    tracing::error!(
+                        %path,
+                        %error,
+                        event = "agent.volume_record_unreadable",
+                        "the record of a volume can't be read: the volume gets a new key"
+                    );
                 }
             }
         }
+
         Ok(Self { fs, dir: dir.to_owned(), records })
     }
 
@@ -287,13 +306,13 @@ impl VolumeStateStore {
     /// Returns the record, under another id than a volume has now, whose verified key the volume's
     /// header names.
     pub(crate) fn under_earlier_id(&self, volume: &Volume) -> Option<&VolumeRecord> {
-        self.records().filter(|record| volume.id.is_some_and(|id| id != record.volume)).find(
-            |record| {
-                let status =
-                    record.verification.as_ref().and_then(|it| volume.key_status(it.protector));
-                status == Some(KeyStatus::Present)
-            },
-        )
+        let has_other_id = |record: &&VolumeRecord| volume.id.is_some_and(|id| id != record.volume);
+        let has_key_on_volume = |record: &&VolumeRecord| {
+            let key = record.verification.as_ref().map(|verification| verification.protector);
+            key.and_then(|key| volume.key_status(key)) == Some(KeyStatus::Present)
+        };
+
+        self.records().filter(has_other_id).find(has_key_on_volume)
     }
 
     /// Returns all records.
@@ -309,6 +328,7 @@ impl VolumeStateStore {
         if self.records.get(&record.volume) == Some(&record) {
             return Ok(());
         }
+
         let path = self.dir.join(format!("{}{SUFFIX}", record.volume));
         StateFile::new(self.fs.clone(), path).write(&record)?;
         self.records.insert(record.volume, record);
@@ -319,8 +339,8 @@ impl VolumeStateStore {
 fn read(fs: &Fs, path: &Path, volume: VolumeId) -> io::Result<Option<VolumeRecord>> {
     match StateFile::<VolumeRecord>::new(fs.clone(), path.to_owned()).read()? {
         Some(record) if record.volume != volume => {
-            let what = format!("it is of the volume {}", record.volume);
-            Err(io::Error::new(io::ErrorKind::InvalidData, what))
+            let problem = format!("it is of the volume {}", record.volume);
+            Err(io::Error::new(io::ErrorKind::InvalidData, problem))
         }
         record => Ok(record),
     }
@@ -343,6 +363,7 @@ mod tests {
     fn record_survives_a_power_cut() {
         let fs = disk();
         VolumeStateStore::open(fs.clone(), dir()).unwrap().put(record()).unwrap();
+
         let store = VolumeStateStore::open(fs.crash(Survivors::None), dir()).unwrap();
         assert_eq!(store.get(volume(1)), Some(&record()));
     }
@@ -352,6 +373,7 @@ mod tests {
         let fs = disk();
         let mut store = VolumeStateStore::open(fs.clone(), dir()).unwrap();
         store.put(record()).unwrap();
+
         let file = |number: u8| dir().join(format!("{}.json", volume(number)));
         let good = fs.read_file(&file(1)).unwrap();
         let later = String::from_utf8(good.clone()).unwrap().replace("volume v1", "volume v2");
@@ -359,6 +381,7 @@ mod tests {
         fs.write_atomically(&file(3), &good).unwrap();
         fs.write_atomically(&file(4), later.as_bytes()).unwrap();
         fs.write_atomically(&file(5), &vec![b' '; 70_000]).unwrap();
+
         let store = VolumeStateStore::open(fs, dir()).unwrap();
         let volumes: Vec<_> = store.records().map(|record| record.volume).collect();
         assert_eq!(volumes, [volume(1)]);
@@ -369,8 +392,10 @@ mod tests {
         let mut record = record();
         record.request_rotation(RotationCause::Person, NOW);
         assert!(record.is_rotation_due());
+
         record.escrowed(KeyVersion::new(3), ProtectorId::from_bytes([8; 16]), NOW);
         assert!(!record.is_rotation_due());
+
         record.request_rotation(RotationCause::Person, NOW);
         assert_eq!(record.rotation_due.map(|due| due.version), Some(3));
     }
@@ -380,6 +405,7 @@ mod tests {
         let mut record = record();
         record.set_server_version(KeyVersion::new(2));
         assert!(record.receipt.is_some());
+
         record.set_server_version(KeyVersion::new(1));
         assert_eq!((record.known, record.receipt), (1, None));
     }

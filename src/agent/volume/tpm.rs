@@ -5,8 +5,8 @@ use super::{ProtectorType, Volume, short_hash};
 /// A TPM enrolment that no longer unlocks its volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StaleTpm {
-    /// True if only Secure Boot kept a thief from using the enrolment. It works again as soon as the
-    /// earlier firmware settings are restored.
+    /// True if only Secure Boot kept a thief from using the enrolment. It works again as soon as
+    /// the earlier firmware settings are restored.
     pub relies_on_secure_boot: bool,
     /// True if the user also has to enter a PIN.
     pub has_pin: bool,
@@ -78,29 +78,34 @@ impl ProtectorType {
 
 impl Volume {
     /// Returns the digest that a request to enrol the TPM again approves; `None` if the agent can
-    /// replace no enrolment. It changes with the stale key slots, the TPM and the values of the PCRs.
+    /// replace no enrolment. It changes with the stale key slots, the TPM and the values of the
+    /// PCRs.
     pub fn stale_tpm_digest(&self) -> Option<u64> {
-        stale_digest(self.protectors.iter().filter_map(|one| Some(one.kind.tpm_repair()?.0)))
+        let repairs = self.protectors.iter().filter_map(|protector| protector.kind.tpm_repair());
+        stale_digest(repairs.map(|(state, _)| state))
     }
 
     /// Returns the description and the remedy of a stale TPM enrolment, or else of an untested one.
     pub(crate) fn tpm_finding(&self) -> Option<String> {
-        let kinds = || self.protectors.iter().map(|one| &one.kind);
+        let kinds = || self.protectors.iter().map(|protector| &protector.kind);
         let stale = kinds().find_map(|kind| {
             let ProtectorType::StaleTpm(StaleTpm { cause, repair, .. }) = kind else { return None };
             let remedy = match repair {
                 TpmRepair::Agent { .. } => {
-                    "enrol the TPM again (holdfast device enrol-tpm, or holdfast-agent protect --tpm2)"
+                    "enrol the TPM again (holdfast device enrol-tpm, or holdfast-agent protect \
+                     --tpm2)"
                 }
                 TpmRepair::Snapd => "restart, or repair the encryption in the Security Center",
                 TpmRepair::Manual(remedy) => remedy,
             };
             Some(format!("the TPM no longer unlocks it: {cause}. If that is expected, {remedy}"))
         });
+
         stale.or_else(|| {
             kinds().find_map(|kind| match kind {
-                ProtectorType::UntestedTpm { why, name, .. } => Some(format!(
-                    "its TPM enrolment can't be tested: {why}, or add {name:?} to accept_unexamined in the policy"
+                ProtectorType::UntestedTpm { why: reason, name, .. } => Some(format!(
+                    "its TPM enrolment can't be tested: {reason}, or add {name:?} to \
+                     accept_unexamined in the policy"
                 )),
                 _ => None,
             })

@@ -24,8 +24,9 @@ struct KnownEnrolment {
 pub(crate) struct TpmHistory(Option<BTreeMap<String, KnownEnrolment>>);
 
 fn enrolments(volume: &Volume) -> impl Iterator<Item = (String, &Protector)> {
-    let all = volume.protectors.iter().filter(|one| one.kind.is_tpm());
-    all.filter_map(|one| Some((hex::encode(one.identity?.as_bytes()), one)))
+    let protectors = volume.protectors.iter().filter(|protector| protector.kind.is_tpm());
+    protectors
+        .filter_map(|protector| Some((hex::encode(protector.identity?.as_bytes()), protector)))
 }
 
 impl TpmHistory {
@@ -34,15 +35,21 @@ impl TpmHistory {
         if !matches!(volume.state, VolumeState::Protected | VolumeState::Locked) {
             return;
         }
-        let works =
-            |one: &Protector| matches!(one.kind, ProtectorType::Tpm | ProtectorType::TpmPin);
+
+        let works = |protector: &Protector| {
+            matches!(protector.kind, ProtectorType::Tpm | ProtectorType::TpmPin)
+        };
         let is_first = self.0.is_none();
         let known = self.0.get_or_insert_default();
-        if enrolments(volume).all(|(_, one)| works(one)) {
+        if enrolments(volume).all(|(_, protector)| works(protector)) {
             known.clear();
         }
-        for (identity, one) in enrolments(volume).filter(|(_, one)| is_first || works(one)) {
-            let (has_pin, has_worked) = (one.kind.is_tpm_with_pin(), works(one));
+
+        for (identity, protector) in
+            enrolments(volume).filter(|(_, protector)| is_first || works(protector))
+        {
+            let has_pin = protector.kind.is_tpm_with_pin();
+            let has_worked = works(protector);
             let had_secure_boot = has_secure_boot;
             known.insert(identity, KnownEnrolment { has_pin, had_secure_boot, has_worked });
         }
@@ -51,28 +58,32 @@ impl TpmHistory {
     /// Records a finding for each stale enrolment that a thief may be able to use after turning
     /// Secure Boot off, because it is not known to have been made while Secure Boot was on.
     pub(crate) fn examine(&self, volume: &mut Volume) {
-        let stale = enrolments(volume).filter(|(_, one)| {
-            matches!(&one.kind, ProtectorType::StaleTpm(stale) if stale.relies_on_secure_boot)
+        let stale = enrolments(volume).filter(|(_, protector)| {
+            matches!(&protector.kind, ProtectorType::StaleTpm(stale) if stale.relies_on_secure_boot)
         });
+
         let remedy = "enrol the TPM again with Secure Boot on (holdfast-agent protect --tpm2)";
         let finding = |(identity, _): (String, &Protector)| {
-            let known = self.0.as_ref().and_then(|all| all.get(&identity));
+            let known = self.0.as_ref().and_then(|history| history.get(&identity));
             match known.filter(|known| known.has_worked).map(|known| known.had_secure_boot) {
                 Some(true) => None,
                 Some(false) => Some(Finding::exposed(
                     None,
                     format!(
-                        "its stale TPM enrolment opens for anyone who turns Secure Boot off again: {remedy}"
+                        "its stale TPM enrolment opens for anyone who turns Secure Boot off \
+                         again: {remedy}"
                     ),
                 )),
                 None => Some(Finding::unexamined(
                     None,
                     format!(
-                        "its stale TPM enrolment may have been made while Secure Boot was off: {remedy}"
+                        "its stale TPM enrolment may have been made while Secure Boot was off: \
+                         {remedy}"
                     ),
                 )),
             }
         };
+
         let findings: Vec<_> = stale.filter_map(finding).collect();
         findings.into_iter().for_each(|finding| volume.add_finding(finding));
     }
@@ -86,21 +97,29 @@ impl TpmHistory {
         is_local: bool,
     ) -> Option<&'static str> {
         let had_pin = self.0.iter().flat_map(BTreeMap::values).any(|known| known.has_pin);
-        if had_pin && !volume.protectors.iter().any(|one| one.kind.is_tpm_with_pin()) {
+        if had_pin && !volume.protectors.iter().any(|protector| protector.kind.is_tpm_with_pin()) {
             return Some(
-                "the TPM is not enrolled again, because the PIN was removed from its enrolment: check the device for tampering, and enrol it with systemd-cryptenroll",
+                "the TPM is not enrolled again, because the PIN was removed from its enrolment: \
+                 check the device for tampering, and enrol it with systemd-cryptenroll",
             );
         }
-        let mut stale = enrolments(volume).filter(|(_, one)| one.kind.tpm_repair().is_some());
-        stale.find_map(|(identity, _)| match self.0.as_ref().and_then(|all| all.get(&identity)) {
-            _ if is_local => None,
-            None => Some(
-                "the order to enrol the TPM is refused, because its stale enrolment was never seen to work: check its token (cryptsetup luksDump), and run holdfast-agent protect --tpm2",
-            ),
-            Some(known) if known.had_secure_boot && !has_secure_boot => Some(
-                "the order to enrol the TPM is refused, because Secure Boot was turned off: turn it on again",
-            ),
-            Some(_) => None,
+
+        let mut stale =
+            enrolments(volume).filter(|(_, protector)| protector.kind.tpm_repair().is_some());
+        stale.find_map(|(identity, _)| {
+            match self.0.as_ref().and_then(|history| history.get(&identity)) {
+                _ if is_local => None,
+                None => Some(
+                    "the order to enrol the TPM is refused, because its stale enrolment was never \
+                     seen to work: check its token (cryptsetup luksDump), and run holdfast-agent \
+                     protect --tpm2",
+                ),
+                Some(known) if known.had_secure_boot && !has_secure_boot => Some(
+                    "the order to enrol the TPM is refused, because Secure Boot was turned off: \
+                     turn it on again",
+                ),
+                Some(_) => None,
+            }
         })
     }
 }
@@ -132,12 +151,14 @@ mod tests {
     #[test]
     fn stale_enrolment_is_harmless_only_if_it_has_worked_with_secure_boot() {
         let findings = |before: Volume, had_secure_boot| {
-            let (mut history, mut now) = (TpmHistory::default(), stale(1));
+            let mut history = TpmHistory::default();
+            let mut now = stale(1);
             history.observe(&before, had_secure_boot);
             history.observe(&now, true);
             history.examine(&mut now);
             now.findings.iter().map(|finding| finding.kind).collect::<Vec<_>>()
         };
+
         assert_eq!(findings(volume(ProtectorType::Tpm, 1), true), []);
         assert_eq!(findings(volume(ProtectorType::Tpm, 1), false), [FindingKind::ExposedKey]);
         assert_eq!(findings(stale(1), true), [FindingKind::Unexamined]);
@@ -152,6 +173,7 @@ mod tests {
             history.observe(&now, has_secure_boot);
             [false, true].map(|local| history.objection(&now, has_secure_boot, local).is_none())
         };
+
         assert_eq!(accepted(volume(ProtectorType::Tpm, 1), stale(1), true), [true, true]);
         assert_eq!(accepted(stale(1), stale(1), true), [true, true], "it was stale from the start");
         assert_eq!(accepted(volume(ProtectorType::Tpm, 1), stale(1), false), [false, true]);

@@ -37,6 +37,7 @@ pub fn unique_name(console: &User, accounts: &[EntraAccount]) -> Option<User> {
     let name = console.name().to_lowercase();
     let mut named = accounts.iter().filter(|account| account.name.to_lowercase() == name);
     let account = named.next().filter(|_| named.next().is_none())?;
+
     let upn = account.upn.as_deref().filter(|upn| upn.contains('@'));
     upn.and_then(|upn| upn.parse().ok()).or_else(|| User::new(console.domain(), &account.sid).ok())
 }
@@ -68,7 +69,9 @@ mod tests {
             name: name.to_owned(),
             upn: upn.map(str::to_owned),
         };
-        let (ann, bob) = (account("annlee", Some("lee2@corp.example")), account("Bob", None));
+        let ann = account("annlee", Some("lee2@corp.example"));
+        let bob = account("Bob", None);
+
         for (accounts, expected) in [
             (vec![bob.clone(), ann.clone()], Some(r"corp.example\lee2")),
             (vec![account("AnnLee", None)], Some(r"AzureAD\S-1-12-1-1-2-3-4")),
@@ -76,10 +79,11 @@ mod tests {
             (vec![ann, account("AnnLee", None)], None),
             (vec![bob], None),
         ] {
-            let found = unique_name(&console, &accounts);
-            assert!(!found.as_ref().is_some_and(User::is_display_name));
-            assert_eq!(found.map(|user| user.to_string()).as_deref(), expected);
+            let user = unique_name(&console, &accounts);
+            assert!(!user.as_ref().is_some_and(User::is_display_name));
+            assert_eq!(user.map(|user| user.to_string()).as_deref(), expected);
         }
+
         assert!(console.is_display_name());
     }
 }

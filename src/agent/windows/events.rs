@@ -116,6 +116,7 @@ impl EventTracker {
         unreachable: Option<&str>,
     ) -> Vec<Event> {
         let mut events = Vec::new();
+
         let has_response = status.served_at_ms != self.previous.served_at_ms;
         if let Some(error) = unreachable {
             if self.is_reachable.replace(false) != Some(false) {
@@ -124,19 +125,23 @@ impl EventTracker {
         } else if has_response && self.is_reachable.replace(true) != Some(true) {
             events.push(EventKind::ServersReachable.with("a Holdfast server has responded"));
         }
+
         if report_was_due || (self.previous.spool.report && !status.spool.report) {
             events.push(report_event(status, unreachable));
         }
+
         for volume in &status.volumes {
             self.observe_key(status, volume, &mut events);
             self.observe_protection(volume, &mut events);
         }
+
         let known = &self.previous.faults;
         for fault in &status.faults {
             if !known.iter().any(|old| old.of == fault.of && old.what == fault.what) {
                 events.push(EventKind::Fault.with(format!("{}: {}", fault.of, fault.what)));
             }
         }
+
         self.previous = status.clone();
         events
     }
@@ -147,6 +152,7 @@ impl EventTracker {
         if old == Some(key) {
             return;
         }
+
         let text = format!("the recovery key {} of {}", key.prefix(), volume.path.display());
         events.push(EventKind::KeyEscrowed.with(format!("{text} is escrowed")));
         if let Some(old) = old {
@@ -158,6 +164,7 @@ impl EventTracker {
         let old = self.previous.volumes.iter().find(|old| old.path == volume.path);
         let old = old.filter(|old| old.status == volume.status);
         let text = format!("{}: {}", volume.path.display(), volume.summary);
+
         match volume.status {
             ProtectionStatus::Protected if old.is_none() => {
                 events.push(EventKind::VolumeProtected.with(text));
@@ -211,12 +218,16 @@ mod tests {
         let mut status = Status::default();
         let mut tracker = EventTracker::new(status.clone());
         assert!(tracker.observe(&status, false, None).is_empty(), "no call was made");
+
         status.spool.report = true;
         assert_eq!(ids(tracker.observe(&status, true, Some("down"))), [18, 4]);
         assert!(tracker.observe(&status, false, Some("down")).is_empty());
         assert_eq!(ids(tracker.observe(&status, true, Some("down"))), [4]);
-        (status.spool.report, status.served_at_ms) = (false, Some(1));
+
+        status.spool.report = false;
+        status.served_at_ms = Some(1);
         assert_eq!(ids(tracker.observe(&status, false, None)), [19, 3]);
+
         status.fault(Component::Report, Some("refused".to_owned()), SystemClock.now());
         assert_eq!(ids(tracker.observe(&status, true, None)), [4, 102]);
         assert!(tracker.observe(&status, false, None).is_empty());
@@ -232,8 +243,10 @@ mod tests {
         });
         let mut status = Status::default();
         let mut tracker = EventTracker::new(status.clone());
+
         status.volumes.push(serde_json::from_value(volume).unwrap());
         assert_eq!(ids(tracker.observe(&status, false, None)), [9, 2]);
+
         status.volumes[0].key_id = Some(ProtectorId::from_bytes([2; 16]));
         status.spool.keys.push(SpooledKey {
             volume_id,
@@ -242,11 +255,14 @@ mod tests {
             refused: false,
         });
         assert!(tracker.observe(&status, false, None).is_empty());
+
         status.spool.keys.clear();
         status.volumes[0].status = ProtectionStatus::Protected;
         assert_eq!(ids(tracker.observe(&status, false, None)), [29, 1]);
+
         let mut tracker = EventTracker::new(status.clone());
         assert!(tracker.observe(&status, false, None).is_empty());
+
         status.volumes[0].key_id = Some(ProtectorId::from_bytes([3; 16]));
         assert_eq!(ids(tracker.observe(&status, false, None)), [29, 30]);
     }
@@ -257,9 +273,11 @@ mod tests {
         let variants = source.split_once('}').unwrap().0.lines();
         let ids: Vec<_> =
             variants.filter_map(|line| line.split_once(" = ")?.1.strip_suffix(',')).collect();
+
         let table = include_str!("../../../deploy/windows/events.mc").lines();
         let table: Vec<_> = table.filter_map(|line| line.strip_prefix("MessageId=")).collect();
         assert_eq!(ids, table);
+
         let manual = include_str!("../../../docs/install/windows-fleet.md");
         assert!(ids.iter().all(|id| manual.contains(&format!("\n| {id} | "))));
     }

@@ -56,6 +56,7 @@ impl Policy {
             Some(RegistryValue::Number(number)) => Ok(Some(u64::from(number))),
             Some(_) => Err(wrong_type(name, "REG_DWORD")),
         };
+
         let mut layer = Layer {
             servers: lines("servers")?,
             token_file: text("token_file")?.map(Into::into),
@@ -65,11 +66,13 @@ impl Policy {
         layer.report.every_s = number("report.every_s")?;
         layer.report.jitter_s = number("report.jitter_s")?;
         layer.keys.rotate_after_days = number("keys.rotate_after_days")?;
+
         let node_ca = lines("node_ca")?.map(|lines| lines.join("\n") + "\n");
         if let Some(pem) = &node_ca {
             Authority::from_pem("node", pem.as_bytes())
                 .map_err(|error| invalid_setting("node_ca", format!(r"in HKLM\{KEY}: {error}")))?;
         }
+
         Ok(Self { layer, node_ca })
     }
 }
@@ -105,14 +108,28 @@ mod tests {
         between(tag, &format!(" {name}=\""), "\"").first().unwrap()
     }
 
-    /// Returns the template's input fields as (element type, registry value name, whole tag).
-    fn elements(admx: &str) -> Vec<(&str, &str, &str)> {
+    /// An input field of the template.
+    struct Element<'a> {
+        /// The element type, such as `text`.
+        kind: &'a str,
+        /// The name of the registry value.
+        name: &'a str,
+        /// The whole tag.
+        tag: &'a str,
+    }
+
+    fn elements(admx: &str) -> Vec<Element<'_>> {
         let tags = between(admx, "<", ">").into_iter().filter(|tag| tag.contains(" valueName="));
-        tags.map(|tag| (tag.split(' ').next().unwrap(), attribute(tag, "valueName"), tag)).collect()
+        tags.map(|tag| Element {
+            kind: tag.split(' ').next().unwrap(),
+            name: attribute(tag, "valueName"),
+            tag,
+        })
+        .collect()
     }
 
     fn only(name: &str, value: &RegistryValue) -> Result<Policy, ConfigError> {
-        Policy::read(|asked| Ok((asked == name).then(|| value.clone())))
+        Policy::read(|requested| Ok((requested == name).then(|| value.clone())))
     }
 
     #[test]
@@ -123,7 +140,8 @@ mod tests {
             Ok(None)
         })
         .unwrap();
-        let names: BTreeSet<_> = elements(ADMX).iter().map(|(_, name, _)| *name).collect();
+
+        let names: BTreeSet<_> = elements(ADMX).iter().map(|element| element.name).collect();
         assert_eq!(names, read.into_inner());
         assert!(names.iter().all(|name| MANUAL.contains(&format!("`{name}`"))));
         for policy in between(ADMX, "<policy ", ">") {
@@ -142,9 +160,11 @@ mod tests {
             let value = config.pointer(&format!("/{}", name.replace('.', "/")));
             Ok::<_, ConfigError>(value.unwrap().to_string())
         };
-        for (kind, name, tag) in elements(ADMX) {
+
+        for Element { kind, name, tag } in elements(ADMX) {
             let error = only(name, &RegistryValue::Other).unwrap_err().to_string();
             assert!(error.starts_with(name) && error.contains(KEY), "{error}");
+
             let example = match name {
                 "token_file" | "volumes" => "/dev/example",
                 _ => "example.org:1",
@@ -162,8 +182,8 @@ mod tests {
                     let [min, max] = ["minValue", "maxValue"]
                         .map(|limit| attribute(tag, limit).parse::<u32>().unwrap());
                     for inside in [min, max] {
-                        let found = effective(name, RegistryValue::Number(inside)).unwrap();
-                        assert_eq!(found, inside.to_string(), "{name}");
+                        let actual = effective(name, RegistryValue::Number(inside)).unwrap();
+                        assert_eq!(actual, inside.to_string(), "{name}");
                     }
                     for outside in [min.wrapping_sub(1), max + 1] {
                         assert!(effective(name, RegistryValue::Number(outside)).is_err(), "{name}");
@@ -179,22 +199,26 @@ mod tests {
     #[test]
     fn language_file_has_exactly_the_texts_and_controls_of_the_template() {
         let set = |items: Vec<&'static str>| items.into_iter().collect::<BTreeSet<_>>();
+
         for kind in ["string", "presentation"] {
             let used = set(between(ADMX, &format!("$({kind}."), ")"));
             assert_eq!(used, set(between(ADML, &format!("<{kind} id=\""), "\"")));
         }
+
         for policy in between(ADMX, "<policy ", "</policy>") {
             let id = *between(policy, "$(presentation.", ")").first().unwrap();
             let controls = between(ADML, &format!("<presentation id=\"{id}\">"), "</presentation>");
             let controls = controls.concat();
             assert_eq!(controls.matches(" refId=").count(), elements(policy).len(), "{id}");
-            for (kind, _, tag) in elements(policy) {
+
+            for Element { kind, tag, .. } in elements(policy) {
                 let control =
                     if kind == "decimal" { "decimalTextBox" } else { &format!("{kind}Box") };
                 let expected = format!("<{control} refId=\"{}\"", attribute(tag, "id"));
                 assert!(controls.contains(&expected), "{expected}");
             }
         }
+
         assert!(!ADMX.contains("<using "), "Intune would require another template first");
     }
 }

@@ -23,15 +23,19 @@ pub fn proxy(setting: &[u8], servers: &[String]) -> Result<Option<ProxySettings>
     if take_number(&mut rest)? & USES_PROXY == 0 {
         return Ok(None);
     }
-    let (proxies, bypass) = (take_text(&mut rest)?, take_text(&mut rest)?);
+
+    let proxies = take_text(&mut rest)?;
+    let bypass = take_text(&mut rest)?;
     let for_https = entries(&proxies).find_map(|entry| entry.strip_prefix("https="));
     let Some(proxy) = for_https.or_else(|| entries(&proxies).find(|entry| !entry.contains('=')))
     else {
         return Ok(None);
     };
+
     let proxy = proxy.trim_start_matches("http://").trim_end_matches('/');
     let has_port = proxy.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let url = if has_port { proxy.to_owned() } else { format!("{proxy}:80") };
+
     let hosts = servers.iter().filter_map(|server| Some(server.rsplit_once(':')?.0));
     let direct: Vec<_> = hosts.filter(|host| is_bypassed(&bypass, host)).collect();
     Ok(Some(ProxySettings { url, no_proxy: direct.join(",") }))
@@ -68,6 +72,7 @@ fn matches_wildcards(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
     let Some(last) = parts.next_back() else { return rest.is_empty() };
+
     let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
     rest.is_some_and(|rest| rest.ends_with(last))
 }
@@ -97,8 +102,8 @@ mod tests {
             (3, "http=a:1 c:3", Some("c:3")),
             (3, "http=a:1", None),
         ] {
-            let found = proxy(&setting(flags, proxies, ""), &[]).unwrap();
-            assert_eq!(found.map(|found| found.url).as_deref(), expected, "{proxies}");
+            let settings = proxy(&setting(flags, proxies, ""), &[]).unwrap();
+            assert_eq!(settings.map(|settings| settings.url).as_deref(), expected, "{proxies}");
         }
     }
 
@@ -113,8 +118,8 @@ mod tests {
             ("corp.example;10.1.2;keys*s", ""),
             ("*", "keys,Keys1.corp.example,10.1.2.3"),
         ] {
-            let found = proxy(&setting(3, "proxy:1", bypass), &servers).unwrap().unwrap();
-            assert_eq!(found.no_proxy, direct, "{bypass}");
+            let settings = proxy(&setting(3, "proxy:1", bypass), &servers).unwrap().unwrap();
+            assert_eq!(settings.no_proxy, direct, "{bypass}");
         }
     }
 

@@ -17,6 +17,7 @@ fn is_numerical_password(text: &str) -> bool {
         let number = group.iter().fold(0, |number, digit| number * 10 + u32::from(digit - b'0'));
         number < 720_896 && number % 11 == 0
     };
+
     digits.len() == 48
         && digits.bytes().all(|digit| digit.is_ascii_digit())
         && digits.as_bytes().chunks(6).all(is_group)
@@ -64,8 +65,8 @@ impl EncryptableVolumes for FakeWindows {
 
     fn root_file_names(&self, volume: &str) -> std::io::Result<Vec<String>> {
         let machine = self.0.lock();
-        let found = machine.volumes.iter().find(|found| found.instance.device_id == volume);
-        let names = found.and_then(|found| found.root_files.clone());
+        let fake = machine.volumes.iter().find(|fake| fake.instance.device_id == volume);
+        let names = fake.and_then(|fake| fake.root_files.clone());
         names.ok_or_else(|| std::io::ErrorKind::PermissionDenied.into())
     }
 
@@ -84,6 +85,7 @@ impl EncryptableVolumes for FakeWindows {
                     volume.conversion.status = 1;
                 }
             }
+
             Ok(volume.conversion)
         })
     }
@@ -109,7 +111,7 @@ impl EncryptableVolumes for FakeWindows {
 
     fn get_key_protectors(&self, volume: &str) -> Result<Vec<String>, BitLockerError> {
         self.access("GetKeyProtectors", volume, |volume| {
-            Ok(volume.active()?.protectors.iter().map(|found| found.id.clone()).collect())
+            Ok(volume.active()?.protectors.iter().map(|protector| protector.id.clone()).collect())
         })
     }
 
@@ -135,17 +137,17 @@ impl EncryptableVolumes for FakeWindows {
         protector: &str,
     ) -> Result<Zeroizing<String>, BitLockerError> {
         self.access("GetKeyProtectorNumericalPassword", volume, |volume| {
-            let found = volume.unlocked()?.active()?.protector(protector)?;
-            let is_password = found.kind == NUMERICAL_PASSWORD;
-            let password = is_password.then(|| Zeroizing::new(found.password.clone()));
+            let stored = volume.unlocked()?.active()?.protector(protector)?;
+            let is_password = stored.kind == NUMERICAL_PASSWORD;
+            let password = is_password.then(|| Zeroizing::new(stored.password.clone()));
             password.ok_or(BitLockerError::Code(Code::E_INVALIDARG))
         })
     }
 
     fn get_key_package(&self, volume: &str, protector: &str) -> Result<Secret, BitLockerError> {
         self.access("GetKeyPackage", volume, |volume| {
-            let found = volume.unlocked()?.active()?.protector(protector);
-            match found.map_err(|_| Code::FVE_E_PROTECTOR_NOT_FOUND)?.kind {
+            let stored = volume.unlocked()?.active()?.protector(protector);
+            match stored.map_err(|_| Code::FVE_E_PROTECTOR_NOT_FOUND)?.kind {
                 EXTERNAL_KEY | NUMERICAL_PASSWORD => Ok(Secret::new(protector.into())),
                 _ => Err(Code::FVE_E_INVALID_PROTECTOR_TYPE.into()),
             }
@@ -174,6 +176,7 @@ impl EncryptableVolumes for FakeWindows {
             if !is_numerical_password(password) {
                 return Err(Code::FVE_E_INVALID_PASSWORD_FORMAT.into());
             }
+
             let mut added = FakeProtector::new(NUMERICAL_PASSWORD, friendly_name, password);
             added.id = next_id.unwrap_or(added.id);
             Ok(volume.unlocked()?.add(added))
@@ -187,6 +190,7 @@ impl EncryptableVolumes for FakeWindows {
     ) -> Result<String, BitLockerError> {
         let has_tpm = self.0.lock().has_tpm;
         let needs_pin = self.policy("UseTPMPIN") == Some(1);
+
         self.change("ProtectKeyWithTPM", volume, |volume| {
             let volume = volume.unlocked()?;
             if needs_pin {
@@ -198,9 +202,10 @@ impl EncryptableVolumes for FakeWindows {
             if volume.instance.volume_type != 0 {
                 return Err(Code::FVE_E_FOREIGN_VOLUME.into());
             }
-            if volume.protectors.iter().any(|found| found.kind == TPM) {
+            if volume.protectors.iter().any(|protector| protector.kind == TPM) {
                 return Err(Code::FVE_E_PROTECTOR_EXISTS.into());
             }
+
             Ok(volume.add(FakeProtector::new(TPM, friendly_name, "")))
         })
     }
@@ -213,6 +218,7 @@ impl EncryptableVolumes for FakeWindows {
     ) -> Result<String, BitLockerError> {
         let is_allowed =
             self.policy("UseAdvancedStartup") == Some(1) && self.policy("UseTPMPIN") != Some(0);
+
         self.change("ProtectKeyWithTPMAndPIN", volume, |volume| {
             let volume = volume.unlocked()?;
             if !is_allowed {
@@ -221,17 +227,22 @@ impl EncryptableVolumes for FakeWindows {
             if !(6..=20).contains(&pin.len()) {
                 return Err(Code::FVE_E_POLICY_INVALID_PIN_LENGTH.into());
             }
-            if volume.protectors.iter().any(|found| found.kind == TPM_AND_PIN) {
+            if volume.protectors.iter().any(|protector| protector.kind == TPM_AND_PIN) {
                 return Err(Code::FVE_E_PROTECTOR_EXISTS.into());
             }
+
             Ok(volume.add(FakeProtector::new(TPM_AND_PIN, friendly_name, pin)))
         })
     }
 
     fn change_pin(&self, volume: &str, protector: &str, pin: &str) -> Result<(), BitLockerError> {
         self.change("ChangePIN", volume, |volume| {
-            let found = volume.unlocked()?.protectors.iter_mut().find(|one| one.id == protector);
-            pin.clone_into(&mut found.ok_or(Code::FVE_E_PROTECTOR_NOT_FOUND)?.password);
+            let stored = volume
+                .unlocked()?
+                .protectors
+                .iter_mut()
+                .find(|candidate| candidate.id == protector);
+            pin.clone_into(&mut stored.ok_or(Code::FVE_E_PROTECTOR_NOT_FOUND)?.password);
             Ok(())
         })
     }
@@ -246,6 +257,7 @@ impl EncryptableVolumes for FakeWindows {
             if is_forbidden {
                 return Err(Code::FVE_E_POLICY_RECOVERY_KEY_NOT_ALLOWED.into());
             }
+
             let added = FakeProtector::new(EXTERNAL_KEY, friendly_name, "");
             Ok(volume.unlocked()?.active()?.add(added))
         })
@@ -256,13 +268,15 @@ impl EncryptableVolumes for FakeWindows {
             if volume.instance.volume_type == 0 {
                 return Err(Code::FVE_E_NOT_DATA_VOLUME.into());
             }
+
             Ok(volume.active()?.auto_unlock.is_some())
         })
     }
 
     fn enable_auto_unlock(&self, volume: &str, protector: &str) -> Result<(), BitLockerError> {
-        let system =
+        let is_system_protected =
             self.with("C:", |system| system.is_protected() || system.conversion.status == 2);
+
         self.change("EnableAutoUnlock", volume, |volume| {
             let volume = volume.unlocked()?.active()?;
             if volume.instance.volume_type == 0 {
@@ -271,12 +285,13 @@ impl EncryptableVolumes for FakeWindows {
             if volume.protector(protector)?.kind != EXTERNAL_KEY {
                 return Err(Code::E_INVALIDARG.into());
             }
-            if !system {
+            if !is_system_protected {
                 return Err(Code::FVE_E_OS_NOT_PROTECTED.into());
             }
             if volume.auto_unlock.is_some() {
                 return Err(Code::FVE_E_VOLUME_BOUND_ALREADY.into());
             }
+
             volume.auto_unlock = Some(protector.to_owned());
             Ok(())
         })
@@ -292,7 +307,8 @@ impl EncryptableVolumes for FakeWindows {
             if volume.protectors.len() == 1 && volume.conversion.status != 0 && !volume.clear_key {
                 return Err(Code::FVE_E_KEY_REQUIRED.into());
             }
-            volume.protectors.retain(|found| found.id != protector);
+
+            volume.protectors.retain(|stored| stored.id != protector);
             Ok(())
         })
     }
@@ -305,8 +321,10 @@ impl EncryptableVolumes for FakeWindows {
         _: &EscrowedKey,
     ) -> Result<(), BitLockerError> {
         let policy = self.0.lock().policy.clone();
+
         self.change("Encrypt", volume, |volume| {
             let volume = volume.unlocked()?;
+
             let (kind, suffix) =
                 if volume.instance.volume_type == 0 { ("OS", "Os") } else { ("FDV", "Fdv") };
             let setting = |name: String| policy.get(&name).copied();
@@ -316,6 +334,7 @@ impl EncryptableVolumes for FakeWindows {
             {
                 return Err(Code::E_INVALIDARG.into());
             }
+
             // The machine is away from its domain.
             if setting(format!("{kind}RequireActiveDirectoryBackup")) == Some(1) {
                 return Err(Code::ERROR_NO_SUCH_DOMAIN.into());
@@ -329,6 +348,7 @@ impl EncryptableVolumes for FakeWindows {
             if volume.method != 0 && method != 0 && volume.method != method {
                 return Err(Code::FVE_E_CANNOT_SET_FVEK_ENCRYPTED.into());
             }
+
             match volume.conversion.status {
                 1 | 2 => {}
                 status => {
@@ -338,6 +358,7 @@ impl EncryptableVolumes for FakeWindows {
                     volume.conversion.status = 2;
                 }
             }
+
             Ok(())
         })
     }
@@ -360,6 +381,7 @@ impl EncryptableVolumes for FakeWindows {
             if volume.protectors.is_empty() {
                 return Err(Code::FVE_E_SECURE_KEY_REQUIRED.into());
             }
+
             volume.clear_key = false;
             Ok(())
         })

@@ -85,7 +85,8 @@ fn recovery_password_is_48_digits_in_groups_divisible_by_11() {
 #[tokio::test]
 async fn volume_without_bitlocker_is_unencrypted_and_has_no_keys() {
     let windows = FakeWindows::new();
-    let (provider, path) = (provider(&windows), Path::new(C));
+    let provider = provider(&windows);
+    let path = Path::new(C);
     let volume = provider.inspect(path).await.unwrap();
     assert_eq!(volume.state, VolumeState::Plain { blocker: None });
     assert!(volume.protectors.is_empty());

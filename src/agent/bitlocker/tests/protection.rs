@@ -132,7 +132,8 @@ async fn volume_during_pin_change_gets_no_way_around_the_pin() {
 async fn indefinite_suspension_ends_only_after_a_reboot_or_at_the_limit() {
     let windows = FakeWindows::new();
     let (provider, new_key) = protected(&windows).await;
-    let (minute, month) = (Duration::from_secs(60), Duration::from_secs(30 * 24 * 3600));
+    let minute = Duration::from_secs(60);
+    let month = Duration::from_secs(30 * 24 * 3600);
     for (uptime, elapsed, restarts, is_resumed) in [
         (minute * 2, minute, 0, false),
         (minute, minute * 2, 2, false),

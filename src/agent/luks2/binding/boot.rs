@@ -31,16 +31,28 @@ const UNUSED_IMAGES: [&str; 8] =
 /// Maximum size in bytes of a file that is read from an initramfs.
 const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
 
-const BOOT_LOADER: &str = "GRUB has to unlock the volume, and cannot use the network: move /boot to an unencrypted partition";
+const BOOT_LOADER: &str = "GRUB has to unlock the volume, and cannot use the network: move /boot \
+     to an unencrypted partition";
 const NO_IMAGE: &str = "no initramfs was found in /boot or /efi: mount the boot partition";
-const NO_CLEVIS: &str = "the initramfs lacks clevis: install clevis-initramfs or clevis-dracut, and rebuild the image (update-initramfs -u -k all, or dracut -f)";
-const NO_NETWORK: &str = "the initramfs does not start the network: set hostonly_cmdline=yes in /etc/dracut.conf.d and run dracut -f, or boot with the kernel argument rd.neednet=1";
-const OTHER_KEY: &str = "/etc/crypttab names a key file or a keyscript, so the boot does not ask clevis: replace it with none";
-const STALE_TOKEN: &str = "the boot may try a clevis token whose key slot is gone: find it with cryptsetup luksDump, and run cryptsetup token remove";
+const NO_CLEVIS: &str = "the initramfs lacks clevis: install clevis-initramfs or clevis-dracut, \
+     and rebuild the image (update-initramfs -u -k all, or dracut -f)";
+const NO_NETWORK: &str = "the initramfs does not start the network: set hostonly_cmdline=yes in \
+     /etc/dracut.conf.d and run dracut -f, or boot with the kernel argument rd.neednet=1";
+const OTHER_KEY: &str = "/etc/crypttab names a key file or a keyscript, so the boot does not ask \
+     clevis: replace it with none";
+const STALE_TOKEN: &str = "the boot may try a clevis token whose key slot is gone: find it with \
+     cryptsetup luksDump, and run cryptsetup token remove";
 
-/// The last initramfs that was read, with its [`version`].
+/// The last initramfs that was read.
 #[derive(Default, Clone)]
-pub(in crate::luks2) struct ImageCache(Arc<Mutex<Option<(String, Image)>>>);
+pub(in crate::luks2) struct ImageCache(Arc<Mutex<Option<CachedImage>>>);
+
+/// An initramfs, with its [`version`].
+#[derive(Clone)]
+struct CachedImage {
+    version: String,
+    image: Image,
+}
 
 /// The contents of an initramfs that concern clevis.
 #[derive(Default, Clone)]
@@ -78,10 +90,12 @@ impl Visitor for Image {
 impl Image {
     /// Reads an initramfs or a unified kernel image.
     fn read(path: &Path) -> io::Result<Self> {
-        let (mut file, mut image) = (File::open(path)?, Self::default());
+        let mut file = File::open(path)?;
+        let mut image = Self::default();
         let section = pe_sections(&file)?.into_iter().find(|(name, ..)| name == b".initrd\0");
         let (offset, bytes) = section.map_or((0, u64::MAX), |(_, offset, bytes)| (offset, bytes));
         file.seek(SeekFrom::Start(offset))?;
+
         match initramfs::read(file.take(bytes), &mut image)? {
             true => Ok(image),
             false => Err(io::Error::other(format!("{} has an unknown format", path.display()))),
@@ -94,6 +108,7 @@ impl Image {
         if !has_hook || !PROGRAMS.into_iter().all(has) {
             return Some(NO_CLEVIS);
         }
+
         let has_network =
             has(INITRAMFS_TOOLS_HOOK) || self.starts_network || starts_network(kernel_arguments);
         (!has_network).then_some(NO_NETWORK)
@@ -105,12 +120,16 @@ impl Image {
 fn find_image(root: &Path, running: &str) -> io::Result<Option<PathBuf>> {
     let mut releases = vec![running.to_owned()];
     let modules = root.join("lib/modules");
-    for entry in modules.exists().then(|| modules.read_dir()).transpose()?.into_iter().flatten() {
-        releases.push(entry?.file_name().to_string_lossy().into_owned());
+    if modules.exists() {
+        for entry in modules.read_dir()? {
+            releases.push(entry?.file_name().to_string_lossy().into_owned());
+        }
     }
+
     let numbers = |release: &String| -> Vec<u64> {
         release.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse).collect()
     };
+
     let mut images = Vec::new();
     for path in [list(root, Path::new("/boot"))?, list(root, Path::new("/efi"))?].concat() {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -123,6 +142,7 @@ fn find_image(root: &Path, running: &str) -> io::Result<Option<PathBuf>> {
             images.push((named.map(numbers).max(), file.metadata()?.modified()?, file));
         }
     }
+
     Ok(images.into_iter().max().map(|(.., file)| file))
 }
 
@@ -130,10 +150,15 @@ fn initramfs_blocker(root: &Path, cache: &ImageCache) -> io::Result<Option<&'sta
     let release = std::fs::read(root.join("proc/sys/kernel/osrelease"))?;
     let release = String::from_utf8_lossy(&release);
     let Some(path) = find_image(root, release.trim())? else { return Ok(Some(NO_IMAGE)) };
+
     let version = version(&path, &path.metadata()?);
-    let known = cache.0.lock().clone().filter(|(known, _)| *known == version);
-    let image = known.map_or_else(|| Image::read(&path), |(_, image)| Ok(image))?;
-    *cache.0.lock() = Some((version, image.clone()));
+    let cached = cache.0.lock().clone().filter(|cached| cached.version == version);
+    let image = match cached {
+        Some(cached) => cached.image,
+        None => Image::read(&path)?,
+    };
+    *cache.0.lock() = Some(CachedImage { version, image: image.clone() });
+
     Ok(image.blocker(&std::fs::read(root.join("proc/cmdline"))?))
 }
 
@@ -142,17 +167,24 @@ impl Luks2 {
         &self,
         volume: &Volume,
     ) -> Result<Option<&'static str>, VolumeError> {
-        let read = self.read_volume(&volume.path).await?;
-        let entry = self.crypttab_entries(&read)?.into_iter().next();
-        let holds_boot = read.disk.holds_boot;
-        let (root, cache) = (self.options.root.clone(), self.boot_image.clone());
-        let mut clevis = read.metadata.tokens().values().filter(|token| token.kind == "clevis");
+        let luks2_volume = self.read_volume(&volume.path).await?;
+        let entry = self.crypttab_entries(&luks2_volume)?.into_iter().next();
+        let holds_boot = luks2_volume.disk.holds_boot;
+        let root = self.options.root.clone();
+        let cache = self.boot_image.clone();
+
+        let mut clevis =
+            luks2_volume.metadata.tokens().values().filter(|token| token.kind == "clevis");
         if clevis.any(|token| token.slots().next().is_none()) {
             return Ok(Some(STALE_TOKEN));
         }
+
         let find = move || {
-            let has_key = |it: &Entry| it.key_file().is_some() || it.option("keyscript").is_some();
-            if holds_boot && ["boot/grub", "boot/grub2"].iter().any(|it| root.join(it).exists()) {
+            let has_key =
+                |entry: &Entry| entry.key_file().is_some() || entry.option("keyscript").is_some();
+            if holds_boot
+                && ["boot/grub", "boot/grub2"].iter().any(|directory| root.join(directory).exists())
+            {
                 Ok(Some(BOOT_LOADER))
             } else if entry.as_ref().is_some_and(has_key) {
                 Ok(Some(OTHER_KEY))
@@ -174,7 +206,8 @@ mod tests {
 
     /// Returns a cpio archive with the programs of clevis and further files.
     fn archive(more: &[&str]) -> String {
-        let (mut archive, content) = (String::new(), "rd.neednet=1");
+        let mut archive = String::new();
+        let content = "rd.neednet=1";
         for name in PROGRAMS.iter().chain(more) {
             let fields = [0, 0o100_755, 0, 0, 1, 0, content.len(), 0, 0, 0, 0, name.len() + 1, 0];
             let fields = fields.map(|field| format!("{field:08x}")).concat();
@@ -187,11 +220,13 @@ mod tests {
 
     #[test]
     fn image_of_the_highest_kernel_is_examined_again_after_each_rebuild() {
-        let (dir, cache) = (tempfile::tempdir().unwrap(), ImageCache::default());
+        let dir = tempfile::tempdir().unwrap();
+        let cache = ImageCache::default();
         let root = dir.path();
         put(root, "proc/sys/kernel/osrelease", "6.1\n");
         put(root, "proc/cmdline", "quiet\n");
         assert_eq!(initramfs_blocker(root, &cache).unwrap(), Some(NO_IMAGE));
+
         let with = |files: &[&str]| {
             put(root, "boot/initrd.img-6.1", &archive(files));
             put(root, "boot/initrd.img-5.9", &archive(&[]));
@@ -201,8 +236,10 @@ mod tests {
         assert_eq!(with(&[INITRAMFS_TOOLS_HOOK]), None);
         assert_eq!(with(&[DRACUT_HOOKS[0], "/etc/cmdline.d/99clevis.conf"]), None);
         assert_eq!(with(&[DRACUT_HOOKS[0]]), Some(NO_NETWORK));
+
         put(root, "proc/cmdline", "quiet rd.neednet=1\n");
         assert_eq!(initramfs_blocker(root, &cache).unwrap(), None);
+
         put(root, "lib/modules/6.10/modules.dep", "");
         put(root, "boot/initrd.img-6.10", &archive(&[]));
         assert_eq!(with(&[INITRAMFS_TOOLS_HOOK]), Some(NO_CLEVIS));

@@ -57,11 +57,13 @@ impl Device {
     fn read(directory: &Path, name: &str, random_keys: &[String]) -> io::Result<Self> {
         let value = |file: &str| read(&directory.join(file));
         let flag = |file: &str| value(file).map(|text| text.as_deref() == Some("1"));
+
         let mapper_name = value("dm/name")?;
         let writeback = value("backing_dev")?.filter(|path| path != "none");
         let backing_path = value("loop/backing_file")?.or(writeback).map(PathBuf::from);
         let is_diskless = is_numbered(name, &DISKLESS_PREFIXES);
         let has_random_key = mapper_name.as_ref().is_some_and(|name| random_keys.contains(name));
+
         // cryptsetup's library gives each mapping a UUID of the form CRYPT-TYPE-NAME.
         let uuid = value("dm/uuid")?.unwrap_or_default();
         let layer = match uuid.strip_prefix("CRYPT-").and_then(|rest| rest.split('-').next()) {
@@ -73,6 +75,7 @@ impl Device {
             None if is_diskless && backing_path.is_none() => Layer::Ephemeral,
             None => Layer::Transparent,
         };
+
         let mut below = names(&directory.join("slaves"))?;
         // The disk of a partition is its parent directory in sysfs.
         if value("partition")?.is_some()
@@ -81,6 +84,7 @@ impl Device {
             let disk = target.parent().and_then(Path::file_name);
             below.extend(disk.map(|name| name.to_string_lossy().into_owned()));
         }
+
         let sectors = value("size")?.and_then(|size| size.parse().ok()).unwrap_or(0_u64);
         let mut parts = names(directory)?.into_iter().filter(|part| part.starts_with(name));
         Ok(Self {
@@ -118,6 +122,7 @@ fn is_external(directory: &Path) -> io::Result<bool> {
             return Ok(true);
         }
     }
+
     Ok(false)
 }
 
@@ -161,6 +166,7 @@ impl Graph {
         // Mounts come first, so that a disk that is plugged in meanwhile is among the devices.
         let mounts = read_mounts(&kernel.proc)?;
         let mut hidden_mounts = read_other_namespaces(&kernel.proc, &mounts)?;
+
         let mut devices = BTreeMap::new();
         for name in names(&block)? {
             let directory = block.join(&name);
@@ -170,17 +176,23 @@ impl Graph {
                 devices.insert(name, device);
             }
         }
+
         let mut pools = BTreeMap::new();
         for name in mounts.iter().chain(&hidden_mounts).filter_map(Mount::dataset).map(pool_of) {
             let read = || Pool::read(kernel, name).map_err(|error| error.to_string());
             pools.entry(name.to_owned()).or_insert_with(read);
         }
-        let (groups, dev) = (read_groups(&kernel.sys)?, kernel.dev.clone());
+
+        let groups = read_groups(&kernel.sys)?;
+        let dev = kernel.dev.clone();
         let mut graph = Self { devices, mounts, hidden_mounts: Vec::new(), groups, pools, dev };
+
         // A namespace keeps the mount of a disk that has been unplugged.
-        hidden_mounts.retain(|it| it.dataset().is_some() || graph.devices_of(it).is_some());
+        hidden_mounts
+            .retain(|mount| mount.dataset().is_some() || graph.devices_of(mount).is_some());
         graph.hidden_mounts = hidden_mounts;
         graph.add_unmounted_datasets();
+
         Ok(graph)
     }
 
@@ -192,7 +204,9 @@ impl Graph {
         let pool_at = |path| self.mount_of(Path::new(path)).and_then(Mount::dataset).map(pool_of);
         // The other datasets of a separate boot pool hold the kernels of earlier system states.
         let boot_pool = pool_at("/boot").filter(|pool| pool_at("/") != Some(*pool));
-        let (mut links, mut unmounted) = (Vec::new(), Vec::new());
+
+        let mut links = Vec::new();
+        let mut unmounted = Vec::new();
         for (name, dataset) in self.pools.values().flatten().flat_map(|pool| &pool.datasets) {
             if dataset.is_volume {
                 let device = self.device_at(&Path::new("/dev/zvol").join(name));
@@ -207,6 +221,7 @@ impl Graph {
                 unmounted.push(Mount::of_unmounted_dataset(name));
             }
         }
+
         self.hidden_mounts.extend(unmounted);
         for (name, below) in links {
             self.devices.entry(name).and_modify(|device| device.below = below);
@@ -220,6 +235,7 @@ impl Graph {
             let paths = pool.iter().flat_map(|pool| &pool.devices);
             members.extend(paths.filter_map(|path| Some((self.device_at(path)?, name.as_str()))));
         }
+
         members
     }
 
@@ -233,29 +249,36 @@ impl Graph {
                  escrow: keep the key in a file on a LUKS2 volume (zfs change-key -o keylocation)"
             )
         };
+
         let mut name = dataset;
         for _ in 0..MAX_KEY_CHAIN {
             let unreadable =
-                |why: &str| format!("ZFS pool {} cannot be read: {why}", pool_of(name));
+                |reason: &str| format!("ZFS pool {} cannot be read: {reason}", pool_of(name));
             let pool = self.pools.get(pool_of(name)).ok_or_else(|| unreadable("it is missing"))?;
-            let pool = pool.as_ref().map_err(|why| unreadable(why))?;
-            let found =
+            let pool = pool.as_ref().map_err(|reason| unreadable(reason))?;
+            let entry =
                 pool.datasets.get(name).ok_or_else(|| unreadable("a dataset is missing"))?;
-            let file = match &found.key {
+
+            let file = match &entry.key {
                 Key::None => {
                     let devices = pool.devices.iter().map(|path| self.device_at(path));
-                    let devices = devices.collect::<Option<Vec<_>>>().filter(|all| !all.is_empty());
+                    let devices =
+                        devices.collect::<Option<Vec<_>>>().filter(|devices| !devices.is_empty());
                     return devices.ok_or_else(|| unreadable("a device is missing, or is a file"));
                 }
                 Key::File(file) => file,
                 Key::Elsewhere => break,
             };
+
             let mount = self.mount_of(file).filter(|mount| mount.storage() == Storage::Devices);
             match mount.and_then(Mount::dataset) {
                 Some(holder) => name = holder,
-                None => return mount.and_then(|it| self.devices_of(it)).ok_or_else(unlocatable),
+                None => {
+                    return mount.and_then(|mount| self.devices_of(mount)).ok_or_else(unlocatable);
+                }
             }
         }
+
         Err(unlocatable())
     }
 
@@ -291,14 +314,14 @@ impl Graph {
             // The table names one of the devices, or for bcachefs several with colons between them.
             let first = mount.source.to_str().and_then(|source| source.split(":/").next());
             let source = self.device_at(first.map_or(&mount.source, Path::new))?;
-            let members = self.groups.iter().find(|all| all.iter().any(|name| name == source))?;
+            let members =
+                self.groups.iter().find(|group| group.iter().any(|name| name == source))?;
             return Some(members.iter().map(String::as_str).collect());
         }
+
         let first = self.find(|_, device| device.number == mount.number);
-        [first]
-            .into_iter()
-            .chain(mount.further_devices().map(|path| self.device_at(path)))
-            .collect()
+        let further = mount.further_devices().map(|path| self.device_at(path));
+        std::iter::once(first).chain(further).collect()
     }
 
     /// Returns true if all devices of a file system are known, and are inside encrypted volumes.
@@ -307,6 +330,7 @@ impl Graph {
             let backing = self.backing(device);
             !backing.is_exposed && !backing.volumes.is_empty()
         };
+
         // The devices of bcachefs are known, but it may have encryption of its own.
         (mount.storage() == Storage::Devices || mount.file_system == "bcachefs")
             && self.devices_of(mount).is_some_and(|devices| devices.iter().all(is_encrypted))
@@ -314,13 +338,17 @@ impl Graph {
 
     /// Returns the devices at the bottom of the stack that a device is built on.
     fn lowest<'a>(&'a self, top: &'a str) -> Vec<&'a Device> {
-        let (mut pending, mut visited, mut lowest) = (vec![top], BTreeSet::new(), Vec::new());
+        let mut pending = vec![top];
+        let mut visited = BTreeSet::new();
+        let mut lowest = Vec::new();
+
         while let Some(name) = pending.pop() {
             if let Some(device) = self.devices.get(name).filter(|_| visited.insert(name)) {
                 pending.extend(device.below.iter().map(String::as_str));
                 lowest.extend(device.below.is_empty().then_some(device));
             }
         }
+
         lowest
     }
 
@@ -349,6 +377,7 @@ impl Graph {
         let mut pending = vec![(top, Position::Plaintext)];
         // A loop device can be mounted over the directory of its own file, which forms a cycle.
         let mut visited = BTreeSet::new();
+
         while let Some((name, position)) = pending.pop() {
             if !visited.insert((name, position)) {
                 continue;
@@ -357,6 +386,7 @@ impl Graph {
                 backing.is_exposed |= position == Position::Plaintext;
                 continue;
             };
+
             let next = match (device.layer, position) {
                 (Layer::Helper | Layer::Integrity, _) => position,
                 (_, Position::BeneathMapping) => {
@@ -368,6 +398,7 @@ impl Graph {
                 (Layer::Encryption, _) => Position::BeneathMapping,
                 (Layer::Transparent, _) => position,
             };
+
             // The data of a network block device is on another machine, or in the image file of a
             // program such as qemu-nbd.
             let is_disk = device.below.is_empty()
@@ -376,6 +407,7 @@ impl Graph {
             backing.is_exposed |= is_disk && position == Position::Plaintext;
             pending.extend(self.beneath(device).into_iter().map(|name| (name, next)));
         }
+
         backing
     }
 
@@ -387,6 +419,7 @@ impl Graph {
         if let Some(name) = self.device_at(path) {
             return vec![name];
         }
+
         // A file system that the agent cannot follow is reported through its own mount.
         let mount = self.mount_of(path).filter(|mount| mount.storage() == Storage::Devices);
         mount.and_then(|mount| self.devices_of(mount)).unwrap_or_default()
@@ -401,10 +434,13 @@ impl Graph {
 
 /// Reads the names of the devices of each mounted btrfs or bcachefs file system.
 fn read_groups(sys: &Path) -> io::Result<Vec<Vec<String>>> {
-    let (btrfs, bcachefs, mut groups) = (sys.join("fs/btrfs"), sys.join("fs/bcachefs"), Vec::new());
+    let btrfs = sys.join("fs/btrfs");
+    let bcachefs = sys.join("fs/bcachefs");
+    let mut groups = Vec::new();
     for uuid in names(&btrfs)? {
         groups.push(names(&btrfs.join(uuid).join("devices"))?);
     }
+
     for directory in names(&bcachefs)?.into_iter().map(|uuid| bcachefs.join(uuid)) {
         let mut members = Vec::new();
         for member in names(&directory)?.iter().filter(|name| is_numbered(name, &["dev-"])) {
@@ -416,6 +452,7 @@ fn read_groups(sys: &Path) -> io::Result<Vec<Vec<String>>> {
         }
         groups.push(members);
     }
+
     Ok(groups)
 }
 
@@ -425,6 +462,7 @@ fn names(directory: &Path) -> io::Result<Vec<String>> {
     for entry in absent_as_none(std::fs::read_dir(directory))?.into_iter().flatten() {
         names.extend(entry?.file_name().into_string().ok());
     }
+
     names.sort_unstable();
     Ok(names)
 }

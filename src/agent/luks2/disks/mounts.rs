@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// File systems that store their files, unencrypted, on the block device that they are mounted
 /// from.
-const ON_DEVICE: &str = "btrfs exfat ext2 ext3 ext4 f2fs fuseblk hfsplus jfs msdos nilfs2 ntfs ntfs3 reiserfs udf vfat xfs";
+const ON_DEVICE: &str = "btrfs exfat ext2 ext3 ext4 f2fs fuseblk hfsplus jfs msdos nilfs2 ntfs \
+     ntfs3 reiserfs udf vfat xfs";
 /// Read-only images of software, to which no user's data can be written.
 const IMAGES: &str = "cramfs erofs iso9660 romfs squashfs";
 /// File systems in memory, and interfaces of the kernel.
@@ -58,8 +59,8 @@ fn contains(list: &str, name: &str) -> bool {
 }
 
 /// Returns the name that takes the place of the mount point for data that is not mounted.
-pub(in crate::luks2) fn unmounted_name(what: &str) -> PathBuf {
-    format!("[UNMOUNTED] {what}").into()
+pub(in crate::luks2) fn unmounted_name(name: &str) -> PathBuf {
+    format!("[UNMOUNTED] {name}").into()
 }
 
 /// Where a file system keeps its files.
@@ -90,16 +91,21 @@ impl Mount {
     fn parse(line: &[u8]) -> Option<Self> {
         let text = |field| String::from_utf8_lossy(field).into_owned();
         let mut fields = line.split(|byte| *byte == b' ');
-        let (number, point) = (text(fields.nth(2)?), unescape(fields.nth(1)?));
+        let number = text(fields.nth(2)?);
+        let point = unescape(fields.nth(1)?);
+
         let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
-        let (file_system, source) = (text(fields.next()?), unescape(fields.next()?));
+        let file_system = text(fields.next()?);
+        let source = unescape(fields.next()?);
         Some(Self { number, point, file_system, source, options: text(fields.next()?) })
     }
 
     /// Returns an entry that represents a ZFS dataset that is not mounted.
     pub(super) fn of_unmounted_dataset(name: &str) -> Self {
-        let (point, file_system) = (unmounted_name(name), "zfs".to_owned());
-        let (number, options) = (String::new(), String::new());
+        let point = unmounted_name(name);
+        let file_system = "zfs".to_owned();
+        let number = String::new();
+        let options = String::new();
         Self { number, point, file_system, source: name.into(), options }
     }
 
@@ -111,7 +117,7 @@ impl Mount {
     /// Returns the directories of an overlay: the one to which it writes, and then the lower ones.
     pub(super) fn layers(&self) -> impl Iterator<Item = &Path> {
         let values =
-            move |name| self.options.split(',').filter_map(move |it| it.strip_prefix(name));
+            move |name| self.options.split(',').filter_map(move |option| option.strip_prefix(name));
         let lower = values("lowerdir=").flat_map(|list| list.split(':'));
         values("upperdir=").chain(lower).chain(values("lowerdir+=")).map(Path::new)
     }
@@ -121,6 +127,7 @@ impl Mount {
         // Any user can mount a FUSE file system under any name, but cannot open a disk for it.
         let is_of_a_user = self.file_system.split('.').next() == Some("fuse")
             && !self.options.split(',').any(|option| option == "user_id=0");
+
         if is_in(&ON_DEVICE) || self.dataset().is_some() {
             Storage::Devices
         } else if is_of_a_user || [IMAGES, IN_MEMORY, REMOTE, STACKED].iter().any(is_in) {
@@ -155,9 +162,10 @@ pub(super) fn read_mounts(proc: &Path) -> io::Result<Vec<Mount>> {
         Err(error) if is_hidden(&error) => Vec::new(),
         table => table?,
     };
-    let mut own = read_table(&proc.join("self/mountinfo"))?;
-    own.retain(|own| mounts.iter().all(|mount| mount.number != own.number));
-    mounts.extend(own);
+
+    let mut agent_mounts = read_table(&proc.join("self/mountinfo"))?;
+    agent_mounts.retain(|candidate| mounts.iter().all(|mount| mount.number != candidate.number));
+    mounts.extend(agent_mounts);
     Ok(mounts)
 }
 
@@ -168,21 +176,26 @@ pub(super) fn read_mounts(proc: &Path) -> io::Result<Vec<Mount>> {
 /// pass for `/` or `/boot`.
 pub(super) fn read_other_namespaces(proc: &Path, known: &[Mount]) -> io::Result<Vec<Mount>> {
     let mut numbers: BTreeSet<String> = known.iter().map(|mount| mount.number.clone()).collect();
-    let (mut first_lines, mut mounts) = (BTreeSet::new(), Vec::new());
+    let mut first_lines = BTreeSet::new();
+    let mut mounts = Vec::new();
+
     for entry in std::fs::read_dir(proc)? {
         let entry = entry?;
         if entry.file_name().to_str().is_none_or(|name| name.parse::<u32>().is_err()) {
             continue;
         }
+
         // A process may exit at any moment. Its file systems are then found by their signatures.
         let Ok(table) = File::open(entry.path().join("mountinfo")) else { continue };
         let table = BufReader::with_capacity(TABLE_BUFFER_BYTES, table);
         let mut lines = table.split(b'\n').map_while(Result::ok).peekable();
+
         // A line starts with a mount id, which identifies the namespace. Reading the link `ns/mnt`
         // would need CAP_SYS_PTRACE.
         if !lines.peek().is_some_and(|first| first_lines.insert(first.clone())) {
             continue;
         }
+
         for mount in lines.filter_map(|line| Mount::parse(&line)) {
             if mount.storage() == Storage::Devices && numbers.insert(mount.number.clone()) {
                 let point = format!("[NAMESPACE] {}", mount.point.display()).into();
@@ -190,6 +203,7 @@ pub(super) fn read_other_namespaces(proc: &Path, known: &[Mount]) -> io::Result<
             }
         }
     }
+
     Ok(mounts)
 }
 
@@ -210,6 +224,7 @@ pub(super) fn read_swap_areas(proc: &Path) -> io::Result<Vec<SwapArea>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         table => table?,
     };
+
     let area = |line: &[u8]| {
         let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
         let path = unescape(fields.next()?);
@@ -237,5 +252,6 @@ fn unescape(text: &[u8]) -> PathBuf {
             }
         }
     }
+
     PathBuf::from(OsString::from_vec(path))
 }

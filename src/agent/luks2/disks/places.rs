@@ -93,8 +93,9 @@ impl<'a> Places<'a> {
         let Some(relative) = path.strip_prefix("/dev/") else {
             return Err(io::Error::other("its device has a name of an unknown form"));
         };
+
         let find = |path: &str| self.graph.device_at(Path::new(path));
-        let Some(found) = find(&path).or_else(|| find(&path.to_lowercase())) else {
+        let Some(device) = find(&path).or_else(|| find(&path.to_lowercase())) else {
             if self.dev.join(relative).exists() {
                 return Err(io::Error::other("it is not a block device"));
             }
@@ -103,16 +104,19 @@ impl<'a> Places<'a> {
             }
             return Ok(None);
         };
-        let backing = self.graph.backing(found);
+
+        let backing = self.graph.backing(device);
         let is_beneath = |volume: &Volume| {
-            backing.volumes.iter().any(|it| self.graph.path_of(it) == volume.path)
+            backing.volumes.iter().any(|name| self.graph.path_of(name) == volume.path)
         };
         let mut mounts = self.graph.mounts.iter();
-        let mount =
-            mounts.find(|mount| self.graph.devices_of(mount).is_some_and(|it| it.contains(&found)));
+        let mount = mounts.find(|mount| {
+            self.graph.devices_of(mount).is_some_and(|devices| devices.contains(&device))
+        });
+
         Ok(Some(KeyDevice {
-            path: self.graph.path_of(found),
-            access: match (backing.is_exposed, self.graph.is_removable(found)) {
+            path: self.graph.path_of(device),
+            access: match (backing.is_exposed, self.graph.is_removable(device)) {
                 (true, false) => Access::PlainDisk,
                 (true, true) => Access::Exposed,
                 (false, _) => self.of_volumes(is_beneath),
@@ -130,6 +134,7 @@ impl<'a> Places<'a> {
             VolumeState::Unknown(_) | VolumeState::Damaged => Access::Unknown,
             _ => Access::Protected,
         };
+
         let holders = self.volumes.iter().filter(|volume| holds(volume));
         holders.map(access).min().unwrap_or(Access::Unknown)
     }

@@ -167,7 +167,8 @@ fn lookup_fails_for_missing_paths_and_directories() {
 
 #[test]
 fn file_is_encrypted_at_rest_if_all_underlying_devices_are() {
-    let (luks, plain) = ("CRYPT-LUKS2-1854c11f-root", "part1-mpath");
+    let luks = "CRYPT-LUKS2-1854c11f-root";
+    let plain = "part1-mpath";
     for (uuids, encrypted) in [
         (&[luks][..], true),
         (&[plain], false),

@@ -51,9 +51,12 @@ impl Pool {
     /// Fails if a program is missing, fails, hangs or prints a line of an unknown form.
     pub(super) fn read(kernel: &KernelPaths, name: &str) -> io::Result<Self> {
         let dependency = format!("{} for {name}", kernel.program("zpool").display());
-        let (kernel, name) = (kernel.clone(), name.to_owned());
+        let kernel = kernel.clone();
+        let name = name.to_owned();
+
         dependencies::call_sync(&dependency, POOL_TIMEOUT, move || {
             let devices = output(&kernel.program("zpool"), &["list", "-vHPL", &name])?;
+
             let columns = "name,type,referenced,encryptionroot,keylocation";
             let args = ["list", "-Hpr", "-t", "filesystem,volume", "-o", columns, &name];
             let datasets = parse_datasets(&kernel, &output(&kernel.program("zfs"), &args)?)?;
@@ -71,11 +74,14 @@ fn output(program: &Path, args: &[&str]) -> io::Result<String> {
     let name = program.display();
     let output = Command::new(program).args(args).env_clear().stdin(Stdio::null()).output();
     let output = output.map_err(|error| io::Error::other(format!("{name}: {error}")))?;
+
     let result = process_output(output.status, output.stdout.into(), &output.stderr);
     if result.code != 0 {
-        let (code, message) = (result.code, result.stderr);
+        let code = result.code;
+        let message = result.stderr;
         return Err(io::Error::other(format!("{name} exited with code {code}: {message}")));
     }
+
     Ok(String::from_utf8_lossy(&result.output).into_owned())
 }
 
@@ -94,6 +100,7 @@ fn parse_datasets(kernel: &KernelPaths, output: &str) -> io::Result<BTreeMap<Str
         let &[name, kind, bytes, encryption_root, location] = fields.as_slice() else {
             return Err(malformed());
         };
+
         // Only an encryption root has a key location, and a parent is listed before its children.
         let key = match encryption_root {
             "-" => Key::None,
@@ -103,6 +110,7 @@ fn parse_datasets(kernel: &KernelPaths, output: &str) -> io::Result<BTreeMap<Str
         let has_data = bytes.parse::<u64>().map_err(|_| malformed())? > MAX_EMPTY_DATASET_BYTES;
         datasets.insert(name.to_owned(), Dataset { key, is_volume: kind == "volume", has_data });
     }
+
     Ok(datasets)
 }
 

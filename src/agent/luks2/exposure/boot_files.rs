@@ -30,8 +30,10 @@ const MAX_CONFIGURATION_BYTES: u64 = 1024 * 1024;
 const MAX_HELD_BYTES: usize = 128 * 1024 * 1024;
 /// Maximum number of files and directories on the boot partitions.
 const MAX_ENTRIES: usize = 50_000;
-/// The magic number and the size in bytes of the header that U-Boot puts before an initramfs.
-const U_BOOT_HEADER: (&[u8], u64) = (b"\x27\x05\x19\x56", 64);
+/// The magic number of the header that U-Boot puts before an initramfs.
+const U_BOOT_MAGIC: &[u8] = b"\x27\x05\x19\x56";
+/// The size in bytes of that header.
+const U_BOOT_HEADER_BYTES: u64 = 64;
 
 /// The key files that the running system names, by which their copies are recognised.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -93,12 +95,14 @@ impl BootFile {
     /// was searched completely, and contains nothing that may be a key.
     fn keyless_image(&self) -> Option<KeylessImage> {
         let mut named =
-            self.command_lines.iter().flat_map(|it| references::in_command_line(it, &[]));
+            self.command_lines.iter().flat_map(|line| references::in_command_line(line, &[]));
         // The argument of a keyscript may be a passphrase.
         let has_key = self.crypttabs.iter().any(|table| table.contains("keyscript"))
             || !self.keys.is_empty()
-            || named.any(|it| matches!(it.source, Source::Literal(_)));
-        let plain = |texts: &[Zeroizing<String>]| texts.iter().map(|it| it.to_string()).collect();
+            || named.any(|reference| matches!(reference.source, Source::Literal(_)));
+
+        let plain =
+            |texts: &[Zeroizing<String>]| texts.iter().map(|text| text.to_string()).collect();
         (self.has_initramfs && self.fault.is_none() && !has_key).then(|| KeylessImage {
             crypttabs: plain(&self.crypttabs),
             command_lines: plain(&self.command_lines),
@@ -107,16 +111,17 @@ impl BootFile {
 
     fn of_image(image: KeylessImage, version: Option<String>) -> Self {
         let wrap = |texts: Vec<String>| texts.into_iter().map(Zeroizing::new).collect();
-        let (crypttabs, command_lines) = (wrap(image.crypttabs), wrap(image.command_lines));
+        let crypttabs = wrap(image.crypttabs);
+        let command_lines = wrap(image.command_lines);
         Self { has_initramfs: true, crypttabs, command_lines, version, ..Self::default() }
     }
 }
 
 /// Returns a text that changes whenever a file is written or replaced. It omits the inode number,
 /// which FAT does not keep across mounts.
-pub(in crate::luks2) fn version(path: &Path, about: &Metadata) -> String {
-    let times = [about.mtime(), about.mtime_nsec(), about.ctime(), about.ctime_nsec()];
-    format!("{} {} {times:?}", path.display(), about.len())
+pub(in crate::luks2) fn version(path: &Path, metadata: &Metadata) -> String {
+    let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    format!("{} {} {times:?}", path.display(), metadata.len())
 }
 
 /// The results of searching files, which stay valid until a file or a known key changes.
@@ -140,25 +145,29 @@ impl BootFileCache {
             earlier.clear();
             self.known = known.clone();
         }
+
         let mut saved = memory.lock().images.clone();
-        let (mut results, mut images) = (Vec::new(), BTreeMap::new());
+        let mut results = Vec::new();
+        let mut images = BTreeMap::new();
         // A later agent may recognise more keys.
         let inputs = (env!("CARGO_PKG_VERSION"), &known.paths, &known.versions);
         for path in paths {
             let actual = below(root, &path);
-            let version = actual.metadata().ok().map(|about| version(&path, &about));
+            let version = actual.metadata().ok().map(|metadata| version(&path, &metadata));
             let name = label(&format!("{version:?} {inputs:?}"));
             let file = match (earlier.remove(&path), saved.remove(&name)) {
                 (Some(file), _) if file.version == version => file,
                 (_, Some(image)) => Arc::new(BootFile::of_image(image, version)),
                 _ => Arc::new(search_file(&actual, &path.to_string_lossy(), known, version)),
             };
+
             if file.version.is_some() {
                 images.extend(file.keyless_image().map(|image| (name, image)));
                 self.files.insert(path.clone(), Arc::clone(&file));
             }
             results.push((path, file));
         }
+
         memory.lock().images = images;
         results
     }
@@ -171,19 +180,24 @@ pub(in crate::luks2) fn below(root: &Path, path: &Path) -> PathBuf {
 
 /// Returns the regular files in a directory tree, which need not exist. Follows no link within it.
 pub(in crate::luks2) fn list(root: &Path, top: &Path) -> io::Result<Vec<PathBuf>> {
-    let (mut files, mut pending, mut count) = (Vec::new(), vec![top.to_owned()], 0);
+    let mut files = Vec::new();
+    let mut pending = vec![top.to_owned()];
+    let mut count = 0;
     while let Some(directory) = pending.pop() {
         let entries = match below(root, &directory).read_dir() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             entries => entries?,
         };
+
         for entry in entries {
             count += 1;
             if count > MAX_ENTRIES {
                 return Err(io::Error::other(format!("it has more than {MAX_ENTRIES} files")));
             }
+
             let entry = entry?;
-            let (kind, path) = (entry.file_type()?, directory.join(entry.file_name()));
+            let kind = entry.file_type()?;
+            let path = directory.join(entry.file_name());
             if kind.is_dir() {
                 pending.push(path);
             } else if kind.is_file() {
@@ -191,31 +205,36 @@ pub(in crate::luks2) fn list(root: &Path, top: &Path) -> io::Result<Vec<PathBuf>
             }
         }
     }
+
     Ok(files)
 }
 
 /// Searches one file, which has this [`version`].
 fn search_file(actual: &Path, name: &str, known: &KnownKeys, version: Option<String>) -> BootFile {
-    let mut search = Search { known, found: BootFile::default(), small: Vec::new(), held: 0 };
+    let mut search =
+        Search { known, result: BootFile::default(), small: Vec::new(), kept_bytes: 0 };
     let error = File::open(actual).and_then(|file| search.read(file, name)).err();
-    let Search { mut found, small, .. } = search;
-    let settings = found.crypttabs.iter().chain(&found.command_lines);
+    let Search { mut result, small, .. } = search;
+
+    // A small file is a possible key if a setting in the same image names it.
+    let settings = result.crypttabs.iter().chain(&result.command_lines);
     let words: BTreeSet<&str> =
         settings.flat_map(|text| text.split([' ', '\t', '\n', '=', ':', '"'])).collect();
     let named: Vec<_> = small.into_iter().filter(|(name, _)| words.contains(&**name)).collect();
-    found.keys.extend(named);
-    found.fault = error.as_ref().map(ToString::to_string);
+    result.keys.extend(named);
+
+    result.fault = error.as_ref().map(ToString::to_string);
     let is_final = error.is_none_or(|error| error.kind() == io::ErrorKind::InvalidData);
-    BootFile { version: version.filter(|_| is_final), ..found }
+    BootFile { version: version.filter(|_| is_final), ..result }
 }
 
 struct Search<'a> {
     known: &'a KnownKeys,
-    found: BootFile,
+    result: BootFile,
     /// The other small files of the initramfs. A setting later in the archive may name one.
     small: Vec<NamedContent>,
     /// The number of bytes that have been kept.
-    held: usize,
+    kept_bytes: usize,
 }
 
 impl Search<'_> {
@@ -223,31 +242,37 @@ impl Search<'_> {
         let bytes = file.metadata()?.len();
         let start = read_exactly(&mut file, bytes.min(8))?;
         file.rewind()?;
+
         if bytes > 0 && self.known.may_be_key(name, bytes) {
             let content = read_exactly(&mut file, bytes)?;
             if self.known.is_key(name, &content) {
-                self.found.keys.push((name.to_owned(), content));
+                self.result.keys.push((name.to_owned(), content));
                 return Ok(());
             }
             file.rewind()?;
         }
+
         let ends_with = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
         if ends_with(&[".cfg", ".conf", "cmdline.txt"]) && bytes <= MAX_CONFIGURATION_BYTES {
-            self.found.command_lines.push(text(&read_exactly(&mut file, bytes)?));
+            self.result.command_lines.push(text(&read_exactly(&mut file, bytes)?));
             return Ok(());
         }
+
         if start.starts_with(b"MZ") {
             return self.read_unified_image(&file);
         }
-        let has_u_boot_header = start.starts_with(U_BOOT_HEADER.0);
+
+        let has_u_boot_header = start.starts_with(U_BOOT_MAGIC);
         if has_u_boot_header {
-            file.seek(SeekFrom::Start(U_BOOT_HEADER.1))?;
+            file.seek(SeekFrom::Start(U_BOOT_HEADER_BYTES))?;
         }
         if has_u_boot_header || initramfs::has_magic(&start) {
-            self.found.has_initramfs = initramfs::read(file, self)?;
+            self.result.has_initramfs = initramfs::read(file, self)?;
         }
-        let is_named_so = name.rsplit('/').next().is_some_and(|name| name.starts_with("initr"));
-        if is_named_so && !self.found.has_initramfs && !ends_with(&[".sig", ".hmac"]) {
+
+        let has_initramfs_name =
+            name.rsplit('/').next().is_some_and(|name| name.starts_with("initr"));
+        if has_initramfs_name && !self.result.has_initramfs && !ends_with(&[".sig", ".hmac"]) {
             return Err(malformed("it has an unknown format"));
         }
         Ok(())
@@ -258,12 +283,12 @@ impl Search<'_> {
         for (name, offset, bytes) in pe_sections(file)? {
             file.seek(SeekFrom::Start(offset))?;
             if name == *b".cmdline" && bytes <= MAX_SMALL_FILE_BYTES {
-                self.found.command_lines.push(text(&read_exactly(&mut file, bytes)?));
+                self.result.command_lines.push(text(&read_exactly(&mut file, bytes)?));
             } else if name == *b".initrd\0" {
                 if !initramfs::read(file.take(bytes), self)? {
                     return Err(malformed("its initramfs has an unknown format"));
                 }
-                self.found.has_initramfs = true;
+                self.result.has_initramfs = true;
             }
         }
         Ok(())
@@ -278,16 +303,17 @@ impl Visitor for Search<'_> {
 
     fn visit(&mut self, name: String, content: Zeroizing<Vec<u8>>) -> io::Result<()> {
         let bytes = size_of::<(String, Vec<u8>)>() + name.len() + content.len();
-        self.held = self.held.saturating_add(bytes);
-        if self.held > MAX_HELD_BYTES {
+        self.kept_bytes = self.kept_bytes.saturating_add(bytes);
+        if self.kept_bytes > MAX_HELD_BYTES {
             return Err(malformed("it contains too many small files"));
         }
+
         if name.ends_with("/crypttab") {
-            self.found.crypttabs.push(text(&content));
+            self.result.crypttabs.push(text(&content));
         } else if name.starts_with("/etc/cmdline") {
-            self.found.command_lines.push(text(&content));
+            self.result.command_lines.push(text(&content));
         } else if self.known.is_key(&name, &content) {
-            self.found.keys.push((name, content));
+            self.result.keys.push((name, content));
         } else {
             self.small.push((name, content));
         }
@@ -301,21 +327,29 @@ fn text(content: &[u8]) -> Zeroizing<String> {
 
 /// Returns the name, offset and size in bytes of each section of a PE file; none for another file.
 pub(in crate::luks2) fn pe_sections(file: &File) -> io::Result<Vec<([u8; 8], u64, u64)>> {
-    let number = |at: u64| {
+    let number = |offset: u64| {
         let mut bytes = [0; 4];
-        file.read_exact_at(&mut bytes, at).map(|()| u64::from(u32::from_le_bytes(bytes)))
+        file.read_exact_at(&mut bytes, offset).map(|()| u64::from(u32::from_le_bytes(bytes)))
     };
+
     let header = match number(0x3c).and_then(|header| Ok((header, number(header)?))) {
         Ok((header, signature)) if signature == u64::from(u32::from_le_bytes(*b"PE\0\0")) => header,
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
         Ok(_) | Err(_) => return Ok(Vec::new()),
     };
-    let (count, optional_bytes) = (number(header + 6)? & 0xffff, number(header + 20)? & 0xffff);
+
+    let count = number(header + 6)? & 0xffff;
+    let optional_bytes = number(header + 20)? & 0xffff;
     let section = |index: u64| {
-        let (at, mut name) = (header + 24 + optional_bytes + 40 * index, [0; 8]);
-        file.read_exact_at(&mut name, at)?;
+        let entry_offset = header + 24 + optional_bytes + 40 * index;
+        let mut name = [0; 8];
+        file.read_exact_at(&mut name, entry_offset)?;
         // The size in the file includes padding, and the virtual size does not.
-        Ok((name, number(at + 20)?, number(at + 8)?.min(number(at + 16)?)))
+        Ok((
+            name,
+            number(entry_offset + 20)?,
+            number(entry_offset + 8)?.min(number(entry_offset + 16)?),
+        ))
     };
     (0..count).map(section).collect()
 }

@@ -49,8 +49,8 @@ fn decompressor(start: &[u8]) -> Option<&'static str> {
 }
 
 /// Returns the error for data that does not have the expected format.
-pub(super) fn malformed(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.to_owned())
+pub(super) fn malformed(problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, problem.to_owned())
 }
 
 /// Passes the files of an initramfs to the visitor. Returns false if the data contains no archive.
@@ -67,6 +67,7 @@ pub(in crate::luks2) fn read(
         Some(program) => read_compressed(program, start.as_slice().chain(image), visitor)?,
         None => (false, start),
     };
+
     let has_archive = has_plain || has_compressed;
     if has_archive && !rest.is_empty() {
         return Err(malformed("a part of it has an unknown format"));
@@ -84,10 +85,12 @@ fn read_compressed(
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let not_started = |error| io::Error::other(format!("{program} cannot be started: {error}"));
     let mut child = command.spawn().map_err(not_started)?;
+
     // The program has no input yet. The search is valid at any priority.
     if let Err(error) = setpriority_process(Some(Pid::from_child(&child)), LOWEST_PRIORITY) {
         tracing::debug!(%error, program, "the priority of a decompression can't be lowered");
     }
+
     let pipes = child.stdin.take().zip(child.stdout.take());
     let (mut input, output) = pipes.ok_or(io::ErrorKind::BrokenPipe)?;
     std::thread::scope(|scope| {
@@ -95,6 +98,7 @@ fn read_compressed(
         // Dropping the reader closes the pipe, which ends the program and therefore the feeder.
         let read = read_archives(&mut BufReader::new(output.take(MAX_ARCHIVE_BYTES)), visitor);
         let is_complete = child.wait()?.success() && feeder.join().is_ok_and(|fed| fed.is_ok());
+
         let (has_archive, rest) = read?;
         if rest.is_empty() && !is_complete {
             return Err(malformed(&format!("{program} could not decompress all of it")));
@@ -112,11 +116,13 @@ fn read_archives(
     let mut has_archive = false;
     loop {
         skip_padding(data)?;
+
         let mut header = Vec::with_capacity(HEADER_BYTES);
         data.by_ref().take(HEADER_BYTES as u64).read_to_end(&mut header)?;
         if !header.starts_with(CPIO_MAGIC) {
             return Ok((has_archive, header));
         }
+
         has_archive = true;
         read_entry(&header, data, visitor)?;
     }
@@ -144,19 +150,25 @@ fn read_entry(
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
         digits.and_then(|digits| u64::from_str_radix(digits, 16).ok()).ok_or_else(damaged)
     };
-    let (mode, bytes, name_bytes) = (field(1)?, field(6)?, field(11)?);
+
+    let mode = field(1)?;
+    let bytes = field(6)?;
+    let name_bytes = field(11)?;
     if name_bytes > MAX_NAME_BYTES {
         return Err(damaged());
     }
+
     let padded = (HEADER_BYTES as u64 + name_bytes).next_multiple_of(4) - HEADER_BYTES as u64;
     let name = read_exactly(data, padded)?;
     let name = String::from_utf8_lossy(&name);
     let name = name.trim_end_matches('\0').trim_start_matches("./").trim_start_matches('/');
     let name = format!("/{name}");
+
     let is_regular = mode & 0o170_000 == 0o100_000;
     if is_regular && bytes > 0 && visitor.selects(&name, bytes) {
         return visitor.visit(name, read_exactly(data, bytes)?);
     }
+
     let skipped = io::copy(&mut data.by_ref().take(bytes), &mut io::sink())?;
     if skipped == bytes { Ok(()) } else { Err(damaged()) }
 }

@@ -191,7 +191,8 @@ mod tests {
 
     #[test]
     fn pause_after_a_failure_doubles_from_15_minutes_to_8_hours_for_every_key() {
-        let (mut slot, mut now) = (SlotTests::default(), Instant::now());
+        let mut slot = SlotTests::default();
+        let mut now = Instant::now();
         for minutes in [15, 30, 60, 120, 240, 480, 480] {
             slot.record([1; 32], Err("no memory".to_owned()), now);
             now += Duration::from_secs(minutes * 60 - 1);

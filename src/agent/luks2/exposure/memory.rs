@@ -1,8 +1,8 @@
 //! The results of examinations that outlast a restart, in the state file `examinations.json`.
 //!
-//! A result belongs to the fingerprint of a key slot, which changes with the slot's secret. A key is
-//! identified by its file's path and times. A hash of the key would let a reader of this file guess
-//! a passphrase without the cost of its key derivation.
+//! A result belongs to the fingerprint of a key slot, which changes with the slot's secret. A key
+//! is identified by its file's path and times. A hash of the key would let a reader of this file
+//! guess a passphrase without the cost of its key derivation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,8 @@ impl Exposure {
     /// Returns true unless the key's slot is gone. Of several possible slots, one must have been
     /// removed: a user who changes the passphrase in another one repairs nothing.
     fn applies_to(&self, volume: &Volume) -> bool {
-        let tokenless = volume.protectors.iter().filter(|one| is_tokenless(one)).count();
+        let tokenless =
+            volume.protectors.iter().filter(|protector| is_tokenless(protector)).count();
         slots_of(volume).any(|slot| self.slots.contains(&slot))
             && (self.slot.is_some() || tokenless >= self.slots.len())
     }
@@ -82,7 +83,7 @@ fn name_of(slot: Fingerprint) -> String {
 }
 
 fn slots_of(volume: &Volume) -> impl Iterator<Item = String> {
-    volume.protectors.iter().filter_map(|one| one.identity.map(name_of))
+    volume.protectors.iter().filter_map(|protector| protector.identity.map(name_of))
 }
 
 impl Memory {
@@ -105,11 +106,13 @@ impl Memory {
 
     /// Keeps a finding for as long as its key slot exists.
     pub(super) fn remember_exposure(&mut self, volume: &Volume, finding: &Finding) {
-        let slots = volume.protectors.iter().filter(|one| match finding.slot {
-            Some(_) => one.slot == finding.slot,
-            None => is_tokenless(one),
+        let slots = volume.protectors.iter().filter(|protector| match finding.slot {
+            Some(_) => protector.slot == finding.slot,
+            None => is_tokenless(protector),
         });
-        let slots: BTreeSet<_> = slots.filter_map(|one| one.identity.map(name_of)).collect();
+        let slots: BTreeSet<_> =
+            slots.filter_map(|protector| protector.identity.map(name_of)).collect();
+
         if !slots.is_empty() {
             self.exposures.insert(Exposure { slots, slot: finding.slot });
         }
@@ -118,14 +121,18 @@ impl Memory {
     /// Adds a finding for each exposure that is neither repaired nor visible.
     pub(super) fn add_remembered_findings(&mut self, volumes: &mut [Volume]) {
         for volume in volumes.iter_mut() {
-            let unrepaired = self.exposures.iter().filter(|it| it.applies_to(volume));
+            let unrepaired = self.exposures.iter().filter(|exposure| exposure.applies_to(volume));
             for slot in unrepaired.map(|exposure| exposure.slot).collect::<Vec<_>>() {
-                let is_same = |it: &Finding| it.kind == FindingKind::ExposedKey && it.slot == slot;
+                let is_same = |finding: &Finding| {
+                    finding.kind == FindingKind::ExposedKey && finding.slot == slot
+                };
                 if !volume.findings.iter().any(is_same) {
                     let which =
-                        slot.map_or("one of its slots".to_owned(), |it| format!("slot {it}"));
+                        slot.map_or("one of its slots".to_owned(), |slot| format!("slot {slot}"));
                     let text = format!(
-                        "the key of {which} was on an unencrypted disk, from which it can be recovered: remove that slot (cryptsetup luksKillSlot), or have the finding dismissed (holdfast device dismiss-findings)"
+                        "the key of {which} was on an unencrypted disk, from which it can be \
+                         recovered: remove that slot (cryptsetup luksKillSlot), or have the \
+                         finding dismissed (holdfast device dismiss-findings)"
                     );
                     volume.add_finding(Finding {
                         is_remembered: true,
@@ -134,6 +141,7 @@ impl Memory {
                 }
             }
         }
+
         let present: BTreeSet<_> = volumes.iter().flat_map(slots_of).collect();
         if self.slots.len() > MAX_ENTRIES {
             self.slots.retain(|slot, _| present.contains(slot));
@@ -145,10 +153,11 @@ impl Memory {
 
     fn merge(&mut self, saved: Self) {
         for (name, saved) in saved.slots {
-            let own = self.slots.entry(name).or_default();
-            own.results.extend(saved.results);
-            own.first_seen_ms = saved.first_seen_ms.or(own.first_seen_ms);
+            let current = self.slots.entry(name).or_default();
+            current.results.extend(saved.results);
+            current.first_seen_ms = saved.first_seen_ms.or(current.first_seen_ms);
         }
+
         self.exposures.extend(saved.exposures);
         self.images = saved.images;
     }
@@ -163,9 +172,16 @@ impl Luks2 {
     pub(super) fn load_memory(&self) -> Memory {
         let file = self.memory_file();
         let saved = file.read().unwrap_or_else(|error| {
-            tracing::warn!(path = %file.path().display(), %error, event = "agent.examinations_unreadable", "the results of earlier examinations can't be read: the keys are tested again, and those that can no longer be seen are forgotten");
+            tracing::warn!(
+                path = %file.path().display(),
+                %error,
+                event = "agent.examinations_unreadable",
+                "the results of earlier examinations can't be read: the keys are tested again, \
+                 and those that can no longer be seen are forgotten"
+            );
             None
         });
+
         let saved = saved.unwrap_or_default();
         self.examinations.memory.lock().merge(saved.clone());
         saved
@@ -193,9 +209,11 @@ mod tests {
         for (slot, origin) in (0..128).flat_map(|slot| (0..256).map(move |origin| (slot, origin))) {
             memory.record_test(Fingerprint::new([slot; 32]), &origin.to_string(), false);
         }
+
         memory.add_remembered_findings(&mut []);
         assert_eq!(memory.slots.len(), MAX_ENTRIES);
         assert!(serde_json::to_vec_pretty(&memory).unwrap().len() < 700_000);
+
         memory.record_test(Fingerprint::new([128; 32]), "", false);
         memory.add_remembered_findings(&mut []);
         assert_eq!(memory, Memory::default());

@@ -91,6 +91,7 @@ pub(super) fn in_crypttab(text: &str, volumes: &[Volume]) -> Vec<Reference> {
 fn source_of(entry: &Entry) -> Option<Source> {
     let key = entry.key_file().map(|key| key.to_string_lossy().into_owned());
     let Some(script) = entry.option("keyscript") else { return key.as_deref().map(key_source) };
+
     let name = Path::new(script).file_name().and_then(|name| name.to_str()).unwrap_or_default();
     let on_device = key.as_deref().and_then(|key| key.split_once(":/"));
     match (name, &key, on_device) {
@@ -123,8 +124,8 @@ fn is_device(name: &str) -> bool {
 
 /// Splits at the first colon that a device follows. The names in `/dev/disk` contain colons too.
 fn split_at_device(text: &str) -> (&str, Option<&str>) {
-    let split = |(at, _): (usize, &str)| {
-        let (before, after) = text.split_at_checked(at)?;
+    let split = |(index, _): (usize, &str)| {
+        let (before, after) = text.split_at_checked(index)?;
         Some((before, Some(after.strip_prefix(':').filter(|after| is_device(after))?)))
     };
     text.match_indices(':').find_map(split).unwrap_or((text, None))
@@ -136,19 +137,25 @@ pub(super) fn in_command_line(text: &str, volumes: &[Volume]) -> Vec<Reference> 
     let values = |name: &'static str| {
         words().filter_map(move |word| word.strip_prefix("rd.").unwrap_or(word).strip_prefix(name))
     };
+
     let window = Window::of(|name| {
         let mut options = values("luks.options=").flat_map(|options| options.split(','));
         options.find_map(|option| option.split_once(name)?.1.strip_prefix('='))
     });
+
     let mut references: Vec<_> =
         values("luks.key=").filter_map(|value| luks_key(value, window, volumes)).collect();
     references.extend(values("cryptkey=").map(cryptkey));
+
     let literal = |key: Vec<u8>| Source::Literal(Secret::new(key));
     let passwords =
         values(CREDENTIAL_PARAMETER).chain(cryptomount_values(text, "-p", "--password"));
-    let decoded = values(BINARY_CREDENTIAL_PARAMETER).filter_map(|it| STANDARD.decode(it).ok());
-    let literals = passwords.map(|it| it.as_bytes().to_vec()).chain(decoded).map(literal);
+    let decoded =
+        values(BINARY_CREDENTIAL_PARAMETER).filter_map(|encoded| STANDARD.decode(encoded).ok());
+    let literals =
+        passwords.map(|password| password.as_bytes().to_vec()).chain(decoded).map(literal);
     let files = cryptomount_values(text, "-k", "--key-file").into_iter().map(|_| Source::GrubFile);
+
     for source in literals.chain(files) {
         references.push(Reference { volume: None, source, window: Window::default() });
     }
@@ -161,7 +168,8 @@ fn cryptomount_values<'a>(text: &'a str, short: &str, long: &str) -> Vec<&'a str
     let values = text.lines().filter_map(|line| {
         let options = line.split_once("cryptomount")?.1;
         let rest = forms.iter().find_map(|form| options.split_once(form.as_str()))?.1.trim_start();
-        let quoted = ['"', '\''].into_iter().find_map(|it| rest.strip_prefix(it)?.split(it).next());
+        let quoted =
+            ['"', '\''].into_iter().find_map(|quote| rest.strip_prefix(quote)?.split(quote).next());
         quoted.or_else(|| rest.split_whitespace().next())
     });
     values.collect()
@@ -178,24 +186,28 @@ fn luks_key(value: &str, window: Window, volumes: &[Volume]) -> Option<Reference
         key = key.strip_suffix(volume)?.strip_suffix(':')?;
         uuid = volume.strip_prefix("UUID=");
     }
+
     let volume = match uuid.map(|uuid| uuid.trim_start_matches("luks-").to_lowercase()) {
         Some(uuid) => {
             // dracut accepts the beginning of a UUID.
             let digits = uuid.replace('-', "");
             let is_named = |id: VolumeId| hex::encode(id.as_bytes()).starts_with(&digits);
-            let has_id = |it: &&Volume| it.id.is_some_and(is_named);
+            let has_id = |volume: &&Volume| volume.id.is_some_and(is_named);
             Some(volumes.iter().find(has_id)?.path.clone())
         }
         None => None,
     };
+
     Some(Reference { volume, source: key_source(key), window })
 }
 
 /// Parses mkinitcpio's `rootfs:FILE`, `DEVICE:TYPE:FILE` and `DEVICE:OFFSET:SIZE`.
 fn cryptkey(value: &str) -> Reference {
     let mut fields = value.rsplitn(3, ':');
-    let (last, middle) = (fields.next().unwrap_or_default(), fields.next().unwrap_or_default());
+    let last = fields.next().unwrap_or_default();
+    let middle = fields.next().unwrap_or_default();
     let device = fields.next().map(|device| device.replace("\\:", ":"));
+
     let (source, window) = match (device, middle.parse(), last.parse()) {
         (Some(device), Ok(offset), Ok(size)) => (Source::Device(device), Window { offset, size }),
         (Some(device), ..) => {
@@ -203,5 +215,6 @@ fn cryptkey(value: &str) -> Reference {
         }
         (None, ..) => (Source::File(last.into()), Window::default()),
     };
+
     Reference { volume: None, source, window }
 }

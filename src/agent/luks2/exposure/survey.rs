@@ -92,9 +92,11 @@ impl Survey {
             windows: BTreeSet::from([Window::default()]),
             survey: Self::default(),
         };
+
         let mut named = references::in_crypttab(&read_text(&options.crypttab)?, volumes);
         let command_line = read_text(&options.kernel.proc.join("cmdline"))?;
         named.extend(in_command_line(&command_line, volumes));
+
         let mut missing = Vec::new();
         for reference in &named {
             if let Err(error) =
@@ -103,14 +105,17 @@ impl Survey {
                 missing.push((reference, error));
             }
         }
+
         surveyor.add_unnamed_key_files()?;
         let in_images = surveyor.search_boot_partitions(cache, memory, &named)?;
+
         for (reference, error) in missing {
             // A key file that the initramfs uses need not exist in the running system.
             if !matches!(&reference.source, Source::File(file) if in_images.contains(file)) {
                 surveyor.note_unreadable(reference, &error);
             }
         }
+
         for volume in volumes.iter().filter(|volume| volume.depends_on_unlock_methods()) {
             surveyor.examine_tpm_chain(volume);
             if let Err(error) = surveyor.examine_credentials(volume) {
@@ -118,6 +123,7 @@ impl Survey {
                 surveyor.note(Some(&volume.path), Finding::unexamined(None, text));
             }
         }
+
         surveyor.survey.candidates.sort_by_key(|candidate| candidate.access);
         Ok(surveyor.survey)
     }
@@ -141,8 +147,10 @@ impl Surveyor<'_> {
             Source::Device(name) | Source::Derived(name) | Source::Script(name) => name.clone(),
             Source::Literal(_) | Source::GrubFile => "in a setting".to_owned(),
         };
+
         let text = format!(
-            "the key {key} cannot be examined ({error}): correct crypttab or the kernel command line, and rebuild the initramfs"
+            "the key {key} cannot be examined ({error}): correct crypttab or the kernel command \
+             line, and rebuild the initramfs"
         );
         self.note(reference.volume.as_ref(), Finding::unexamined(None, text));
     }
@@ -150,7 +158,8 @@ impl Surveyor<'_> {
     fn add(
         &mut self,
         key: &[u8],
-        (place, origin): (&str, Option<String>),
+        place: &str,
+        origin: Option<String>,
         access: Access,
         volume: Option<&PathBuf>,
     ) {
@@ -160,8 +169,9 @@ impl Surveyor<'_> {
         for (form, key) in [key].into_iter().chain(typed).filter(|key| !key.is_empty()).enumerate()
         {
             let origin = origin.as_ref().map(|origin| format!("{origin} {form}"));
-            let (key, place, volume) =
-                (Secret::new(key.to_vec()), place.to_owned(), volume.cloned());
+            let key = Secret::new(key.to_vec());
+            let place = place.to_owned();
+            let volume = volume.cloned();
             self.survey.candidates.push(Candidate { key, place, origin, access, volume });
         }
     }
@@ -169,8 +179,10 @@ impl Surveyor<'_> {
     /// Adds the key that a setting names. `origin` describes the file that contains the setting,
     /// and `access` who can read that file.
     fn follow(&mut self, reference: &Reference, origin: &str, access: Access) -> io::Result<()> {
-        let (volume, window) = (reference.volume.as_ref(), reference.window);
+        let volume = reference.volume.as_ref();
+        let window = reference.window;
         self.windows.insert(window);
+
         match &reference.source {
             Source::File(file) => {
                 self.known.paths.insert(Path::new("/").join(file));
@@ -180,13 +192,14 @@ impl Surveyor<'_> {
             Source::Device(name) => {
                 let Some(device) = self.places.device(name)? else { return Ok(()) };
                 let key = read_key(&device.path, window)?;
-                self.add(key.expose_secret(), (name, None), device.access, volume);
+                self.add(key.expose_secret(), name, None, device.access, volume);
             }
             Source::FileOnDevice { device: name, file } => {
                 let Some(device) = self.places.device(name)? else { return Ok(()) };
                 if let Some(directory) = &device.mount_point {
                     return self.add_file(&below(directory, file), window, volume);
                 }
+
                 // The agent's sandbox does not allow it to mount the device.
                 let key = format!("its key file {} on {name}", file.display());
                 self.note_untested(volume, &key, device.access);
@@ -195,21 +208,27 @@ impl Surveyor<'_> {
                 let device = self.places.device(&format!("/dev/mapper/{mapping}"))?;
                 let key = format!("the volume {mapping}, from which its key is derived");
                 // The key is derived at each boot, so it leaves no trace on a disk.
-                let access = device.map_or(Access::Unknown, |it| it.access.max(Access::Exposed));
+                let access =
+                    device.map_or(Access::Unknown, |device| device.access.max(Access::Exposed));
                 self.note_untested(volume, &key, access);
             }
             Source::Script(script) => {
-                let what = format!("the agent cannot examine the keyscript {script}");
-                self.note(volume, Finding::acceptable(None, &what, format!("keyscript:{script}")));
+                let problem = format!("the agent cannot examine the keyscript {script}");
+                self.note(
+                    volume,
+                    Finding::acceptable(None, &problem, format!("keyscript:{script}")),
+                );
             }
-            Source::Literal(key) => self.add(key.expose_secret(), (origin, None), access, volume),
+            Source::Literal(key) => self.add(key.expose_secret(), origin, None, access, volume),
             Source::GrubFile => {
                 let text = format!(
-                    "{origin} gives cryptomount a key file, which the agent cannot locate: remove that option and the key's slot (cryptsetup luksKillSlot)"
+                    "{origin} gives cryptomount a key file, which the agent cannot locate: remove \
+                     that option and the key's slot (cryptsetup luksKillSlot)"
                 );
                 self.note(volume, Finding::unexamined(None, text));
             }
         }
+
         Ok(())
     }
 
@@ -228,6 +247,7 @@ impl Surveyor<'_> {
                 )
             }
         };
+
         self.note_key(volume, finding, access);
     }
 
@@ -244,24 +264,27 @@ impl Surveyor<'_> {
         volume: Option<&PathBuf>,
     ) -> io::Result<()> {
         let resolved = self.resolve(file)?;
-        let (key, whole, about) = access(&below(&self.options.root, &resolved), move |path| {
+        let (key, whole, metadata) = access(&below(&self.options.root, &resolved), move |path| {
             // Opening a FIFO would block, and a socket yields whatever its program decides.
-            let about = path.metadata()?;
-            if !about.is_file() {
+            let metadata = path.metadata()?;
+            if !metadata.is_file() {
                 return Err(io::Error::other("it is not a regular file"));
             }
-            let is_small = about.len() <= MAX_UNLOCK_SECRET_BYTES as u64;
-            let whole = is_small.then(|| read_key(path, Window::default())).transpose()?;
-            Ok((read_key(path, window)?, whole, about))
+
+            let is_small = metadata.len() <= MAX_UNLOCK_SECRET_BYTES as u64;
+            let whole = if is_small { Some(read_key(path, Window::default())?) } else { None };
+            Ok((read_key(path, window)?, whole, metadata))
         })?;
+
         for content in whole.iter().chain([&key]) {
             self.known.add_content(content.expose_secret());
         }
+
         let access = self.places.of_file(&resolved);
-        let version = boot_files::version(&resolved, &about);
+        let version = boot_files::version(&resolved, &metadata);
         let origin = Some(format!("{version} {window:?}"));
         self.known.versions.extend(origin.clone());
-        self.add(key.expose_secret(), (&resolved.to_string_lossy(), origin), access, volume);
+        self.add(key.expose_secret(), &resolved.to_string_lossy(), origin, access, volume);
         Ok(())
     }
 
@@ -270,6 +293,7 @@ impl Surveyor<'_> {
         for directory in KEY_DIRECTORIES {
             files.extend(boot_files::list(&self.options.root, Path::new(directory))?);
         }
+
         for file in files {
             match self.add_file(&file, Window::default(), None) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -278,6 +302,7 @@ impl Surveyor<'_> {
                 Ok(()) | Err(_) => {}
             }
         }
+
         Ok(())
     }
 
@@ -289,7 +314,8 @@ impl Surveyor<'_> {
         memory: &Mutex<Memory>,
         named: &[Reference],
     ) -> io::Result<BTreeSet<PathBuf>> {
-        let (mut paths, mut gaps) = (Vec::new(), self.unmounted_boot_partitions()?);
+        let mut paths = Vec::new();
+        let mut gaps = self.unmounted_boot_partitions()?;
         for directory in BOOT_DIRECTORIES {
             let listed = self.resolve(Path::new(directory));
             match listed.and_then(|directory| boot_files::list(&self.options.root, &directory)) {
@@ -298,18 +324,22 @@ impl Surveyor<'_> {
                 Err(error) => gaps.push(format!("{directory} cannot be listed: {error}")),
             }
         }
+
         paths.retain(|path| self.places.of_file(path) != Access::Protected);
         let files = cache.search(&self.options.root, paths, &self.known, memory);
         for (path, file) in &files {
             self.add_boot_file(path, file);
             let fault = file.fault.as_ref();
-            gaps.extend(fault.map(|why| format!("{} cannot be read: {why}", path.display())));
+            gaps.extend(fault.map(|reason| format!("{} cannot be read: {reason}", path.display())));
         }
+
         // Only the initramfs can unlock the system volume, so a key file of that volume is in one.
         let lacks_image = self.places.of_file(Path::new("/boot")) != Access::Protected
             && !files.iter().any(|(_, file)| file.has_initramfs);
         let no_image = "no initramfs was found on the boot partitions".to_owned();
-        for reference in named.iter().filter(|it| matches!(it.source, Source::File(_))) {
+        for reference in
+            named.iter().filter(|reference| matches!(reference.source, Source::File(_)))
+        {
             let is_system = self.volumes.iter().any(|volume| {
                 volume.kind == VolumeKind::OperatingSystem
                     && reference.volume.as_ref() == Some(&volume.path)
@@ -319,15 +349,18 @@ impl Surveyor<'_> {
                 self.note(reference.volume.as_ref(), Finding::unexamined(None, text));
             }
         }
+
         // A slot that no setting of the running system explains may belong to such a key file too.
-        for volume in self.volumes.iter().filter(|it| it.kind != VolumeKind::RemovableData) {
-            let is_tokenless = |one: &&Protector| one.kind == ProtectorType::Passphrase;
+        for volume in self.volumes.iter().filter(|volume| volume.kind != VolumeKind::RemovableData)
+        {
+            let is_tokenless = |protector: &&Protector| protector.kind == ProtectorType::Passphrase;
             let has_spare_slot = volume.protectors.iter().filter(is_tokenless).count() > 1;
             if let Some(gap) = gaps.first().filter(|_| has_spare_slot) {
                 let text = format!("an initramfs may contain a copy of its key file, and {gap}");
                 self.note(Some(&volume.path), Finding::unexamined(None, text));
             }
         }
+
         Ok(files.iter().flat_map(|(_, file)| &file.keys).map(|(name, _)| name.into()).collect())
     }
 
@@ -336,15 +369,20 @@ impl Surveyor<'_> {
         let table = read_text(&below(&self.options.root, Path::new("/etc/fstab")))?;
         let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
         let points = lines.filter_map(|line| line.split_whitespace().nth(1)).map(Path::new);
-        let boot = points.filter(|at| BOOT_DIRECTORIES.iter().any(|boot| at.starts_with(boot)));
-        let unmounted = boot.filter(|at| !self.places.is_mount_point(at));
-        Ok(unmounted.map(|at| format!("{} is not mounted", at.display())).collect())
+
+        let boot =
+            points.filter(|point| BOOT_DIRECTORIES.iter().any(|boot| point.starts_with(boot)));
+        let unmounted = boot.filter(|point| !self.places.is_mount_point(point));
+        Ok(unmounted.map(|point| format!("{} is not mounted", point.display())).collect())
     }
 
     fn add_boot_file(&mut self, path: &Path, file: &BootFile) {
-        let (shown, volumes) = (path.to_string_lossy(), self.volumes);
-        let tables = file.crypttabs.iter().flat_map(|it| references::in_crypttab(it, volumes));
-        let lines = file.command_lines.iter().flat_map(|it| in_command_line(it, volumes));
+        let shown = path.to_string_lossy();
+        let volumes = self.volumes;
+
+        let tables =
+            file.crypttabs.iter().flat_map(|table| references::in_crypttab(table, volumes));
+        let lines = file.command_lines.iter().flat_map(|line| in_command_line(line, volumes));
         for reference in tables.chain(lines) {
             self.windows.insert(reference.window);
             // A key file is either among the image's files, or is examined where it is stored.
@@ -355,13 +393,16 @@ impl Surveyor<'_> {
                 self.note_unreadable(&reference, &error);
             }
         }
+
         // An image can have several files of one name.
         for (position, (name, content)) in file.keys.iter().enumerate() {
             let place = if *name == shown { name.clone() } else { format!("{shown} ({name})") };
             for window in self.windows.clone() {
-                let origin =
-                    file.version.as_ref().map(|it| format!("{it} {position} {name} {window:?}"));
-                self.add(window.apply(content), (&place, origin), self.places.of_file(path), None);
+                let origin = file
+                    .version
+                    .as_ref()
+                    .map(|version| format!("{version} {position} {name} {window:?}"));
+                self.add(window.apply(content), &place, origin, self.places.of_file(path), None);
             }
         }
     }
@@ -376,8 +417,12 @@ impl Surveyor<'_> {
         if volume.kind == VolumeKind::OperatingSystem || !self.is_tpm_exposed() {
             return;
         }
-        for slot in volume.protectors.iter().filter(|one| one.kind.may_be_tpm_without_pin()) {
-            let text = "the TPM unlocks it for the installed system, whose volume is not protected: protect the system volume, or enrol the TPM with a PIN";
+
+        for slot in
+            volume.protectors.iter().filter(|protector| protector.kind.may_be_tpm_without_pin())
+        {
+            let text = "the TPM unlocks it for the installed system, whose volume is not \
+                 protected: protect the system volume, or enrol the TPM with a PIN";
             self.note(Some(&volume.path), Finding::exposed(slot.slot, text.to_owned()));
         }
     }
@@ -388,6 +433,7 @@ impl Surveyor<'_> {
         let is_idle_image =
             volume.state == VolumeState::Locked && self.places.is_image_file(&volume.path);
         let Some(id) = volume.id.filter(|_| !is_idle_image) else { return Ok(()) };
+
         for purpose in ["admin", "kept", "given"] {
             let file = match self.resolve(&self.options.credentials.join(format!("{id}.{purpose}")))
             {
@@ -397,7 +443,8 @@ impl Surveyor<'_> {
             if !self.places.of_file(&file).is_exposed() {
                 continue;
             }
-            let content = access(&below(&self.options.root, &file), |it| std::fs::read(it))?;
+
+            let content = access(&below(&self.options.root, &file), |path| std::fs::read(path))?;
             let credential: Credential = serde_json::from_slice(&content)?;
             // A user's input belongs to no slot of the agent.
             let opens = purpose == "given" || volume.key_status(credential.key).is_some();
@@ -408,23 +455,33 @@ impl Surveyor<'_> {
                     ("host", Err(error)) => return Err(error),
                     _ => self.is_tpm_exposed(),
                 };
+
             if opens && is_decryptable {
                 let text = format!(
-                    "anyone who has the device can decrypt the agent's key in {}: protect the system volume, or set keys.seal_with = \"never\", delete the file and remove its slot",
+                    "anyone who has the device can decrypt the agent's key in {}: protect the \
+                     system volume, or set keys.seal_with = \"never\", delete the file and remove \
+                     its slot",
                     file.display()
                 );
-                let is_its =
-                    |it: &&Protector| it.own.is_some_and(|(key, _)| key.id == credential.key);
-                let slot = volume.protectors.iter().find(is_its).and_then(|it| it.slot);
+                let has_credential_key = |protector: &&Protector| {
+                    protector.own.is_some_and(|(key, _)| key.id == credential.key)
+                };
+                let slot = volume
+                    .protectors
+                    .iter()
+                    .find(has_credential_key)
+                    .and_then(|protector| protector.slot);
                 let access = slot.map_or(Access::Exposed, |_| self.places.of_file(&file));
                 self.note_key(Some(&volume.path), Finding::exposed(slot, text), access);
             }
         }
+
         Ok(())
     }
 }
 
-/// Returns the keys that a kernel command line names. A key without a volume is the system volume's.
+/// Returns the keys that a kernel command line names. A key without a volume is the system
+/// volume's.
 fn in_command_line(line: &str, volumes: &[Volume]) -> Vec<Reference> {
     let system = volumes.iter().find(|volume| volume.kind == VolumeKind::OperatingSystem);
     let with_volume = |reference: Reference| {

@@ -53,22 +53,29 @@ const fn is_on(variable: &[u8]) -> bool {
 pub(super) fn examine(volume: &mut Volume, metadata: &Metadata, has_secure_boot: Option<bool>) {
     let opening = metadata.opening_slots();
     for token in metadata.tokens().values() {
-        let is_of_token = |one: &Protector| token.slots().any(|slot| one.slot == Some(slot));
-        if volume.protectors.iter().any(|one| is_of_token(one) && one.binding().is_some()) {
+        let is_of_token =
+            |protector: &Protector| token.slots().any(|slot| protector.slot == Some(slot));
+        if volume
+            .protectors
+            .iter()
+            .any(|protector| is_of_token(protector) && protector.binding().is_some())
+        {
             continue;
         }
+
         // An enrolment that no longer unlocks may have been made while Secure Boot was on. Only the
         // volume's history shows that.
         let relies_on_secure_boot =
             has_secure_boot.is_some() && requirement(token, true) != requirement(token, false);
-        for protector in volume.protectors.iter_mut().filter(|one| is_of_token(one)) {
+        for protector in volume.protectors.iter_mut().filter(|protector| is_of_token(protector)) {
             if let ProtectorType::StaleTpm(stale) = &mut protector.kind {
                 stale.relies_on_secure_boot = relies_on_secure_boot;
             }
         }
-        let is_usable = |one: &Protector| {
-            (one.kind.may_be_tpm_without_pin() || one.kind == ProtectorType::Network)
-                && is_of_token(one)
+
+        let is_usable = |protector: &Protector| {
+            (protector.kind.may_be_tpm_without_pin() || protector.kind == ProtectorType::Network)
+                && is_of_token(protector)
         };
         let lacks_secure_boot =
             has_secure_boot == Some(false) && volume.protectors.iter().any(is_usable);
@@ -98,8 +105,8 @@ fn decode_header(jwe: &str) -> Option<Value> {
     serde_json::from_slice(&json).ok()
 }
 
-/// Returns true if a key slot's token needs several factors: a device and its PIN, or several Clevis
-/// pins.
+/// Returns true if a key slot's token needs several factors: a device and its PIN, or several
+/// Clevis pins.
 pub(in crate::luks2) fn needs_several_factors(metadata: &Metadata) -> bool {
     let opening = metadata.opening_slots();
     let has_slot = |token: &&Token| token.slots().any(|slot| opening.contains(&slot));
@@ -119,8 +126,8 @@ fn token_needs_several_factors(token: &Token) -> bool {
     }
 }
 
-/// Returns true if the Clevis pin in a JWE, or any pin beneath it, needs several factors. A pin that
-/// cannot be read may do so.
+/// Returns true if the Clevis pin in a JWE, or any pin beneath it, needs several factors. A pin
+/// that cannot be read may do so.
 fn pin_needs_several_factors(jwe: &str, depth: u8) -> bool {
     let Some(header) = decode_header(jwe).filter(|_| depth > 0) else { return true };
 
@@ -141,23 +148,26 @@ fn pin_needs_several_factors(jwe: &str, depth: u8) -> bool {
 
 fn apply(volume: &mut Volume, slot: u8, requirement: &Requirement) {
     let kind = match requirement {
-        Requirement::Nothing(why) => {
+        Requirement::Nothing(reason) => {
             let text =
-                format!("key slot {slot} opens for anyone who has the device, because {why}");
+                format!("key slot {slot} opens for anyone who has the device, because {reason}");
             return volume.add_finding(Finding::exposed(Some(slot), text));
         }
-        Requirement::Unknown(why) => {
-            let what = format!("the agent cannot examine key slot {slot}, because {why}");
+        Requirement::Unknown(reason) => {
+            let problem = format!("the agent cannot examine key slot {slot}, because {reason}");
             let name = "token:clevis".to_owned();
-            return volume.add_finding(Finding::acceptable(Some(slot), &what, name));
+            return volume.add_finding(Finding::acceptable(Some(slot), &problem, name));
         }
         Requirement::Tpm => ProtectorType::Tpm,
         Requirement::Network => ProtectorType::Network,
         Requirement::SmartCard => ProtectorType::SmartCard,
     };
+
     let is_clevis = |kind: &ProtectorType| *kind == ProtectorType::Network;
     let mut protectors = volume.protectors.iter_mut();
-    if let Some(protector) = protectors.find(|it| it.slot == Some(slot) && is_clevis(&it.kind)) {
+    if let Some(protector) =
+        protectors.find(|protector| protector.slot == Some(slot) && is_clevis(&protector.kind))
+    {
         protector.kind = kind;
     }
 }
@@ -168,6 +178,7 @@ fn systemd_tpm2(token: &Token, lacks_secure_boot: bool) -> Option<Requirement> {
     if is_set("tpm2-pin") || is_set("tpm2_pcrlock") {
         return None;
     }
+
     let lists = ["tpm2-pcrs", "tpm2_pubkey_pcrs"].into_iter();
     let pcrs = lists.filter_map(|field| token.rest.get(field)?.as_array()).flatten();
     Some(tpm(&pcrs.filter_map(Value::as_u64).collect::<Vec<_>>(), lacks_secure_boot))
@@ -178,11 +189,13 @@ fn tpm(pcrs: &[u64], lacks_secure_boot: bool) -> Requirement {
         Requirement::Tpm
     } else if !pcrs.contains(&SECURE_BOOT_PCR) {
         Requirement::Nothing(
-            "its TPM enrolment is bound to no PCR that identifies the booted system: enrol it again with PCR 7 or a PIN",
+            "its TPM enrolment is bound to no PCR that identifies the booted system: enrol it \
+             again with PCR 7 or a PIN",
         )
     } else if lacks_secure_boot {
         Requirement::Nothing(
-            "its TPM enrolment relies on Secure Boot, which is off: enable Secure Boot and enrol it again, or enrol it with a PIN",
+            "its TPM enrolment relies on Secure Boot, which is off: enable Secure Boot and enrol \
+             it again, or enrol it with a PIN",
         )
     } else {
         Requirement::Tpm
@@ -194,15 +207,17 @@ fn clevis(jwe: &str, lacks_secure_boot: bool, depth: u8) -> Requirement {
     let malformed = Requirement::Unknown("its Clevis token is malformed");
     let Some(header) = decode_header(jwe).filter(|_| depth > 0) else { return malformed };
     let text = |pointer: &str| header.pointer(pointer).and_then(Value::as_str);
+
     match text("/clevis/pin") {
         Some("null") => Requirement::Nothing(
-            "the Clevis pin null stores its key in the header: remove the binding (clevis luks unbind)",
+            "the Clevis pin null stores its key in the header: remove the binding (clevis luks \
+             unbind)",
         ),
         Some("tang") if text("/clevis/tang/url").is_some_and(is_loopback) => {
             Requirement::Unknown("its Tang server runs on this machine")
         }
         Some("tang") => Requirement::Network,
-        Some("pkcs11") if text("/clevis/pkcs11/uri").is_some_and(|it| it.contains("pin-")) => {
+        Some("pkcs11") if text("/clevis/pkcs11/uri").is_some_and(|uri| uri.contains("pin-")) => {
             Requirement::Unknown("the header contains the PIN of its smart card")
         }
         Some("pkcs11") => Requirement::SmartCard,
@@ -219,6 +234,7 @@ fn clevis(jwe: &str, lacks_secure_boot: bool, depth: u8) -> Requirement {
             };
             let mut shares: Vec<_> = shares.into_iter().flatten().map(of_share).collect();
             shares.sort();
+
             // An attacker uses the weakest shares that reach the threshold.
             let threshold = header.pointer("/clevis/sss/t").and_then(Value::as_u64);
             let last = threshold.and_then(|count| usize::try_from(count).ok()?.checked_sub(1));

@@ -100,7 +100,8 @@ fn hostile_metadata_never_panics() {
 
 #[test]
 fn finishing_removes_the_reencryption_metadata() {
-    let (whole, mut header) = (header(), header());
+    let whole = header();
+    let mut header = header();
     header["config"]["requirements"] = serde_json::json!({ "mandatory": ["online-reencrypt-v2"] });
     header["keyslots"]["1"] = serde_json::json!({ "type": "reencrypt", "key_size": 1, "mode": "encrypt",
         "area": { "type": "datashift", "offset": "548864", "size": "4096" } });

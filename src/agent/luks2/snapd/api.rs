@@ -79,6 +79,7 @@ pub(super) async fn install(
     let action = if exists { "replace-recovery-key" } else { "add-recovery-key" };
     let action = json!({ "action": action, "key-id": key_id, "keyslots": [{ "name": slot }] });
     let change = call(socket, SYSTEM_VOLUMES, Some(&action)).await?.change;
+
     let path = format!("/v2/changes/{}", change.ok_or_else(|| other("it started no change"))?);
     loop {
         match parse(call(socket, &path, None).await?.result)? {
@@ -113,6 +114,7 @@ async fn call(socket: &Path, path: &str, action: Option<&Value>) -> Result<Respo
     let stream = stream.map_err(|error| other(format!("{}: {error}", socket.display())))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(other)?;
+
     let request = Request::builder()
         .method(if action.is_some() { Method::POST } else { Method::GET })
         .uri(path)
@@ -120,17 +122,20 @@ async fn call(socket: &Path, path: &str, action: Option<&Value>) -> Result<Respo
         .header(CONTENT_TYPE, "application/json")
         .body(Full::new(Bytes::from(action.map(Value::to_string).unwrap_or_default())))
         .map_err(other)?;
+
     let exchange = async move {
         let body = sender.send_request(request).await.map_err(other)?.into_body();
         Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(other)
     };
     // An error of the connection also ends the exchange, which reports it.
     let (body, _) = tokio::join!(exchange, connection);
+
     let body = serde_json::from_slice(&body?.to_bytes());
     let response: Response = parse(body.map_err(|_| other("its response is not JSON"))?)?;
     if response.kind != "error" {
         return Ok(response);
     }
+
     let field = |name| response.result.get(name).and_then(Value::as_str);
     match field("kind") {
         Some("invalid-recovery-key") => Err(SnapdError::InvalidKey),

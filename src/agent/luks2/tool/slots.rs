@@ -29,6 +29,7 @@ impl Cryptsetup {
             let time = self.options.unlock_iteration_time.as_millis();
             add(&mut args, ["--iter-time".into(), time.to_string().into()]);
         }
+
         self.call_add_key(path, args, unlock, new).await
     }
 
@@ -39,7 +40,8 @@ impl Cryptsetup {
         path: &Path,
         unlock: &UnlockSecret,
         new: &[u8],
-        (slot, pbkdf2_hash): (u8, Option<&str>),
+        slot: u8,
+        pbkdf2_hash: Option<&str>,
     ) -> Result<(), VolumeError> {
         let mut args = words(["luksAddKey", "-q", "--force-password", "--new-keyfile", "-"]);
         let time = self.options.unlock_iteration_time.as_millis().to_string();
@@ -47,6 +49,7 @@ impl Cryptsetup {
         if let Some(hash) = pbkdf2_hash {
             args.extend(words(["--pbkdf", "pbkdf2", "--hash", hash]));
         }
+
         self.call_add_key(path, args, unlock, new).await
     }
 
@@ -62,23 +65,26 @@ impl Cryptsetup {
             args.push(path.into());
             return self.call_checked("add a key", path, args, new).await.map(drop);
         }
+
         let old = unlock.expose_secret();
         // Both secrets are sent through one pipe. A newline marks where the second begins, so that
         // no argument reveals the length of a passphrase. Only a key file that contains a newline
         // is delimited by its length.
-        let line_end = !old.contains(&b'\n');
-        if !line_end {
+        let uses_line_end = !old.contains(&b'\n');
+        if !uses_line_end {
             args.extend(words(["--key-file", "-", "--keyfile-size"]));
             args.push(old.len().to_string().into());
         }
         args.push(path.into());
+
         let length = old.len().saturating_add(1).saturating_add(new.len());
         let mut input = Zeroizing::new(Vec::with_capacity(length));
         input.extend_from_slice(old);
-        if line_end {
+        if uses_line_end {
             input.push(b'\n');
         }
         input.extend_from_slice(new);
+
         self.call_checked("add a key", path, args, &input).await.map(drop)
     }
 
@@ -92,6 +98,7 @@ impl Cryptsetup {
         let mut args = words(["-n", &self.options.examination_niceness.to_string()]);
         args.push(self.options.program.clone().into());
         args.extend(words(["open", "-q", "--test-passphrase", "--disable-external-tokens"]));
+
         // cryptsetup refuses an empty key file on standard input, but accepts an empty line.
         let input = if key.is_empty() { b"\n" } else { key };
         if !key.is_empty() {
@@ -99,11 +106,15 @@ impl Cryptsetup {
         }
         args.extend(words(["--token-type", NO_TOKEN, "--key-slot", &slot.to_string()]));
         args.push(path.into());
-        let (what, deadline) = ("try a key", self.options.deadline);
-        let (program, directory) = (Path::new("nice"), Path::new("/"));
+
+        let operation = "try a key";
+        let deadline = self.options.deadline;
+        let program = Path::new("nice");
+        let directory = Path::new("/");
         let call = Call { program, args: &args, input, file: None, directory, deadline };
-        let answer = run::run(&call).await.map_err(|error| self.failed(what, deadline, error))?;
-        check_exit_code(what, path, &answer)
+        let answer =
+            run::run(&call).await.map_err(|error| self.failed(operation, deadline, error))?;
+        check_exit_code(operation, path, &answer)
     }
 
     /// Removes a slot without a key. The caller has established that other slots unlock the volume.

@@ -1,7 +1,7 @@
 //! The few TPM 2.0 commands with which an enrolment is tested (TPM 2.0 Library, part 3).
 //!
-//! None of them unseals a secret or tries a PIN. The agent sends them itself, because systemd has no
-//! such test, and tpm2-tools are not installed on most devices.
+//! None of them unseals a secret or tries a PIN. The agent sends them itself, because systemd has
+//! no such test, and tpm2-tools are not installed on most devices.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -74,7 +74,8 @@ pub(super) fn sized(bytes: &[u8]) -> io::Result<Vec<u8>> {
 
 /// Marshals a `TPML_PCR_SELECTION` of one bank. Bit n of `pcrs` selects PCR n.
 pub(super) fn selection(bank: u16, pcrs: u32) -> Vec<u8> {
-    let ([high, low], [first, second, third, _]) = (bank.to_be_bytes(), pcrs.to_le_bytes());
+    let [high, low] = bank.to_be_bytes();
+    let [first, second, third, _] = pcrs.to_le_bytes();
     vec![0, 0, 0, 1, high, low, 3, first, second, third]
 }
 
@@ -98,15 +99,17 @@ impl Tpm {
     /// Connects to a TPM that is named as for `systemd-cryptenroll --tpm2-device`.
     pub(super) fn open(device: &str, sys: &Path) -> io::Result<Self> {
         if let Some(options) = device.strip_prefix("swtpm:") {
-            let option = |name| options.split(',').find_map(|one| one.strip_prefix(name));
+            let option = |name| options.split(',').find_map(|setting| setting.strip_prefix(name));
             let port: u16 = option("port=").unwrap_or("2321").parse().map_err(io::Error::other)?;
             let stream = TcpStream::connect((option("host=").unwrap_or("localhost"), port))?;
             stream.set_read_timeout(Some(IO_TIMEOUT))?;
             return Ok(Self(Box::new(stream)));
         }
+
         let path = if device == "auto" {
-            let first =
-                std::fs::read_dir(sys.join("class/tpmrm")).ok().and_then(|mut it| it.next());
+            let first = std::fs::read_dir(sys.join("class/tpmrm"))
+                .ok()
+                .and_then(|mut entries| entries.next());
             let first = first.ok_or_else(|| io::Error::other("no TPM2 was found"))?;
             Path::new("/dev").join(first?.file_name())
         } else {
@@ -119,6 +122,7 @@ impl Tpm {
     pub(super) fn read_pcr(&mut self, bank: u16, pcr: u32) -> io::Result<Vec<u8>> {
         let selected = selection(bank, 1 << pcr);
         let body = self.call(CC_PCR_READ, None, &selected)?.map_err(refused)?;
+
         let mut body = Reader(&body);
         let _update_counter = body.u32()?;
         if body.take(selected.len())? != selected || body.u32()? != 1 {
@@ -153,6 +157,7 @@ impl Tpm {
         let (parent, _) = self.create_primary(parent)?;
         let loaded = self.call(CC_LOAD, Some(parent), object)?;
         self.flush(parent)?;
+
         match loaded {
             Ok(body) => self.flush(Reader(&body).u32()?).map(|()| true),
             Err(code) if code & RC_ERROR_MASK == RC_INTEGRITY => Ok(false),
@@ -166,8 +171,10 @@ impl Tpm {
         // The sensitive area, the outside information and the PCR selection are empty.
         let parameters = [sized(&[0; 4])?, sized(template)?, vec![0; 6]].concat();
         let body = self.call(CC_CREATE_PRIMARY, Some(RH_OWNER), &parameters)?.map_err(refused)?;
+
         let mut body = Reader(&body);
-        let (handle, _parameter_bytes) = (body.u32()?, body.u32()?);
+        let handle = body.u32()?;
+        let _parameter_bytes = body.u32()?;
         Ok((handle, body.sized()?.to_vec()))
     }
 
@@ -184,6 +191,7 @@ impl Tpm {
         let length = u32::try_from(HEADER_BYTES + session.len() + rest.len());
         let length = length.map_err(io::Error::other)?.to_be_bytes();
         let command = [&tag[..], &length, &code.to_be_bytes(), &session, rest].concat();
+
         let mut response = self.exchange(&command)?;
         for _ in 1..MAX_ATTEMPTS {
             if response.as_ref().is_err_and(|code| RC_TRY_AGAIN.contains(code)) {
@@ -195,15 +203,20 @@ impl Tpm {
 
     fn exchange(&mut self, command: &[u8]) -> io::Result<Response> {
         self.0.write_all(command)?;
+
         // Older kernels discard what the first read of a response leaves.
         let mut input = io::BufReader::with_capacity(MAX_RESPONSE_BYTES, &mut self.0);
         let mut header = [0; HEADER_BYTES];
         input.read_exact(&mut header)?;
+
         let mut header = Reader(&header);
-        let (_tag, length, code) = (header.take(2)?, header.u32()? as usize, header.u32()?);
+        let _tag = header.take(2)?;
+        let length = header.u32()? as usize;
+        let code = header.u32()?;
         if !(HEADER_BYTES..=MAX_RESPONSE_BYTES).contains(&length) {
             return Err(io::Error::other("the TPM's response has an invalid length"));
         }
+
         let mut body = vec![0; length - HEADER_BYTES];
         input.read_exact(&mut body)?;
         Ok(if code == 0 { Ok(body) } else { Err(code) })

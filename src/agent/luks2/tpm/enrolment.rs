@@ -1,6 +1,7 @@
 //! Parses the TPM2 tokens of systemd-cryptenroll and of Clevis.
 //!
-//! A LUKS2 header is not authenticated, so any person who has had the disk may have written a token.
+//! A LUKS2 header is not authenticated, so any person who has had the disk may have written a
+//! token.
 
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
@@ -59,8 +60,8 @@ pub(super) struct Enrolment {
     pub(super) binding: Binding,
     /// The hash algorithm of the PCR bank.
     pub(super) bank: u16,
-    /// The digest of the policy that the TPM enforces; `None` if it has parts, such as pcrlock, that
-    /// the agent cannot compute.
+    /// The digest of the policy that the TPM enforces; `None` if it has parts, such as pcrlock,
+    /// that the agent cannot compute.
     pub(super) policy: Option<Vec<u8>>,
     /// True if the token has a field that may add to the policy, so that only a match is evidence.
     pub(super) has_unknown_field: bool,
@@ -87,12 +88,13 @@ pub(super) fn parse(token: &Token) -> Vec<Option<Enrolment>> {
     }
 }
 
-/// Returns the `tpm2` pins of a JWE, including those among the shares of an `sss` pin. Each level of
-/// nesting is encoded again, so the size of a header limits the depth.
+/// Returns the `tpm2` pins of a JWE, including those among the shares of an `sss` pin. Each level
+/// of nesting is encoded again, so the size of a header limits the depth.
 fn clevis_pins(jwe: &str) -> Vec<Option<Enrolment>> {
     let header = BASE64_URL_SAFE_NO_PAD.decode(jwe.split('.').next().unwrap_or_default());
     let header = header.ok().and_then(|json| serde_json::from_slice::<Value>(&json).ok());
     let Some(header) = header else { return Vec::new() };
+
     match header.pointer("/clevis/pin").and_then(Value::as_str) {
         Some("tpm2") => {
             vec![header.pointer("/clevis/tpm2").and_then(Value::as_object).and_then(clevis)]
@@ -112,6 +114,7 @@ fn systemd(fields: &Map<String, Value>, has_pin: bool) -> Option<Enrolment> {
         Some(list) => mask(list.as_array()?.iter().map(Value::as_u64)),
         None => Some(0),
     };
+
     let signed = match pcrs("tpm2_pubkey_pcrs")? {
         0 => None,
         pcrs => Some((pcrs, bytes("tpm2_pubkey")?)),
@@ -124,6 +127,7 @@ fn systemd(fields: &Map<String, Value>, has_pin: bool) -> Option<Enrolment> {
         }
         None => derived(text("tpm2-primary-alg").unwrap_or("ecc"), bytes("tpm2-blob")?)?,
     };
+
     let is_computable = fields.get("tpm2_pcrlock") != Some(&Value::Bool(true));
     Some(Enrolment {
         binding: Binding { pcrs: pcrs("tpm2-pcrs")?, signed, has_pin },
@@ -137,12 +141,14 @@ fn systemd(fields: &Map<String, Value>, has_pin: bool) -> Option<Enrolment> {
 fn clevis(fields: &Map<String, Value>) -> Option<Enrolment> {
     let text = |name: &str| fields.get(name).and_then(Value::as_str);
     let bytes = |name: &str| BASE64_URL_SAFE_NO_PAD.decode(text(name)?).ok();
+
     text("hash").filter(|hash| *hash == "sha256")?;
     let listed = text("pcr_ids").unwrap_or_default().split_terminator(',');
     let pcrs = mask(listed.map(|pcr| pcr.trim().parse().ok()))?;
     let public = bytes("jwk_pub")?;
     // The policy follows the size, the type, the name algorithm and the attributes.
     let policy = Reader(public.get(10..)?).sized().ok()?.to_vec();
+
     Some(Enrolment {
         binding: Binding { pcrs, ..Binding::default() },
         bank: bank(text("pcr_bank"))?,
@@ -154,7 +160,10 @@ fn clevis(fields: &Map<String, Value>) -> Option<Enrolment> {
 }
 
 fn mask(mut pcrs: impl Iterator<Item = Option<u64>>) -> Option<u32> {
-    pcrs.try_fold(0, |mask, pcr| Some(mask | 1 << pcr.filter(|it| *it < u64::from(PCR_COUNT))?))
+    pcrs.try_fold(0, |mask, pcr| {
+        let pcr = pcr.filter(|number| *number < u64::from(PCR_COUNT))?;
+        Some(mask | 1 << pcr)
+    })
 }
 
 fn bank(name: Option<&str>) -> Option<u16> {

@@ -34,33 +34,39 @@ impl TpmSlot {
 
     /// Returns true if this stale slot is removed without a new enrolment: a working slot has the
     /// same binding, or a new slot without a PIN would bypass the PIN of another.
-    pub(super) fn is_superseded(&self, all: &[Self]) -> bool {
-        all.iter().filter(|other| other.is_systemd_slot).any(|other| {
+    pub(super) fn is_superseded(&self, slots: &[Self]) -> bool {
+        slots.iter().filter(|other| other.is_systemd_slot).any(|other| {
             other.health == Health::Working && other.binding.includes(&self.binding)
                 || other.binding.has_pin && !self.binding.has_pin
         })
     }
 
     /// Returns the type of this slot's protector; `None` if the enrolment works.
-    fn found_type(&self, all: &[Self]) -> Option<ProtectorType> {
+    fn found_type(&self, slots: &[Self]) -> Option<ProtectorType> {
         let has_pin = self.binding.has_pin;
         let cause = match &self.health {
             Health::Working => return None,
-            Health::Untested(why) => {
-                let why = why.clone();
+            Health::Untested(reason) => {
                 let name = if self.is_clevis { "token:clevis" } else { "token:systemd-tpm2" };
-                return Some(ProtectorType::UntestedTpm { has_pin, by_snapd: false, name, why });
+                return Some(ProtectorType::UntestedTpm {
+                    has_pin,
+                    by_snapd: false,
+                    name,
+                    why: reason.clone(),
+                });
             }
             Health::Stale { is_other_tpm: true, .. } => "the TPM was cleared or replaced",
             Health::Stale { .. } => "its PCRs have changed, as after a Secure Boot update",
         };
+
         let repair = match self.repairable_state() {
             Some(state) => {
-                TpmRepair::Agent { state, needs_pin: has_pin && !self.is_superseded(all) }
+                TpmRepair::Agent { state, needs_pin: has_pin && !self.is_superseded(slots) }
             }
             None if self.is_clevis => TpmRepair::Manual("bind it again (clevis luks regen)"),
             None => TpmRepair::Manual("replace the enrolment with systemd-cryptenroll"),
         };
+
         Some(ProtectorType::StaleTpm(StaleTpm {
             has_pin,
             cause,
@@ -87,14 +93,16 @@ impl Binding {
 impl Luks2 {
     /// Tests the TPM enrolments of a volume, and corrects the types of its protectors.
     pub(in crate::luks2) async fn examine_tpm(&self, volume: &mut Volume, metadata: &Metadata) {
-        let all = self.tpm_slots(metadata).await;
-        for protector in volume.protectors.iter_mut().filter(|one| one.own.is_none()) {
-            let Some(found) = all.iter().find(|one| Some(one.slot) == protector.slot) else {
+        let slots = self.tpm_slots(metadata).await;
+        for protector in volume.protectors.iter_mut().filter(|protector| protector.own.is_none()) {
+            let Some(tested) = slots.iter().find(|tpm_slot| Some(tpm_slot.slot) == protector.slot)
+            else {
                 continue;
             };
+
             // An edited token is thereby audited as a change of the volume's unlock methods.
-            protector.identity = Some(Fingerprint::new(found.identity));
-            if let Some(kind) = found.found_type(&all) {
+            protector.identity = Some(Fingerprint::new(tested.identity));
+            if let Some(kind) = tested.found_type(&slots) {
                 protector.kind = kind;
             }
         }
@@ -102,23 +110,25 @@ impl Luks2 {
 
     /// Tests the key slots that have a TPM2 token, in the order of their numbers.
     pub(super) async fn tpm_slots(&self, metadata: &Metadata) -> Vec<TpmSlot> {
-        let mut all = Vec::new();
+        let mut slots = Vec::new();
         for slot in metadata.opening_slots() {
             let mut tokens = metadata.tokens().iter();
-            let first = tokens.find(|(_, token)| token.slots().any(|one| one == slot));
+            let first = tokens.find(|(_, token)| token.slots().any(|number| number == slot));
             let Some((number, token)) = first else { continue };
             // Such an enrolment exposes the key, which must not be reported as merely untested.
             if token.kind == "systemd-tpm2" && crate::luks2::own::opens_for_any_system(token) {
                 continue;
             }
+
             let parsed = enrolment::parse(token);
             let Some(first) = parsed.first() else { continue };
             let unparsed = Binding { has_pin: enrolment::has_pin(token), ..Binding::default() };
-            let binding = first.as_ref().map_or(unparsed, |it| it.binding.clone());
+            let binding = first.as_ref().map_or(unparsed, |parsed| parsed.binding.clone());
+
             let is_clevis = token.kind == "clevis";
             let kdf = metadata.keyslots().get(&slot).and_then(|slot| slot.kdf.as_ref());
             let salt = metadata.salt(slot).unwrap_or_default();
-            all.push(TpmSlot {
+            slots.push(TpmSlot {
                 slot,
                 token: *number,
                 identity: hash(&[&binding.digest(), &[slot], salt.as_bytes()]),
@@ -130,7 +140,8 @@ impl Luks2 {
                     && kdf.is_some_and(|kdf| kdf.iterations == Some(SYSTEMD_ITERATIONS)),
             });
         }
-        all
+
+        slots
     }
 
     /// Returns the result of the first enrolment that is not found to work.
@@ -148,12 +159,14 @@ impl Luks2 {
         let Some(enrolment) = enrolment else {
             return Health::Untested("its token has an unknown format: enrol it again".to_owned());
         };
+
         let probe = Probe {
             device: self.options.tpm2_device.clone(),
             sys: self.options.kernel.sys.clone(),
             signatures: self.options.pcr_signatures.clone(),
             load_results: self.options.work_dir.with_file_name("tpm.json"),
         };
+
         let name = format!("the TPM ({})", probe.device);
         let timeout = self.options.deadline.min(IO_TIMEOUT);
         let tested = dependencies::call(&name, timeout, move || probe.test(&enrolment)).await;

@@ -54,7 +54,8 @@ pub(super) struct Probe {
 }
 
 /// Whether a TPM has loaded a sealed object, by the digest of both. A TPM counts a power cut as a
-/// failed authorisation if a derived parent was used since it started, so each object is loaded once.
+/// failed authorisation if a derived parent was used since it started, so each object is loaded
+/// once.
 #[derive(Default, Serialize, Deserialize)]
 struct LoadResults {
     results: BTreeMap<String, bool>,
@@ -75,11 +76,15 @@ impl Probe {
         let mut tpm = Tpm::open(&self.device, &self.sys)?;
         let Enrolment { binding, bank, policy, .. } = enrolment;
         let values = read_pcrs(&mut tpm, *bank, binding.pcrs, true)?;
+
         let matches = match policy {
-            Some(policy) => Some(policies(enrolment, &values)?.iter().any(|it| it == &policy[..])),
+            Some(policy) => {
+                Some(policies(enrolment, &values)?.iter().any(|digest| digest == &policy[..]))
+            }
             None => None,
         };
         let matches = matches.filter(|matches| *matches || !enrolment.has_unknown_field);
+
         let is_stable = binding.pcrs & !STABLE_PCRS == 0 && matches.is_some();
         let has_changed = is_stable && matches == Some(false);
         if has_changed || !self.is_own(&mut tpm, &enrolment.parent)? {
@@ -87,18 +92,21 @@ impl Probe {
                 if is_stable { Some(hash(&[&tpm.identity()?, &values])) } else { None };
             return Ok(Health::Stale { is_other_tpm: !has_changed, boot_state });
         }
+
         let is_known_at_boot = binding.pcrs & !(STABLE_PCRS | 1 << SYSTEM_IDENTITY_PCR) == 0;
-        let why = match (matches, &binding.signed) {
+        let reason = match (matches, &binding.signed) {
             (None, _) => "its policy uses pcrlock or an unknown feature: enrol one with fixed PCRs",
             (Some(matches), _) if !(matches && is_known_at_boot) => {
-                "it is bound to a PCR that changes after boot, such as 11 or 15: enrol one without it"
+                "it is bound to a PCR that changes after boot, such as 11 or 15: enrol one \
+                 without it"
             }
             (_, Some((pcrs, key))) if !self.is_signed(&mut tpm, *bank, *pcrs, key)? => {
-                "the running kernel has no signature for the present PCR values: sign all boot phases"
+                "the running kernel has no signature for the present PCR values: sign all boot \
+                 phases"
             }
             _ => return Ok(Health::Working),
         };
-        Ok(Health::Untested(why.to_owned()))
+        Ok(Health::Untested(reason.to_owned()))
     }
 
     /// Returns true if this TPM has the key under which a secret is sealed.
@@ -107,15 +115,18 @@ impl Probe {
             Parent::Persistent(handle, name) => return tpm.has_key(*handle, name),
             Parent::Derived { template, object } => (*template, object),
         };
+
         let file = StateFile::<LoadResults>::new(StateFs, self.load_results.clone());
         let mut known = match file.read() {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => LoadResults::default(),
             read => read?.unwrap_or_default(),
         };
+
         let key = hex::encode(hash(&[&tpm.identity()?, template, object]));
         if let Some(is_own) = known.results.get(&key) {
             return Ok(*is_own);
         }
+
         let is_own = tpm.can_load(template, object)?;
         if known.results.len() >= MAX_LOAD_RESULTS {
             known.results.clear();
@@ -125,6 +136,7 @@ impl Probe {
         if let Err(error) = file.write(&known) {
             tracing::debug!(%error, "the result of a TPM test can't be saved");
         }
+
         Ok(is_own)
     }
 
@@ -135,10 +147,14 @@ impl Probe {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             read => serde_json::from_slice(&read?)?,
         };
+
         let values = read_pcrs(tpm, bank, pcrs, false)?;
         let policy = hex::encode(policy_pcr([0; 32], bank, pcrs, &values));
         let signer = hex::encode(SigningKey::parse(key)?.fingerprint);
-        Ok(banks.values().flatten().any(|one| one["pol"] == policy && one["pkfp"] == signer))
+        Ok(banks
+            .values()
+            .flatten()
+            .any(|signature| signature["pol"] == policy && signature["pkfp"] == signer))
     }
 }
 
@@ -162,6 +178,7 @@ fn policy_pcr(digest: [u8; 32], bank: u16, pcrs: u32, values: &[u8]) -> [u8; 32]
 /// Returns the policy digests that an enrolment may have if it was made for these PCR values.
 fn policies(enrolment: &Enrolment, values: &[u8]) -> io::Result<Vec<[u8; 32]>> {
     let Enrolment { binding, bank, .. } = enrolment;
+
     // The second hash adds the policy reference, which is empty.
     let authorize =
         |name: &Vec<u8>| hash(&[&hash(&[&[0; 32], &CC_POLICY_AUTHORIZE.to_be_bytes(), name])]);
@@ -169,6 +186,7 @@ fn policies(enrolment: &Enrolment, values: &[u8]) -> io::Result<Vec<[u8; 32]>> {
         Some((_, key)) => SigningKey::parse(key)?.names.iter().map(authorize).collect(),
         None => vec![[0; 32]],
     };
+
     for digest in &mut digests {
         if binding.pcrs != 0 {
             *digest = policy_pcr(*digest, *bank, binding.pcrs, values);
@@ -194,16 +212,20 @@ impl SigningKey {
         let (_, pem) = x509_parser::pem::parse_x509_pem(pem).map_err(|_| invalid())?;
         let (_, info) = SubjectPublicKeyInfo::from_der(&pem.contents).map_err(|_| invalid())?;
         let Ok(PublicKey::RSA(key)) = info.parsed() else { return Err(invalid()) };
+
         let modulus = key.modulus.strip_prefix(&[0]).unwrap_or(key.modulus);
         let bits = u16::try_from(modulus.len() * 8).map_err(|_| invalid())?;
-        let exponent = key.try_exponent().ok().and_then(|it| u32::try_from(it).ok());
+        let exponent = key.try_exponent().ok().and_then(|exponent| u32::try_from(exponent).ok());
         let unique = sized(modulus)?;
+
         let name = |exponent: u32| {
-            // RSA, SHA-256, the attributes decrypt, sign and userWithAuth, no policy and no schemes.
+            // RSA, SHA-256, the attributes decrypt, sign and userWithAuth, no policy and no
+            // schemes.
             let start = [0, 1, 0, 0x0B, 0, 6, 0, 0x40, 0, 0, 0, 0x10, 0, 0x10];
             let public = hash(&[&start, &bits.to_be_bytes(), &exponent.to_be_bytes(), &unique]);
             [&SHA256.to_be_bytes()[..], &public].concat()
         };
+
         Ok(Self {
             names: [name(exponent.ok_or_else(invalid)?), name(0)],
             fingerprint: hash(&[&info.subject_public_key.data]),

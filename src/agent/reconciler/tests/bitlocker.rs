@@ -49,7 +49,9 @@ fn assert_protected(windows: &FakeWindows, servers: &World, report: &VolumeRepor
 
 #[tokio::test]
 async fn windows_machine_is_protected_and_rotated_without_user_input() {
-    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let fs = disk();
+    let windows = FakeWindows::new();
+    let servers = World::new();
     servers.0.lock().servers_up = false;
     let waits = round(&mut start(&fs, &windows, &servers)).await;
     assert!(matches!(waits.waiting, WaitReason::Escrow(_)), "{}", waits.summary());
@@ -77,7 +79,9 @@ async fn windows_machine_is_protected_and_rotated_without_user_input() {
 
 #[tokio::test]
 async fn agent_resumes_monitoring_windows_encryption_after_a_crash() {
-    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let fs = disk();
+    let windows = FakeWindows::new();
+    let servers = World::new();
     windows.0.lock().percent_per_poll = 0;
     let mut reconciler = start(&fs, &windows, &servers);
     let reports = reconciler.round(&[Path::new(C)]).await.unwrap();
@@ -94,7 +98,9 @@ async fn agent_resumes_monitoring_windows_encryption_after_a_crash() {
 
 #[tokio::test]
 async fn rejected_key_is_not_logged_as_escrowed() {
-    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let fs = disk();
+    let windows = FakeWindows::new();
+    let servers = World::new();
     servers.0.lock().set_newest_version(4);
     // Without key packages, the key from before the encryption stays.
     servers.0.lock().rules.escrow_key_packages = Some(false);
@@ -116,7 +122,9 @@ async fn rejected_key_is_not_logged_as_escrowed() {
 
 #[tokio::test]
 async fn foreign_recovery_password_is_removed_once_disclosed() {
-    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let fs = disk();
+    let windows = FakeWindows::new();
+    let servers = World::new();
     let mut reconciler = start(&fs, &windows, &servers);
     assert_protected(&windows, &servers, &round(&mut reconciler).await, 2);
     let password = "427438-052107-078254-570911-549054-504603-100254-219252";
@@ -132,7 +140,9 @@ async fn foreign_recovery_password_is_removed_once_disclosed() {
 
 #[tokio::test]
 async fn foreign_recovery_password_is_removed_only_with_a_fresh_receipt() {
-    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let fs = disk();
+    let windows = FakeWindows::new();
+    let servers = World::new();
     let mut reconciler = start(&fs, &windows, &servers);
     round(&mut reconciler).await;
     let password = "427438-052107-078254-570911-549054-504603-100254-219252";
@@ -160,7 +170,9 @@ async fn foreign_recovery_password_is_removed_only_with_a_fresh_receipt() {
 #[tokio::test]
 async fn only_protectors_that_another_program_changes_are_reported_as_not_automatic() {
     use holdfast_proto::v1::UnlockMethod::{RecoveryKey, Tpm};
-    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let fs = disk();
+    let windows = FakeWindows::new();
+    let servers = World::new();
     let mut reconciler = start(&fs, &windows, &servers);
     let volume = round(&mut reconciler).await.volume_id.unwrap();
     assert!(reconciler.request_rotation(volume).unwrap());
@@ -195,7 +207,9 @@ async fn only_protectors_that_another_program_changes_are_reported_as_not_automa
 
 #[tokio::test]
 async fn refusal_stays_in_the_report_that_precedes_the_next_attempt() {
-    let (fs, windows, servers) = (disk(), FakeWindows::new(), World::new());
+    let fs = disk();
+    let windows = FakeWindows::new();
+    let servers = World::new();
     windows.0.lock().has_tpm = false;
     let mut reconciler = start(&fs, &windows, &servers);
     let failure = round(&mut reconciler).await.waiting.failure().unwrap();

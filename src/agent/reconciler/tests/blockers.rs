@@ -12,7 +12,8 @@ async fn with_rotation_due(fs: &SimFs, world: &World) -> TestReconciler {
 
 #[tokio::test]
 async fn no_key_is_escrowed_without_a_free_key_slot() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = with_rotation_due(&fs, &world).await;
     world.0.lock().full = true;
     for _ in 0..3 {
@@ -30,7 +31,8 @@ async fn no_key_is_escrowed_without_a_free_key_slot() {
 
 #[tokio::test]
 async fn wrong_secret_is_reported_until_another_is_supplied() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = with_rotation_due(&fs, &world).await;
     world.0.lock().wrong = true;
     for _ in 0..2 {
@@ -45,7 +47,8 @@ async fn wrong_secret_is_reported_until_another_is_supplied() {
 
 #[tokio::test]
 async fn supplied_secret_is_retained_until_the_report_is_answered() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     round(&mut reconciler).await;
     let before = world.0.lock().forgotten;
@@ -59,7 +62,8 @@ async fn supplied_secret_is_retained_until_the_report_is_answered() {
 
 #[tokio::test]
 async fn unreadable_volume_reports_its_last_verified_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     let seen = round(&mut reconciler).await;
     drop(reconciler);
@@ -75,7 +79,8 @@ async fn unreadable_volume_reports_its_last_verified_key() {
 
 #[tokio::test]
 async fn interrupted_key_addition_is_retried_in_the_next_round() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = with_rotation_due(&fs, &world).await;
     world.0.lock().interrupts_next_add = true;
     let report = round(&mut reconciler).await;
@@ -87,7 +92,8 @@ async fn interrupted_key_addition_is_retried_in_the_next_round() {
 
 #[tokio::test]
 async fn key_that_fails_verification_is_replaced() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = with_rotation_due(&fs, &world).await;
     world.0.lock().corrupts_next_key = true;
     let report = round(&mut reconciler).await;
@@ -100,7 +106,8 @@ async fn key_that_fails_verification_is_replaced() {
 
 #[tokio::test]
 async fn only_key_stays_in_memory_until_an_unlock_method_is_added() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     world.0.lock().no_tpm = true;
     let report = round(&mut reconciler).await;
@@ -113,7 +120,8 @@ async fn only_key_stays_in_memory_until_an_unlock_method_is_added() {
 
 #[tokio::test]
 async fn passphrase_is_added_after_the_disclosed_key_was_rotated() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     // The machine saves no key and restarts during the encryption, so the help desk discloses the
     // key.
     world.0.lock().crash_at = Some(6);
@@ -133,7 +141,8 @@ async fn passphrase_is_added_after_the_disclosed_key_was_rotated() {
 
 #[tokio::test]
 async fn rotation_blocked_by_a_failed_unlock_method_reports_that_cause() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     // The key was stored in a file, so it is due for rotation.
     (world.0.lock().can_save_key, world.0.lock().no_tpm, world.0.lock().no_secret) =
         (true, true, true);
@@ -148,7 +157,8 @@ async fn rotation_blocked_by_a_failed_unlock_method_reports_that_cause() {
 
 #[tokio::test]
 async fn key_in_memory_is_verified_at_the_normal_interval() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let now = Arc::new(ManualClock(AtomicU64::new(NOW.as_millis())));
     let mut reconciler = start_at(&fs, &world, now.clone());
     world.0.lock().no_tpm = true;
@@ -165,7 +175,8 @@ async fn key_in_memory_is_verified_at_the_normal_interval() {
 #[tokio::test]
 async fn manually_started_encryption_is_left_alone() {
     for done in [0, 1] {
-        let (fs, world) = (disk(), World::started_manually(done));
+        let fs = disk();
+        let world = World::started_manually(done);
         let mut reconciler = start(&fs, &world);
         for _ in 0..2 {
             let report = round(&mut reconciler).await;

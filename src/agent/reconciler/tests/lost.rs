@@ -5,7 +5,8 @@ use super::*;
 #[tokio::test]
 async fn key_is_sent_again_after_a_restore_without_any_secret() {
     for in_backup in 0..3 {
-        let (fs, world) = (disk(), World::new());
+        let fs = disk();
+        let world = World::new();
         let mut reconciler = start(&fs, &world);
         let id = round(&mut reconciler).await.volume_id.unwrap();
         for _ in 0..2 {
@@ -30,7 +31,8 @@ async fn key_is_sent_again_after_a_restore_without_any_secret() {
 
 #[tokio::test]
 async fn the_key_on_the_volume_is_sent_again_and_not_a_newer_one_that_was_never_added() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     let id = round(&mut reconciler).await.volume_id.unwrap();
     reconciler.request_rotation(id).unwrap();
@@ -52,7 +54,8 @@ async fn volume_with_lost_key_is_unprotected_until_it_gets_a_new_key() {
     // The servers have: no key; another key of the same version; later keys; no key and then
     // another key of the same version.
     for newest in [&[0][..], &[1], &[5], &[0, 1]] {
-        let (fs, world) = (disk(), World::new());
+        let fs = disk();
+        let world = World::new();
         let mut reconciler = start(&fs, &world);
         assert!(round(&mut reconciler).await.protected);
         world.0.lock().secret_known = false;
@@ -80,7 +83,8 @@ async fn volume_with_lost_key_is_unprotected_until_it_gets_a_new_key() {
 
 #[tokio::test]
 async fn volume_is_protected_again_when_servers_regain_its_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     round(&mut reconciler).await;
     let before = world.0.lock().escrowed.clone();
@@ -98,7 +102,8 @@ async fn volume_is_protected_again_when_servers_regain_its_key() {
 
 #[tokio::test]
 async fn previous_key_still_protects_when_servers_lose_a_newer_one() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     let id = round(&mut reconciler).await.volume_id.unwrap();
     let first = world.0.lock().escrowed.clone();
@@ -119,7 +124,8 @@ async fn previous_key_still_protects_when_servers_lose_a_newer_one() {
 #[tokio::test]
 async fn only_key_is_escrowed_again_if_lost_before_a_restart() {
     for newest in [0, 4] {
-        let (fs, world) = (disk(), World::new());
+        let fs = disk();
+        let world = World::new();
         world.0.lock().can_save_key = true;
         // Crash when half of the volume is encrypted.
         world.0.lock().crash_at = Some(6);
@@ -139,7 +145,8 @@ async fn only_key_is_escrowed_again_if_lost_before_a_restart() {
 
 #[tokio::test]
 async fn claimed_maximum_version_blocks_a_volume_until_the_next_report() {
-    let (fs, world) = (disk(), World::started_manually(1));
+    let fs = disk();
+    let world = World::started_manually(1);
     world.0.lock().disk = Disk::Encrypted;
     world.0.lock().claimed = Some(KeyVersion::new(u32::MAX));
     let mut reconciler = start(&fs, &world);
@@ -168,7 +175,8 @@ async fn lost_while_encrypting(fs: &SimFs, world: &World) -> (TestReconciler, Ar
 #[tokio::test]
 async fn only_key_is_escrowed_again_during_encryption() {
     // This machine cannot save keys, so a restart would lose the key.
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let (mut reconciler, pause) = lost_while_encrypting(&fs, &world).await;
     reconciler.round(&[Path::new(PATH)]).await.unwrap();
     let disclosed = world.0.lock().disclosed();
@@ -179,7 +187,8 @@ async fn only_key_is_escrowed_again_during_encryption() {
 
 #[tokio::test]
 async fn rejection_does_not_discard_the_only_key() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let (mut reconciler, pause) = lost_while_encrypting(&fs, &world).await;
     // The agent does not know about these versions, and learns of them when it escrows version 1.
     world.0.lock().set_newest_version(6);
@@ -193,7 +202,8 @@ async fn rejection_does_not_discard_the_only_key() {
 
 #[tokio::test]
 async fn encryption_resumes_when_a_vanished_volume_returns() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     let pause = Arc::new(Notify::new());
     world.0.lock().pause = Some(pause.clone());

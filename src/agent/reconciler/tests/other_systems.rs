@@ -6,7 +6,8 @@ use crate::volume::other_keys::OtherOwner;
 
 #[tokio::test]
 async fn volume_of_another_system_is_changed_only_on_an_order() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut owner = start(&disk(), &world);
     let key = round(&mut owner).await.key_id.unwrap();
     let slots = world.0.lock().slots.clone();
@@ -35,7 +36,8 @@ async fn volume_of_another_system_is_changed_only_on_an_order() {
 
 #[tokio::test]
 async fn bitlocker_volume_of_a_second_windows_is_left_unchanged() {
-    let (windows, servers) = (FakeWindows::new(), World::new());
+    let windows = FakeWindows::new();
+    let servers = World::new();
     let password = "427438-052107-078254-570911-549054-504603-100254-219252";
     for letter in ["C:", "D:"] {
         let name = "Holdfast recovery key, version 7";

@@ -4,7 +4,8 @@ use super::*;
 
 #[tokio::test]
 async fn rotation_request_for_an_unknown_volume_creates_no_record() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     assert!(is_done(&round(&mut reconciler).await));
     let known = reconciler.volume_store().records().next().unwrap().volume;
@@ -24,7 +25,8 @@ async fn rotation_request_for_an_unknown_volume_creates_no_record() {
 
 #[tokio::test]
 async fn disclosed_key_is_rotated_even_if_its_token_was_removed() {
-    let (fs, world) = (disk(), World::new());
+    let fs = disk();
+    let world = World::new();
     let mut reconciler = start(&fs, &world);
     round(&mut reconciler).await;
     let old = world.0.lock().disclosed();

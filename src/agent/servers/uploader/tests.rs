@@ -94,7 +94,8 @@ async fn pending_entries_are_delivered_once_and_in_order() {
     let round = deliver(&mut spool, &servers).await;
     assert_eq!(round.delivery_error, None);
     assert_eq!(round.events.len(), 4);
-    let (one, two) = (volume(1).to_string(), volume(2).to_string());
+    let one = volume(1).to_string();
+    let two = volume(2).to_string();
     assert_eq!(servers.sent(), [(one.clone(), 1), (one, 2), (two, 1)]);
     assert_eq!(*servers.reported.lock(), ["fd-0007"]);
     let again = deliver(&mut spool, &servers).await;
@@ -195,7 +196,8 @@ async fn volume_over_the_limit_does_not_block_other_volumes() {
     let full = refusal(ErrorKind::Exhausted, "TOO_MANY_VOLUMES", None);
     let servers = ScriptedServers::answering([Err(full)]);
     let round = deliver(&mut spool, &servers).await;
-    let (one, two) = (volume(1).to_string(), volume(2).to_string());
+    let one = volume(1).to_string();
+    let two = volume(2).to_string();
     assert_eq!(servers.sent(), [(one, 1), (two, 1)]);
     assert_eq!(round.events.len(), 1);
     assert_eq!(round.delivery_error.unwrap().retry_after, Some(Duration::from_secs(7)));
@@ -217,7 +219,8 @@ async fn failing_key_blocks_neither_other_volumes_nor_the_report() {
         spool.put_report(report("fd-0007"), NOW).unwrap();
         let servers = ScriptedServers::answering([Err(error)]);
         let round = deliver(&mut spool, &servers).await;
-        let (one, two) = (volume(1).to_string(), volume(2).to_string());
+        let one = volume(1).to_string();
+        let two = volume(2).to_string();
         assert_eq!(servers.sent(), [(one.clone(), 1), (two, 1)], "{error_text}");
         assert_eq!((round.events.len(), spool.waiting().count()), (2, 2), "{error_text}");
         assert_eq!(*servers.reported.lock(), ["fd-0007"], "{error_text}");

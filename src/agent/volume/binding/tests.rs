@@ -33,7 +33,9 @@ fn step(present: &[&Binding], orders: &UnlockOrders, servers: &[&[u8]]) -> Optio
 
 #[test]
 fn old_binding_is_removed_only_after_a_passed_test_is_accepted() {
-    let (old, new, mut orders) = (binding(1, &[1]), binding(2, &[1]), listing(&[1]));
+    let old = binding(1, &[1]);
+    let new = binding(2, &[1]);
+    let mut orders = listing(&[1]);
     orders.bindings[0].replace = true;
     orders.record_creation(volume(2), id(9));
     assert_eq!(step(&[&old], &orders, &[&[1]]), Some(Create(hosts(&[1]))));
@@ -47,7 +49,8 @@ fn old_binding_is_removed_only_after_a_passed_test_is_accepted() {
 
 #[test]
 fn header_never_gets_a_third_token() {
-    let (old, new) = (binding(1, &[1]), binding(2, &[2]));
+    let old = binding(1, &[1]);
+    let new = binding(2, &[2]);
     assert_eq!(step(&[&old, &new], &listing(&[1, 2]), &[&[3]]), Some(Revoke(id(2))));
     assert_eq!(step(&[&old, &new], &listing(&[1]), &[&[3]]), Some(Remove(id(2))));
 }
@@ -63,7 +66,8 @@ fn interrupted_creation_is_rolled_back() {
 
 #[test]
 fn unwanted_binding_is_revoked_and_then_removed() {
-    let (one, goal) = (binding(1, &[1]), BindingGoal::Unbound);
+    let one = binding(1, &[1]);
+    let goal = BindingGoal::Unbound;
     assert_eq!(next_step(volume(1), &[&one], &listing(&[1]), goal), Some(Revoke(id(1))));
     assert_eq!(next_step(volume(1), &[&one], &listing(&[]), goal), Some(Remove(id(1))));
     assert_eq!(next_step(volume(1), &[], &listing(&[]), goal), None);
@@ -131,7 +135,8 @@ fn volume_is_not_bound_against_its_other_methods_or_the_policy() {
 
 #[test]
 fn only_a_certain_change_of_addresses_causes_rebinding() {
-    let (one, mut orders) = (binding(1, &[5, 6]), listing(&[1]));
+    let one = binding(1, &[5, 6]);
+    let mut orders = listing(&[1]);
     let kept = Some(Assess(orders.bindings[0].clone()));
     assert_eq!(step(&[&one], &orders, &[&[6], &[1, 5]]), kept);
     assert_eq!(step(&[&one], &orders, &[&[5], &[]]), kept);
