@@ -7,7 +7,7 @@
 #[cfg(windows)]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), holdfast_agent::VolumeError> {
-    use holdfast_agent::bitlocker::{BitLocker, BitLockerOptions, Wmi};
+    use holdfast_agent::providers::bitlocker::{BitLocker, BitLockerOptions, Wmi};
     use holdfast_agent::volume::VolumeProvider as _;
 
     let provider = BitLocker::new(Wmi::default(), BitLockerOptions::default());

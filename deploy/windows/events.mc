@@ -1,5 +1,5 @@
 ;// The message table from which Event Viewer takes the text of each event id. The agent supplies
-;// the whole text (src/agent/windows/events.rs).
+;// the whole text (src/agent/platform/windows/events.rs).
 
 MessageId=1
 Language=English

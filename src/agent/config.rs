@@ -25,8 +25,8 @@ use holdfast_core::settings::{
 };
 use holdfast_core::telemetry::{self, LogFormat};
 
-use super::platform;
-use super::servers::addresses::{LearnedAddresses, in_call_order};
+use crate::platform;
+use crate::servers::addresses::{LearnedAddresses, in_call_order};
 
 /// One day in seconds: the maximum report interval and the maximum jitter.
 const DAY_S: u64 = 24 * 3600;

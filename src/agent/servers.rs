@@ -27,12 +27,12 @@ use parking_lot::Mutex;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use super::config::Config;
-use super::state_fs::StateFs;
-use super::volume::binding::UnlockOrders;
-use super::volume::deferrals::Deferrals;
-use super::volume::exemptions::Exemptions;
-use super::volume::other_keys::OtherKeys;
+use crate::config::Config;
+use crate::state::fs::StateFs;
+use crate::volume::binding::UnlockOrders;
+use crate::volume::deferrals::Deferrals;
+use crate::volume::exemptions::Exemptions;
+use crate::volume::other_keys::OtherKeys;
 use addresses::LearnedAddresses;
 use cache::ServerCache;
 use enrolment::{cluster, fall_back, identity_files, identity_path};
@@ -492,7 +492,7 @@ mod tests {
 
     use super::*;
     use crate::config::tests::{config, write};
-    use crate::machine::Machine;
+    use crate::platform::machine::Machine;
     use crate::servers::enrolment::{certificate, install_renewed};
 
     #[test]

@@ -14,7 +14,7 @@ use holdfast_core::fs::FileSystem as _;
 use holdfast_core::fs::sim::SimFs;
 use holdfast_proto::v1;
 
-use super::spool::Spool;
+use crate::state::spool::Spool;
 
 const DIR: &str = "/var/lib/holdfast-agent/spool";
 pub(crate) const DEVICE: DeviceId = DeviceId::from_bytes([0xd1; 16]);

@@ -9,6 +9,7 @@ mod boot;
 pub mod deferrals;
 pub(crate) mod duplicates;
 mod enforcement;
+pub(crate) mod error;
 pub mod exemptions;
 mod findings;
 pub(crate) mod managed;

@@ -3,5 +3,5 @@
 #![forbid(unsafe_code)]
 
 fn main() {
-    holdfast_core::process::exit(holdfast_agent::program::run())
+    holdfast_core::process::exit(holdfast_agent::cli::run())
 }

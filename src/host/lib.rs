@@ -230,7 +230,7 @@ pub fn run() -> u8 {
     holdfast_core::hardening::restrict_umask(0o022);
     match cli.command {
         Command::Server(args) => server::run(*args, context.printer),
-        Command::Setup(SetupCommand::DemoAgent { args }) => holdfast_agent::program::run_with(args),
+        Command::Setup(SetupCommand::DemoAgent { args }) => holdfast_agent::cli::run_with(args),
         command => {
             let printer = context.printer;
             finish(run_command(context, command), printer)
@@ -328,7 +328,7 @@ fn manual(dir: &std::path::Path) -> CommandResult {
         std::fs::create_dir_all(&dir).and_then(|()| clap_mangen::generate_to(program, dir))
     };
     let written = write("server", Cli::command());
-    let written = written.and_then(|()| write("agent", holdfast_agent::program::command()));
+    let written = written.and_then(|()| write("agent", holdfast_agent::cli::command()));
     written.map_err(|error| CliError::failed(format!("{}: {error}", dir.display())))?;
     Ok(Exit::Ok)
 }

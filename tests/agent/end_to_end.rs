@@ -8,14 +8,16 @@ use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
 
-use holdfast_agent::luks2::Luks2;
-use holdfast_agent::machine::DeviceProfile;
-use holdfast_agent::reconciler::{
+use holdfast_agent::decisions::reconciler::{
     DeviceIdentity, Reconciler, ReconcilerOptions, ReconcilerParts, VolumeReport, WaitReason,
 };
-use holdfast_agent::report::compliance;
-use holdfast_agent::spool::Spool;
-use holdfast_agent::unlocks::{SealWith, SystemUnlocks, UnlockInput, UnlockOptions};
+use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::platform::machine::DeviceProfile;
+use holdfast_agent::providers::luks2::Luks2;
+use holdfast_agent::providers::luks2::unlock_secrets::{
+    SealWith, SystemUnlocks, UnlockInput, UnlockOptions,
+};
+use holdfast_agent::state::spool::Spool;
 use holdfast_agent::volume::VolumeProvider as _;
 use holdfast_agent::volume::store::VolumeStateStore;
 use holdfast_cli::pki::IssuedPaths;

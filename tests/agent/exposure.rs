@@ -7,10 +7,10 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use holdfast_agent::luks2::{Luks2, Luks2Options};
-use holdfast_agent::machine::DeviceProfile;
-use holdfast_agent::reconciler::DeviceIdentity;
-use holdfast_agent::report::compliance;
+use holdfast_agent::decisions::reconciler::DeviceIdentity;
+use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::platform::machine::DeviceProfile;
+use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::VolumeProvider as _;
 use holdfast_core::domain::{DeviceId, Text};
 use serde::Deserialize;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
 use sha2::{Digest as _, Sha256};
 
 use crate::fixture;

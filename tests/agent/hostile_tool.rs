@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use holdfast_agent::VolumeError;
-use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::{VolumeProvider as _, VolumeState};
 
 use crate::fake::{FakeCryptsetup, METADATA, encrypting};

@@ -7,7 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use holdfast_agent::VolumeError;
-use holdfast_agent::reconciler::{RegularUnlock, SavedKey, UnlockAvailability, UnlockProvider};
+use holdfast_agent::decisions::reconciler::{
+    RegularUnlock, SavedKey, UnlockAvailability, UnlockProvider,
+};
 use holdfast_agent::servers::uploader::Servers;
 use holdfast_agent::volume::{
     EncryptionPlan, Fingerprint, KeyName, KeyVerification, Progress, RecoveryOutcome, UnlockSecret,

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use holdfast_agent::luks2::Luks2;
+use holdfast_agent::providers::luks2::Luks2;
 use holdfast_agent::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
 
 use crate::encryption::{begin, decrypted, file_system, new_plan, rig};

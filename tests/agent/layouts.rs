@@ -7,11 +7,11 @@ use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use holdfast_agent::luks2::{KernelPaths, Luks2, Luks2Options};
-use holdfast_agent::machine::DeviceProfile;
-use holdfast_agent::reconciler::{AdminKeyStatus, DeviceIdentity, UnlockProvider as _};
-use holdfast_agent::report::compliance;
-use holdfast_agent::unlocks::{SystemUnlocks, UnlockOptions};
+use holdfast_agent::decisions::reconciler::{AdminKeyStatus, DeviceIdentity, UnlockProvider as _};
+use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::platform::machine::DeviceProfile;
+use holdfast_agent::providers::luks2::unlock_secrets::{SystemUnlocks, UnlockOptions};
+use holdfast_agent::providers::luks2::{KernelPaths, Luks2, Luks2Options};
 use holdfast_agent::volume::{Unsupported, Volume, VolumeProvider as _, VolumeState};
 use holdfast_core::domain::ComplianceStatus::{self, Compliant, NonCompliant, Unknown};
 use holdfast_core::domain::{

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
-use holdfast_agent::luks2::Luks2;
+use holdfast_agent::providers::luks2::Luks2;
 use holdfast_agent::volume::{SecretMatch, UnlockSecret, VolumeProvider as _};
 use holdfast_core::fs::private::replace_private;
 

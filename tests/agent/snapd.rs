@@ -5,12 +5,12 @@ use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
 
-use holdfast_agent::luks2::{Luks2, Luks2Options};
-use holdfast_agent::reconciler::{
+use holdfast_agent::decisions::reconciler::{
     DeviceIdentity, Reconciler, ReconcilerOptions, ReconcilerParts, VolumeReport, WaitReason,
 };
-use holdfast_agent::spool::Spool;
-use holdfast_agent::unlocks::{SystemUnlocks, UnlockOptions};
+use holdfast_agent::providers::luks2::unlock_secrets::{SystemUnlocks, UnlockOptions};
+use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
+use holdfast_agent::state::spool::Spool;
 use holdfast_agent::volume::store::VolumeStateStore;
 use holdfast_client::Client;
 use holdfast_core::clock::SystemClock;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::{ProtectorType, VolumeProvider as _};
 use holdfast_core::fs::private::replace_private;
 use holdfast_proto::v1::UnlockMethod;

@@ -5,9 +5,11 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use holdfast_agent::VolumeError;
-use holdfast_agent::luks2::{KernelPaths, Luks2, Luks2Options};
-use holdfast_agent::reconciler::{AdminKeyStatus, RegularUnlock, UnlockProvider as _};
-use holdfast_agent::unlocks::{SealWith, SystemUnlocks, UnlockInput, UnlockOptions};
+use holdfast_agent::decisions::reconciler::{AdminKeyStatus, RegularUnlock, UnlockProvider as _};
+use holdfast_agent::providers::luks2::unlock_secrets::{
+    SealWith, SystemUnlocks, UnlockInput, UnlockOptions,
+};
+use holdfast_agent::providers::luks2::{KernelPaths, Luks2, Luks2Options};
 use holdfast_agent::volume::{ProtectorType, UnlockOrigin, Volume, VolumeProvider as _};
 use holdfast_core::domain::VolumeId;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};

@@ -1,7 +1,7 @@
 //! Tests of how the agent classifies volumes that are intact, damaged, foreign or missing.
 
 use holdfast_agent::VolumeError;
-use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::{
     EncryptionBlocker, ProtectorType, Unsupported, Volume, VolumeProvider as _, VolumeState,
 };

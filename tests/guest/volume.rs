@@ -8,7 +8,7 @@
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
-use holdfast_agent::luks2::{Luks2, Luks2Options};
+use holdfast_agent::providers::luks2::{Luks2, Luks2Options};
 use holdfast_agent::volume::{EncryptionPlan, KeyName, UnlockSecret, VolumeProvider as _};
 use holdfast_core::crypto::system_rng;
 use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId};

@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::addresses::LearnedAddresses;
-use crate::state_file::{State, StateFile};
-use crate::state_fs::StateFs;
+use crate::state::file::{State, StateFile};
+use crate::state::fs::StateFs;
 use crate::volume::deferrals::Deferrals;
 use crate::volume::exemptions::Exemptions;
 use crate::volume::other_keys::OtherKeys;

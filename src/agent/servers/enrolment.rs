@@ -24,10 +24,10 @@ use holdfast_core::tls::Identity;
 
 use super::cache::ServerCache;
 use crate::config::Config;
-use crate::machine::Machine;
 use crate::platform;
-use crate::spool::{self, Spool};
-use crate::state_fs::StateFs;
+use crate::platform::machine::Machine;
+use crate::state::fs::StateFs;
+use crate::state::spool::{self, Spool};
 use crate::volume::store::{self, VolumeStateStore};
 
 /// Maximum size of a key file, in bytes.

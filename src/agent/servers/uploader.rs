@@ -19,7 +19,7 @@ use holdfast_core::domain::{
 };
 use holdfast_proto::v1;
 
-use crate::spool::{Spool, SpoolError, SpooledEscrow};
+use crate::state::spool::{Spool, SpoolError, SpooledEscrow};
 use crate::volume::KeyName;
 use crate::volume::deferrals::Deferrals;
 use crate::volume::exemptions::Exemptions;

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::Volume;
 use super::store::VolumeStateStore;
 use crate::platform;
-use crate::state_file::{State, StateFile};
-use crate::state_fs::StateFs;
+use crate::state::file::{State, StateFile};
+use crate::state::fs::StateFs;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

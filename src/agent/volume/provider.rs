@@ -16,7 +16,7 @@ use super::{
     Volume,
 };
 use crate::VolumeError;
-use crate::spool::EscrowedKey;
+use crate::state::spool::EscrowedKey;
 
 /// A backend that protects the volumes of a machine. All state is stored on the volume itself, so a
 /// provider has no state to lose.

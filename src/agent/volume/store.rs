@@ -14,9 +14,9 @@ use serde::{Deserialize, Serialize};
 
 use super::tpm_history::TpmHistory;
 use super::{KeyName, KeyStatus, ProtectionHistory, Volume};
-use crate::state_file::{State, StateFile};
-use crate::state_fs::unless_unwritable;
-use crate::unlock_changes::{Author, UnlockHistory};
+use crate::state::file::{State, StateFile};
+use crate::state::fs::unless_unwritable;
+use crate::state::unlock_changes::{Author, UnlockHistory};
 
 /// The name of the store's directory in the state directory.
 pub(crate) const DIRECTORY: &str = "volumes";

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use holdfast_agent::config::{Config, Layer};
-use holdfast_agent::fleet::{FleetDevice, FleetError};
+use holdfast_agent::providers::simulated::device::{FleetDevice, FleetError};
 use holdfast_agent::servers::backoff::CALL_BACKOFF;
 use holdfast_cli::Context;
 use holdfast_client::console::CommandResult;

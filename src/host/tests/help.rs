@@ -10,7 +10,7 @@ use crate::help::{CONNECTION_SUMMARY, GROUPS};
 
 /// Returns both programs, with their global options propagated to the subcommands.
 fn programs() -> [Command; 2] {
-    [Cli::command(), holdfast_agent::program::command()].map(|mut program| {
+    [Cli::command(), holdfast_agent::cli::command()].map(|mut program| {
         program.build();
         program
     })

@@ -16,7 +16,7 @@ const INTRODUCTIONS: [&str; 13] =
     ["\n", "\"", "'", "(", "[", ">", "  ", ": ", "bin/", "-- ", "exec ", "run ", "with "];
 
 fn programs() -> [Command; 2] {
-    let mut agent = holdfast_agent::program::command();
+    let mut agent = holdfast_agent::cli::command();
     // The manual also covers the commands that are compiled only for Windows.
     if cfg!(not(windows)) {
         let actions = [Command::new("install"), Command::new("uninstall")];

@@ -7,15 +7,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use holdfast_agent::bitlocker::fake::{FakeProtector, FakeVolume, FakeWindows, NUMERICAL_PASSWORD};
-use holdfast_agent::bitlocker::{BitLocker, BitLockerOptions, WindowsUnlocks};
 use holdfast_agent::config::{Config, Layer};
-use holdfast_agent::machine::{DeviceProfile, Machine, MachineInfo};
-use holdfast_agent::reconciler::{Reconciler, ReconcilerOptions, ReconcilerParts, WaitReason};
-use holdfast_agent::report::compliance;
+use holdfast_agent::decisions::reconciler::{
+    Reconciler, ReconcilerOptions, ReconcilerParts, WaitReason,
+};
+use holdfast_agent::decisions::report::compliance;
+use holdfast_agent::platform::machine::{DeviceProfile, Machine, MachineInfo};
+use holdfast_agent::providers::bitlocker::fake::{
+    FakeProtector, FakeVolume, FakeWindows, NUMERICAL_PASSWORD,
+};
+use holdfast_agent::providers::bitlocker::{BitLocker, BitLockerOptions, WindowsUnlocks};
 use holdfast_agent::servers::ServerLink;
 use holdfast_agent::servers::enrolment::enrol;
-use holdfast_agent::spool::Spool;
+use holdfast_agent::state::spool::Spool;
 use holdfast_agent::volume::VolumeProvider as _;
 use holdfast_agent::volume::store::VolumeStateStore;
 use holdfast_client::enrolment::setup_file::SetupFile;

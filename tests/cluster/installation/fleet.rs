@@ -2,7 +2,7 @@
 //! can try a cluster before deploying real agents.
 
 use holdfast_agent::config::{Config, Layer};
-use holdfast_agent::fleet::FleetDevice;
+use holdfast_agent::providers::simulated::device::FleetDevice;
 use holdfast_client::enrolment::setup_file::SetupFile;
 use holdfast_devtools::local_cluster::wait_for;
 use holdfast_proto::v1;

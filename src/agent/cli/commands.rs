@@ -1,0 +1,359 @@
+//! The commands that show the agent's status or send it control requests.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use holdfast_client::console::{CliError, CommandResult, Exit, Show, TextOutput, time};
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use super::{Context, secret};
+use crate::decisions::reconciler::UnlockInput;
+use crate::decisions::status::{
+    Component, ProtectionStatus, SpoolStatus, Status, StatusView, VolumeStatus,
+};
+use crate::platform;
+use crate::service::control;
+use crate::service::engine::{Agent, ControlRequest, EngineError, volume_cli_error};
+use crate::volume::{UnlockSecret, VolumeProvider as _, VolumeState};
+
+/// Interval between polls of a volume's status for `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Arguments of `status`.
+#[derive(Debug, clap::Args)]
+pub(super) struct StatusArgs {
+    /// Exit with code 7 if a volume that should be protected is not, or the agent has a fault or is
+    /// not running
+    #[arg(long)]
+    check: bool,
+}
+
+/// Arguments of `protect`.
+#[derive(Debug, clap::Args)]
+pub(super) struct ProtectArgs {
+    /// Block device or file to protect (on Windows, a drive letter)
+    #[arg(value_name = "PATH")]
+    path: PathBuf,
+    /// Key file that unlocks the volume, or that should unlock it after encryption; - for standard
+    /// input. Without this option, a passphrase is prompted for or read from standard input
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Unlock the volume with the TPM2; a passphrase is then prompted for only if it is needed to
+    /// unlock the volume now
+    #[arg(long)]
+    tpm2: bool,
+    /// Remove the recovery key and the admin key of another system from the volume, which is
+    /// otherwise left unchanged
+    #[arg(long)]
+    take_over: bool,
+    /// Wait until the volume is protected, or exit with code 7 if that needs user action or a
+    /// running agent. The agent continues even if this command is interrupted
+    #[arg(long)]
+    wait: bool,
+}
+
+/// Arguments that select a volume.
+#[derive(Debug, clap::Args)]
+pub(super) struct VolumeArgs {
+    /// Block device or file (on Windows, a drive letter); defaults to all managed volumes
+    #[arg(value_name = "PATH")]
+    path: Option<PathBuf>,
+}
+
+/// Arguments of `request-exemption`.
+#[derive(Debug, clap::Args)]
+pub(super) struct ExemptionArgs {
+    /// User as domain\name or name@domain; defaults to all users that the agent reports
+    #[arg(long)]
+    user: Option<String>,
+    /// Justification for the exemption
+    #[arg(long)]
+    reason: String,
+}
+
+/// Executes a control request in the running agent, or in this process if none is running.
+async fn request(
+    context: &Context,
+    request: ControlRequest,
+    secret: Option<UnlockSecret>,
+) -> Result<Status, CliError> {
+    let config = &context.config;
+    if let Some((result, status)) =
+        control::send_request(&config.socket, &request, secret.as_ref()).await?
+    {
+        return result.map(|()| status);
+    }
+
+    let status = Arc::new(Mutex::new(Status::default()));
+    let mut agent = Agent::open(config, Arc::clone(&status)).map_err(|error| match error {
+        EngineError::InUse(_) => {
+            let problem = format!(
+                "an agent is running, but does not answer at {}: does this command use the \
+                 agent's configuration?",
+                config.socket.display()
+            );
+            CliError::new(Exit::Unavailable, problem)
+        }
+        error => error.into(),
+    })?;
+    agent.recover().await;
+
+    let tpm2 = matches!(request, ControlRequest::Protect { tpm2: true, .. });
+    let mut remaining = agent.execute(request, UnlockInput { secret, tpm2 }).await?;
+    // No daemon would continue the encryption, so wait for it here.
+    while remaining.is_some_and(|remaining| remaining.encrypting) {
+        agent.encryption_finished().await;
+        remaining = agent.execute(ControlRequest::Report, UnlockInput::default()).await?;
+    }
+
+    let status = status.lock().clone();
+    if status.volumes.iter().any(|volume| !volume.finished) {
+        let start = platform::START_COMMAND;
+        context.printer.progress(format!("no agent is running to continue this: {start}"));
+    }
+    Ok(status)
+}
+
+/// Returns the status of the running agent, or the status that the last agent saved.
+async fn current(context: &Context) -> Result<StatusView, CliError> {
+    let config = &context.config;
+    match control::send_request(&config.socket, &ControlRequest::Status, None).await? {
+        Some((result, status)) => result.map(|()| StatusView { running: true, status }),
+        None => {
+            let status = Status::read(&config.state_dir).ok_or_else(|| {
+                let problem = format!(
+                    "no agent is running, and there is no saved status in {}: start it ({})",
+                    config.state_dir.display(),
+                    platform::START_COMMAND
+                );
+                CliError::new(Exit::NotFound, problem)
+            })?;
+            Ok(StatusView { running: false, status })
+        }
+    }
+}
+
+pub(super) async fn status(context: &Context, args: &StatusArgs) -> CommandResult {
+    let view = current(context).await?;
+    context.printer.print(&view)?;
+
+    // An agent that has just started for the first time has not inspected any volume yet.
+    let healthy = view.running && view.status.as_of_ms > 0 && view.status.is_healthy();
+    Ok(if args.check && !healthy { Exit::Partial } else { Exit::Ok })
+}
+
+fn volume_path(path: &Path) -> Result<PathBuf, CliError> {
+    let missing = |error| CliError::new(Exit::NotFound, format!("{}: {error}", path.display()));
+    platform::volume_path(path).map_err(missing)
+}
+
+pub(super) async fn protect(context: &Context, args: ProtectArgs) -> CommandResult {
+    let path = volume_path(&args.path)?;
+    let volume = platform::provider(&context.config).inspect(&path).await;
+    let volume = volume.map_err(volume_cli_error)?;
+    if let VolumeState::Plain { blocker: Some(blocker) } = &volume.state {
+        return Err(CliError::new(Exit::Conflict, format!("{}: {blocker}", path.display())));
+    }
+
+    let is_new = matches!(volume.state, VolumeState::Plain { .. });
+    if is_new && let Some(line) = platform::boot_mount_entry(&path) {
+        context.printer.progress(format!(
+            "/etc/fstab mounts this volume at boot. Change that line first, or the boot will fail \
+             once the volume is encrypted (see \"Protect a volume on Linux\" in the manual): \
+             {line}"
+        ));
+    }
+    if args.tpm2 && !platform::has_secure_boot() {
+        context.printer.progress(
+            "Secure Boot is off on this machine: its TPM2 unlocks the volume \
+             for any operating system booted on it, including a thief's",
+        );
+    }
+
+    let is_needless = !platform::ASKS_FOR_SECRETS || args.tpm2 && is_new;
+    let secret = if is_needless && args.key_file.is_none() {
+        None
+    } else {
+        Some(secret::read(args.key_file.as_deref(), is_new)?)
+    };
+
+    if is_new
+        && args.key_file.is_some()
+        && secret.as_ref().is_some_and(UnlockSecret::is_terminated_line)
+    {
+        context.printer.progress(
+            "the key file ends with a line end, which is part of the key: \
+             the volume will open with the file, and not with what a person types",
+        );
+    }
+
+    let protect_request =
+        ControlRequest::Protect { path: path.clone(), tpm2: args.tpm2, take_over: args.take_over };
+    let mut status = request(context, protect_request, secret).await?;
+
+    let is_left_alone = |volume: &&VolumeStatus| volume.status == ProtectionStatus::NotManaged;
+    if let Some(volume) = status.volume(&path).filter(is_left_alone) {
+        let problem = format!(
+            "{}. If this system is to manage the volume instead, repeat the command with \
+             --take-over, which removes the other system's recovery key and admin key",
+            volume.summary
+        );
+        return Err(CliError::new(Exit::Conflict, problem));
+    }
+
+    let unfinished = |status: &Status| status.volume(&path).is_none_or(|volume| !volume.finished);
+    let mut last_message = String::new();
+    while args.wait && unfinished(&status) {
+        if let Some(volume) = status.volume(&path).filter(|volume| volume.summary != last_message) {
+            context.printer.progress(&volume.summary);
+            last_message.clone_from(&volume.summary);
+        }
+
+        let view = current(context).await?;
+        let is_progressing = is_progressing(&view, &path);
+        status = view.status;
+        if !is_progressing {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+
+    let is_left = args.wait && unfinished(&status);
+    let exit = outcome(context, &status, Some(&path))?;
+    Ok(if is_left { Exit::Partial } else { exit })
+}
+
+/// Returns true if waiting for the volume makes sense: an agent is running, and needs no user
+/// action to proceed.
+fn is_progressing(view: &StatusView, path: &Path) -> bool {
+    let needs_user = |volume: &VolumeStatus| {
+        use ProtectionStatus::{Blocked, Exempt, WaitingForPerson};
+        matches!(volume.status, WaitingForPerson | Blocked | Exempt)
+    };
+    view.running && !view.status.volume(path).is_some_and(needs_user)
+}
+
+pub(super) async fn rotate(context: &Context, args: VolumeArgs) -> CommandResult {
+    let path = args.path.as_deref().map(volume_path).transpose()?;
+    let status = request(context, ControlRequest::Rotate { path: path.clone() }, None).await?;
+    outcome(context, &status, path.as_deref())
+}
+
+pub(super) async fn verify_keys(context: &Context) -> CommandResult {
+    outcome(context, &request(context, ControlRequest::VerifyKeys, None).await?, None)
+}
+
+pub(super) async fn report(context: &Context) -> CommandResult {
+    let status = request(context, ControlRequest::Report, None).await?;
+
+    if status.spool.report {
+        let reason =
+            status.faults.first().map_or("no server accepted it", |fault| fault.what.as_str());
+        let problem = format!("the report waits in the spool and is sent later: {reason}");
+        return Err(CliError::new(Exit::Unavailable, problem));
+    }
+    if let Some(refused) = status.faults.iter().find(|fault| fault.of == Component::Report) {
+        return Err(CliError::failed(refused.what.clone()));
+    }
+
+    outcome(context, &status, None)
+}
+
+pub(super) async fn request_exemption(context: &Context, args: ExemptionArgs) -> CommandResult {
+    let ExemptionArgs { user, reason } = args;
+    request(context, ControlRequest::RequestExemption { user, reason }, None).await?;
+    context.printer.print(&ExemptionRequestedView { waits_for_approval: true })?;
+    Ok(Exit::Ok)
+}
+
+#[derive(Debug, Serialize)]
+struct ExemptionRequestedView {
+    waits_for_approval: bool,
+}
+
+impl Show for ExemptionRequestedView {
+    fn text_output(&self) -> TextOutput {
+        TextOutput::new().line(
+            "exemption requested: it applies until an administrator decides, for 7 days at most",
+        )
+    }
+}
+
+/// The outcome of a control request, per volume.
+#[derive(Debug, Serialize)]
+struct OutcomeView {
+    volumes: Vec<VolumeStatus>,
+}
+
+impl Show for OutcomeView {
+    fn text_output(&self) -> TextOutput {
+        self.volumes.iter().fold(TextOutput::new(), |output, volume| output.line(&volume.summary))
+    }
+}
+
+/// Prints the volumes that a request applied to. Unfinished work continues automatically, and is
+/// indicated by the exit code.
+fn outcome(context: &Context, status: &Status, path: Option<&Path>) -> CommandResult {
+    let volumes: Vec<VolumeStatus> = match path {
+        Some(path) => status.volume(path).cloned().into_iter().collect(),
+        None => {
+            let managed = status
+                .volumes
+                .iter()
+                .filter(|volume| volume.status != ProtectionStatus::NotManaged);
+            managed.cloned().collect()
+        }
+    };
+
+    // An exemption is a failure only for a request that names the volume.
+    let healthy = |volume: &VolumeStatus| {
+        volume.finished
+            || volume.status == ProtectionStatus::Encrypting
+            || (volume.status == ProtectionStatus::Exempt && path.is_none())
+    };
+    let is_there = path.is_none() || !volumes.is_empty();
+    let is_done = is_there && volumes.iter().all(healthy);
+
+    context.printer.print(&OutcomeView { volumes })?;
+    Ok(if is_done { Exit::Ok } else { Exit::Partial })
+}
+
+/// The output of `holdfast-agent spool`: the spooled keys, any pending report, and damaged files.
+#[derive(Debug, Serialize)]
+struct SpoolView {
+    #[serde(flatten)]
+    spool: SpoolStatus,
+}
+
+impl Show for SpoolView {
+    fn text_output(&self) -> TextOutput {
+        let rows = self.spool.keys.iter().map(|key| {
+            let state = if key.refused { "refused permanently" } else { "waits for a receipt" };
+            [
+                key.volume_id.to_string(),
+                key.version.to_string(),
+                time(key.created_at_ms),
+                state.to_owned(),
+            ]
+        });
+
+        let mut output = TextOutput::new();
+        if self.spool.keys.is_empty() {
+            output = output.line("no key is waiting to be escrowed");
+        } else {
+            output = output.table(["volume", "version", "created", "state"], rows);
+        }
+        if self.spool.report {
+            output = output.line("a compliance report is waiting to be sent");
+        }
+        self.spool.damaged.iter().fold(output, |output, damaged| output.line(damaged))
+    }
+}
+
+pub(super) async fn spool(context: &Context) -> CommandResult {
+    let spool = current(context).await?.status.spool;
+    context.printer.print(&SpoolView { spool })?;
+    Ok(Exit::Ok)
+}

@@ -1,0 +1,141 @@
+//! `holdfast-agent prompt` and `set-passphrase`, which a user runs without privileges.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use holdfast_client::console::{CliError, CommandResult, Exit, Printer};
+use holdfast_core::clock::{Clock as _, SystemClock};
+use holdfast_core::domain::VolumeId;
+
+use crate::platform::{self, Desktop};
+use crate::service::prompt::client::PromptClient;
+use crate::service::prompt::conversation::{Conversation, Outcome};
+use crate::service::prompt::terminal::Terminal;
+use crate::service::prompt::{Interface as _, Prompt, PromptKind};
+
+/// Interval at which `--watch` asks the agent for its prompts.
+const POLL_INTERVAL: Duration = Duration::from_secs(15);
+/// Time after which `--watch` shows a postponed prompt again, in milliseconds. It is measured by
+/// the wall clock, which also advances while a laptop sleeps.
+const POSTPONEMENT_MS: u64 = 4 * 3_600_000;
+/// Time after which `--watch` asks for a PIN again once the grace period has ended, in
+/// milliseconds.
+const OVERDUE_INTERVAL_MS: u64 = 15 * 60_000;
+/// Timeout of `--hint`, for which a login waits.
+const HINT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Arguments of `prompt`.
+#[derive(Debug, Clone, Copy, clap::Args)]
+pub(super) struct PromptArgs {
+    /// Keep running, and ask in dialogs on the desktop; the desktop session starts this
+    #[arg(long)]
+    watch: bool,
+    /// Only print a line if a question is pending; the login shell runs this
+    #[arg(long, conflicts_with = "watch")]
+    hint: bool,
+}
+
+/// Runs `prompt` with these arguments, or `set-passphrase` without any.
+pub(super) fn run(socket: &Path, args: Option<PromptArgs>, printer: Printer) -> CommandResult {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime =
+        runtime.map_err(|error| CliError::failed(format!("starting the runtime: {error}")))?;
+
+    let agent = &PromptClient::new(socket);
+    runtime.block_on(async {
+        match args {
+            None => set_passphrase(agent).await,
+            Some(PromptArgs { watch: true, .. }) => watch(agent, printer).await,
+            Some(PromptArgs { hint: true, .. }) => hint(agent).await,
+            Some(_) => ask_in_terminal(agent).await,
+        }
+    })
+}
+
+async fn set_passphrase(agent: &PromptClient) -> CommandResult {
+    let text = "Enter the current passphrase of the disk. If you have forgotten it, enter the \
+         recovery key that you got from the help desk or the self-service portal.";
+
+    match (Conversation { agent, user: &mut Terminal }).set_passphrase(text, false).await? {
+        Outcome::Done => Ok(Exit::Ok),
+        Outcome::Postponed => postponed(),
+    }
+}
+
+async fn ask_in_terminal(agent: &PromptClient) -> CommandResult {
+    let prompts = agent.current().await?;
+    if prompts.is_empty() {
+        Terminal.inform("The agent needs nothing from you now.")?;
+    }
+
+    let mut exit = Exit::Ok;
+    for (position, prompt) in prompts.iter().enumerate() {
+        // One answer can serve several volumes.
+        if position > 0 && !agent.current().await?.contains(prompt) {
+            continue;
+        }
+        if (Conversation { agent, user: &mut Terminal }).ask(prompt).await? == Outcome::Postponed {
+            exit = postponed()?;
+        }
+    }
+
+    Ok(exit)
+}
+
+fn postponed() -> CommandResult {
+    Terminal.inform("Postponed. Nothing was changed.").map(|()| Exit::Partial)
+}
+
+/// Prints how to answer a pending prompt. An agent that is stopped or busy must not disturb a
+/// login, so nothing is printed then.
+async fn hint(agent: &PromptClient) -> CommandResult {
+    let pending = async {
+        let listed = agent.listed().await?;
+        let needs_servers = listed.iter().all(|prompt| prompt.kind.needs_servers());
+        if needs_servers && !listed.is_empty() { agent.current().await } else { Ok(listed) }
+    };
+
+    if let Ok(Ok(prompts)) = tokio::time::timeout(HINT_TIMEOUT, pending).await
+        && !prompts.is_empty()
+    {
+        Terminal.inform("Disk encryption needs your attention. Run: holdfast-agent prompt")?;
+    }
+    Ok(Exit::Ok)
+}
+
+/// Shows each prompt in a dialog until the session ends.
+async fn watch(agent: &PromptClient, printer: Printer) -> CommandResult {
+    let mut desktop = Desktop::new()?;
+    let mut postponed_at: BTreeMap<(VolumeId, PromptKind), u64> = BTreeMap::new();
+
+    while !platform::session_has_ended() {
+        let now = SystemClock.now().as_millis();
+        let is_due = |prompt: &Prompt| {
+            let is_overdue =
+                prompt.kind == PromptKind::NewPin && prompt.until_ms.is_none_or(|end| end <= now);
+            let pause = if is_overdue { OVERDUE_INTERVAL_MS } else { POSTPONEMENT_MS };
+            let postponed = postponed_at.get(&(prompt.volume, prompt.kind));
+            postponed.is_none_or(|since| now.abs_diff(*since) >= pause)
+        };
+
+        // The agent may be restarting, and its own status shows if it stays away.
+        if agent.listed().await.is_ok_and(|listed| listed.iter().any(is_due))
+            && let Ok(prompts) = agent.current().await
+            && let Some(prompt) = prompts.into_iter().find(is_due)
+        {
+            let outcome = Conversation { agent, user: &mut desktop }.ask(&prompt).await;
+            if let Err(error) = &outcome
+                && let Err(unseen) = desktop.inform(&format!("That did not work: {error}."))
+            {
+                printer.progress(format!("{error}; {unseen}"));
+            }
+            if !matches!(outcome, Ok(Outcome::Done)) {
+                postponed_at.insert((prompt.volume, prompt.kind), SystemClock.now().as_millis());
+            }
+        }
+
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(Exit::Ok)
+}

@@ -1,0 +1,496 @@
+//! The compliance report of this device, which describes its volumes as observed. The servers
+//! decide whether they comply.
+//!
+//! The report includes every managed volume, and all other volumes that hold data or are encrypted,
+//! except boot partitions and foreign volumes.
+
+mod findings;
+pub(crate) mod run_id;
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use holdfast_client::{new_request_id, wire};
+use holdfast_core::domain::{DeviceId, Login, VolumeFailure, VolumeId, limits};
+use holdfast_proto::v1;
+
+pub(crate) use self::findings::reported_findings;
+use crate::decisions::reconciler::VolumeReport;
+use crate::platform::machine::DeviceProfile;
+use crate::state::unlock_changes::unlock_method;
+use crate::volume::{
+    FindingKind, KeyStatus, Protector, ProtectorType, Unsupported, Volume, VolumeState, plain_id,
+};
+
+/// The directories at or beneath which boot partitions are mounted. The third is ostree's, and the
+/// last three are those of Ubuntu's TPM-backed encryption.
+const BOOT_MOUNT_POINTS: [&str; 6] = [
+    "/boot",
+    "/efi",
+    "/sysroot/boot",
+    "/run/mnt/ubuntu-boot",
+    "/run/mnt/ubuntu-seed",
+    "/var/lib/snapd/seed",
+];
+
+/// Builds the compliance report from the console logins, the discovered volumes and the
+/// reconciler's reports on the managed volumes.
+pub fn compliance(
+    profile: &DeviceProfile,
+    logins: &[Login],
+    volumes: &[Volume],
+    reports: &[VolumeReport],
+) -> v1::ReportComplianceRequest {
+    // The servers accept each id only once, so a volume with its own id takes precedence over an id
+    // that is only known to have been at a path.
+    let (named, others): (Vec<_>, Vec<_>) = volumes.iter().partition(|volume| volume.id.is_some());
+
+    let mut ids = BTreeSet::new();
+    let listed = named.into_iter().chain(others).filter_map(|volume| {
+        let at_path = reports.iter().find(|report| report.path == volume.path);
+        // A file that has since been unlocked appears as its loop device.
+        let is_match =
+            |report: &&VolumeReport| volume.id.is_some() && report.volume_id == volume.id;
+        compliance_of(profile.device.id, volume, at_path.or_else(|| reports.iter().find(is_match)))
+    });
+
+    let listed = listed.filter(|volume| ids.insert(volume.volume_id.clone()));
+    let mut listed: Vec<_> = listed.collect();
+
+    // A report that exceeds the limit must not lose the volumes that decide the verdict.
+    if listed.len() > limits::MAX_DEVICE_VOLUMES {
+        listed.sort_by_key(|volume| {
+            volume.volume_kind() != v1::VolumeKind::OperatingSystem
+                && volume.encryption_state() == v1::EncryptionState::Encrypted
+                && volume.failure.is_none()
+        });
+        listed.truncate(limits::MAX_DEVICE_VOLUMES);
+    }
+
+    v1::ReportComplianceRequest {
+        request_id: new_request_id(),
+        device_id: profile.device.id.to_string(),
+        host_name: profile.device.host_name.to_string(),
+        operating_system: profile.operating_system.to_string(),
+        manufacturer: profile.manufacturer.to_string(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        model: profile.model.to_string(),
+        serial_number: profile.serial_number.to_string(),
+        run_id: run_id::current().get(),
+        users: profile.device.users.iter().take(limits::MAX_DEVICE_USERS).map(wire::user).collect(),
+        logins: logins.iter().map(encode_login).collect(),
+        volumes: listed,
+        has_tpm: profile.has_tpm,
+        is_portable: profile.is_portable,
+    }
+}
+
+/// Numbers the volumes of a report that the boot needs. `order` has their ids in boot order.
+pub(crate) fn set_boot_order(report: &mut v1::ReportComplianceRequest, order: &[VolumeId]) {
+    for (position, id) in (1..).zip(order) {
+        let id = id.to_string();
+        if let Some(volume) = report.volumes.iter_mut().find(|volume| volume.volume_id == id) {
+            volume.boot_order = position;
+        }
+    }
+}
+
+fn encode_login(login: &Login) -> v1::Login {
+    v1::Login {
+        user: Some(wire::user(&login.user)),
+        last_login_ms: login.last_login.as_millis(),
+        active_days: login.active_days,
+    }
+}
+
+fn compliance_of(
+    device: DeviceId,
+    volume: &Volume,
+    report: Option<&VolumeReport>,
+) -> Option<v1::VolumeCompliance> {
+    let mount_point = volume.mount_points.first();
+    let id = report.and_then(|report| report.volume_id).or(volume.id);
+    if report.is_none() && !is_subject_to_policy(volume) {
+        return None;
+    }
+
+    let id = id.or_else(|| mount_point.map(|path| plain_id(device, path)))?;
+    let mount_point = mount_point.unwrap_or(&volume.path);
+    let bits = volume.key_bits.map(|bits| format!(", {bits} bits")).unwrap_or_default();
+    let cipher = volume.cipher.as_ref().map(|cipher| format!("{cipher}{bits}"));
+
+    let protectors = volume.protectors.iter().filter(|protector| !has_lost_its_slot(protector));
+    let keys: BTreeSet<_> = protectors.clone().filter_map(recovery_key).collect();
+
+    // On a volume that the agent does not manage, a script may have escrowed a key that has no id.
+    let is_anonymous = |protector: &Protector| {
+        protector.own.is_none()
+            && matches!(protector.kind, ProtectorType::RecoveryKey | ProtectorType::Passphrase)
+    };
+    let has_agent_key = protectors.clone().any(|protector| protector.own.is_some());
+    let is_identified = report.is_some() || has_agent_key || !protectors.clone().any(is_anonymous);
+
+    // Suspended protection changes nothing about a key that was verified.
+    let has_working_key = |report: &&VolumeReport| {
+        report.protected || (volume.state == VolumeState::Suspended && !report.key_lost)
+    };
+    let is_luks1 = volume.state.is_luks1();
+    let is_inspected = encryption(&volume.state) != v1::EncryptionState::Unknown && !is_luks1;
+
+    Some(v1::VolumeCompliance {
+        volume_id: id.to_string(),
+        volume_kind: wire::volume_kind(volume.kind).into(),
+        mount_point: truncate_name(&mount_point.to_string_lossy()),
+        boot_order: 0,
+        encryption_state: encryption(&volume.state).into(),
+        protection_on: is_luks1
+            || matches!(volume.state, VolumeState::Protected | VolumeState::Locked),
+        cipher: truncate_name(&cipher.unwrap_or_default()),
+        cipher_strength: strength(volume).into(),
+        unlock_methods: unlock_methods(volume).into_iter().map(Into::into).collect(),
+        recovery_key_ids: keys.iter().take(limits::MAX_VOLUME_RECOVERY_KEYS).cloned().collect(),
+        recovery_keys_complete: is_inspected
+            && is_identified
+            && keys.len() <= limits::MAX_VOLUME_RECOVERY_KEYS,
+        stale_tpm_digest: report.and(volume.stale_tpm_digest()).unwrap_or(0),
+        findings: reported_findings(volume),
+        volume_key_hash: volume.volume_key_hash.unwrap_or(0),
+        failure: failure(volume, report).map(|failure| v1::VolumeFailure {
+            code: failure.code,
+            text: failure.text.to_string(),
+        }),
+        verified_key: report.filter(has_working_key).and_then(verified_key),
+    })
+}
+
+/// Returns what the volume's unlock methods were found to be. The admin key is not among them: it
+/// unlocks nothing at boot, and has a finding if a thief can decrypt it. Neither is a binding: the
+/// servers know it, and take any reported network method for one that they cannot revoke.
+fn unlock_methods(volume: &Volume) -> BTreeSet<v1::UnlockMethod> {
+    let is_as_declared = |protector: &&Protector| {
+        protector.kind != ProtectorType::AdminKey
+            && protector.binding().is_none()
+            && !has_lost_its_slot(protector)
+            && (protector.own.is_some() || !volume.has_finding_for(protector.slot))
+    };
+
+    let declared = volume.protectors.iter().filter(is_as_declared);
+    let from_findings = volume.findings.iter().map(|finding| findings::method(finding.kind));
+    declared.map(|protector| unlock_method(&protector.kind)).chain(from_findings).collect()
+}
+
+/// Returns the most serious problem of the volume.
+fn failure(volume: &Volume, report: Option<&VolumeReport>) -> Option<VolumeFailure> {
+    let problem = || volume.state.problem().map(|reason| VolumeFailure::lossy(0, &reason));
+    let waiting = report.and_then(|report| report.waiting.failure()).or_else(problem);
+    let waiting = waiting.or_else(|| Some(VolumeFailure::lossy(0, &volume.tpm_finding()?)));
+
+    match volume.findings.iter().min_by_key(|finding| finding.is_remembered) {
+        Some(finding) if finding.kind != FindingKind::Unexamined || waiting.is_none() => {
+            Some(VolumeFailure::lossy(0, &finding.text))
+        }
+        _ => waiting,
+    }
+}
+
+/// Returns true if a policy may apply to this unmanaged volume. Boot partitions are never
+/// encrypted.
+fn is_subject_to_policy(volume: &Volume) -> bool {
+    let is_boot = |path: &PathBuf| BOOT_MOUNT_POINTS.iter().any(|boot| path.starts_with(boot));
+    let is_plain = matches!(volume.state, VolumeState::Plain { .. });
+    !volume.is_foreign && (!is_plain || !volume.mount_points.iter().all(is_boot))
+}
+
+/// Returns the cipher strength. XTS uses two keys, which LUKS2 counts together and BitLocker does
+/// not.
+fn strength(volume: &Volume) -> v1::CipherStrength {
+    let Some(cipher) = volume.cipher.as_deref() else { return v1::CipherStrength::Unspecified };
+
+    match (cipher, volume.key_bits) {
+        ("aes-xts-plain64", Some(256)) | ("XTS-AES", Some(128)) => v1::CipherStrength::XtsAes128,
+        ("aes-xts-plain64", Some(512)) | ("XTS-AES", Some(256)) => v1::CipherStrength::XtsAes256,
+        (cipher, Some(bits @ (128 | 256)))
+            if cipher.starts_with("aes-cbc-") || cipher == "AES-CBC" =>
+        {
+            if bits == 128 {
+                v1::CipherStrength::Aes128
+            } else {
+                v1::CipherStrength::Aes256
+            }
+        }
+        _ => v1::CipherStrength::Other,
+    }
+}
+
+/// Returns true for a LUKS2 token of the agent whose key slot does not exist.
+const fn has_lost_its_slot(protector: &Protector) -> bool {
+    matches!(protector.own, Some((_, KeyStatus::Incomplete))) && protector.slot.is_none()
+}
+
+/// Returns the id by which a recovery password can be looked up.
+fn recovery_key(protector: &Protector) -> Option<String> {
+    match (&protector.kind, protector.own) {
+        (ProtectorType::RecoveryPassword(id), _) => Some(id.to_string()),
+        (ProtectorType::RecoveryKey, Some((name, _))) => Some(name.id.to_string()),
+        _ => None,
+    }
+}
+
+fn verified_key(report: &VolumeReport) -> Option<v1::VerifiedKey> {
+    Some(v1::VerifiedKey {
+        protector_id: report.key_id?.to_string(),
+        version: report.version,
+        verified_at_ms: report.verified_at_ms?,
+    })
+}
+
+/// Returns the encryption state. A LUKS2 header shows whether the volume is fully encrypted even
+/// while it is locked.
+const fn encryption(state: &VolumeState) -> v1::EncryptionState {
+    match state {
+        VolumeState::Plain { .. } => v1::EncryptionState::NotEncrypted,
+        VolumeState::Encrypting(_) => v1::EncryptionState::Encrypting,
+        VolumeState::Protected | VolumeState::Locked | VolumeState::Suspended => {
+            v1::EncryptionState::Encrypted
+        }
+        _ if state.is_luks1() => v1::EncryptionState::Encrypted,
+        VolumeState::Unsupported(Unsupported::Decrypting) => v1::EncryptionState::Decrypting,
+        VolumeState::Unsupported(_) | VolumeState::Damaged | VolumeState::Unknown(_) => {
+            v1::EncryptionState::Unknown
+        }
+    }
+}
+
+/// Strips control characters from a text, and truncates it to the servers' limit for names.
+fn truncate_name(text: &str) -> String {
+    let mut name = String::new();
+    for character in text.chars().filter(|character| !character.is_control()) {
+        if name.len().saturating_add(character.len_utf8()) > limits::MAX_NAME_BYTES {
+            break;
+        }
+        name.push(character);
+    }
+
+    name
+}
+
+#[cfg(test)]
+#[allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    clippy::indexing_slicing,
+    reason = "a panic fails the test"
+)]
+mod tests {
+    use std::path::PathBuf;
+
+    use holdfast_core::domain::{KeyVersion, ProtectorId, Text, VolumeKind};
+
+    use super::*;
+    use crate::decisions::reconciler::{DeviceIdentity, WaitReason};
+    use crate::testing::{DEVICE, volume as id};
+    use crate::volume::{EncryptionBlocker, KeyName, Progress, Slots};
+
+    fn volume(number: u8, state: VolumeState) -> Volume {
+        let plain = matches!(state, VolumeState::Plain { .. });
+        Volume {
+            path: PathBuf::from(format!("/dev/vd{number}")),
+            id: (!plain).then(|| id(number)),
+            kind: VolumeKind::FixedData,
+            bytes: 1 << 30,
+            mount_points: vec!["/home".into()],
+            state,
+            cipher: Some("aes-xts-plain64".to_owned()),
+            key_bits: Some(512),
+            protectors: vec![Protector {
+                kind: ProtectorType::Passphrase,
+                own: None,
+                slot: Some(0),
+                identity: None,
+            }],
+            findings: Vec::new(),
+            volume_key_hash: None,
+            is_foreign: false,
+            slots: Slots::default(),
+        }
+    }
+
+    fn managed(volume: &Volume, number: u8, protected: bool) -> VolumeReport {
+        VolumeReport {
+            path: volume.path.clone(),
+            volume_id: Some(id(number)),
+            protected,
+            key_lost: false,
+            key_id: protected.then(|| ProtectorId::from_bytes([0x18; 16])),
+            version: 1,
+            verified_at_ms: None,
+            opened_by: Vec::new(),
+            needs_person: None,
+            last_event: None,
+            waiting: WaitReason::Nothing,
+        }
+    }
+
+    fn report(volumes: &[Volume], reports: &[VolumeReport]) -> v1::ReportComplianceRequest {
+        let device = DeviceIdentity { id: DEVICE, host_name: Text::default(), users: Vec::new() };
+        let text = Text::name("model", "T14").unwrap();
+        let profile = DeviceProfile {
+            device,
+            operating_system: text.clone(),
+            manufacturer: text.clone(),
+            model: text,
+            serial_number: Text::default(),
+            has_tpm: Some(true),
+            is_portable: None,
+        };
+        compliance(&profile, &[], volumes, reports)
+    }
+
+    #[test]
+    fn every_managed_volume_is_reported_with_its_state() {
+        use v1::EncryptionState::{Encrypted, Encrypting, NotEncrypted, Unknown};
+        let plain = VolumeState::Plain { blocker: Some(EncryptionBlocker::NotClean) };
+        let half = VolumeState::Encrypting(Progress { done: 1, total: 2 });
+
+        for (state, encryption) in [
+            (VolumeState::Locked, Encrypted),
+            (VolumeState::Protected, Encrypted),
+            (plain, NotEncrypted),
+            (half, Encrypting),
+            (VolumeState::Suspended, Encrypted),
+            (VolumeState::Damaged, Unknown),
+            (VolumeState::Unsupported(Unsupported::Luks1(String::new())), Encrypted),
+            (VolumeState::Unsupported(Unsupported::NullCipher), Unknown),
+        ] {
+            let volume = volume(1, state);
+
+            let sent = report(std::slice::from_ref(&volume), &[managed(&volume, 1, false)]);
+            let [reported] = &sent.volumes[..] else { panic!("{sent:?}") };
+
+            assert_eq!(reported.encryption_state(), encryption, "{:?}", volume.state);
+            assert_eq!(reported.volume_id, id(1).to_string());
+            assert_eq!(reported.cipher, "aes-xts-plain64, 512 bits");
+            assert_eq!(reported.cipher_strength(), v1::CipherStrength::XtsAes256);
+            assert_eq!(reported.unlock_methods, [i32::from(v1::UnlockMethod::Password)]);
+        }
+    }
+
+    #[test]
+    fn used_or_encrypted_volumes_are_reported_except_boot_partitions() {
+        let plain = |number| volume(number, VolumeState::Plain { blocker: None });
+        let at = |mount: &str, volume| Volume { mount_points: vec![mount.into()], ..volume };
+        let stick = Volume { kind: VolumeKind::RemovableData, ..volume(3, VolumeState::Locked) };
+        let unused = Volume { mount_points: Vec::new(), ..plain(4) };
+        let volumes = [
+            volume(1, VolumeState::Protected),
+            at("/boot/efi", plain(2)),
+            stick,
+            unused,
+            at("/", plain(5)),
+        ];
+
+        let sent = report(&volumes, &[]);
+
+        let [foreign, stick, root] = &sent.volumes[..] else { panic!("{sent:?}") };
+        assert_eq!(stick.volume_kind(), v1::VolumeKind::RemovableData);
+
+        let shared = Volume { mount_points: vec!["/boot".into(), "/home".into()], ..plain(6) };
+        assert_eq!(report(&[shared], &[]).volumes.len(), 1, "it is more than a boot partition");
+        assert_eq!(foreign.volume_id, id(1).to_string());
+        assert_eq!(root.mount_point, "/");
+
+        let again = report(&[at("/", plain(7))], &[]);
+        assert_eq!(again.volumes[0].volume_id, root.volume_id, "whatever the kernel calls it now");
+    }
+
+    #[test]
+    fn the_ids_of_all_recovery_passwords_are_reported() {
+        let [ours, theirs] = [1, 2].map(|id| ProtectorId::from_bytes([id; 16]));
+        let own = KeyName { id: ours, version: KeyVersion::new(1) };
+        let protector = |kind, own| Protector { kind, own, slot: None, identity: None };
+        let protectors = vec![
+            protector(ProtectorType::RecoveryKey, Some((own, KeyStatus::Present))),
+            protector(ProtectorType::RecoveryPassword(theirs), None),
+            protector(ProtectorType::TpmPin, None),
+        ];
+        let volume = Volume { protectors, ..volume(1, VolumeState::Protected) };
+
+        let sent = report(&[volume], &[]);
+
+        let reported = &sent.volumes[0];
+        assert_eq!(reported.recovery_key_ids, [ours.to_string(), theirs.to_string()]);
+        assert_eq!(reported.unlock_methods.len(), 2);
+    }
+
+    #[test]
+    fn removed_key_slot_is_distinguished_from_an_unchecked_volume() {
+        let name = KeyName { id: ProtectorId::from_bytes([1; 16]), version: KeyVersion::new(1) };
+        let own = Some((name, KeyStatus::Incomplete));
+        let mut emptied = volume(1, VolumeState::Locked);
+        emptied.protectors.push(Protector {
+            kind: ProtectorType::RecoveryKey,
+            own,
+            slot: None,
+            identity: None,
+        });
+
+        let sent = report(std::slice::from_ref(&emptied), &[managed(&emptied, 1, false)]);
+
+        let reported = &sent.volumes[0];
+        assert!(
+            reported.recovery_key_ids.is_empty() && reported.recovery_keys_complete,
+            "{reported:?}"
+        );
+        assert_eq!(reported.unlock_methods, [i32::from(v1::UnlockMethod::Password)]);
+        assert!(!report(&[emptied], &[]).volumes[0].recovery_keys_complete, "it is not managed");
+
+        let damaged = volume(1, VolumeState::Damaged);
+        let sent = report(std::slice::from_ref(&damaged), &[managed(&damaged, 1, false)]);
+        assert!(!sent.volumes[0].recovery_keys_complete);
+    }
+
+    #[test]
+    fn unencrypted_volumes_of_two_devices_have_different_ids() {
+        let mount_points = vec![PathBuf::from("/")];
+        let root = Volume { mount_points, ..volume(1, VolumeState::Plain { blocker: None }) };
+        let id_on = |device| {
+            compliance_of(DeviceId::from_bytes([device; 16]), &root, None).unwrap().volume_id
+        };
+
+        assert_eq!(id_on(1), id_on(1));
+        assert_ne!(id_on(1), id_on(2));
+    }
+
+    #[test]
+    fn each_volume_id_is_reported_once() {
+        let present = volume(1, VolumeState::Protected);
+        let gone = VolumeState::Unknown("it has vanished".to_owned());
+        let before = Volume { id: None, ..volume(2, gone) };
+        let reports = [managed(&before, 1, false), managed(&present, 1, true)];
+
+        for volumes in [[present.clone(), before.clone()], [before, present.clone()]] {
+            let sent = report(&volumes, &reports);
+            let [reported] = &sent.volumes[..] else { panic!("{sent:?}") };
+            assert_eq!(reported.encryption_state(), v1::EncryptionState::Encrypted);
+        }
+    }
+
+    #[test]
+    fn report_stays_within_the_server_limits() {
+        let long = |number| Volume {
+            mount_points: vec!["/ä\n".repeat(300).into()],
+            ..volume(number, VolumeState::Protected)
+        };
+        let mut volumes: Vec<_> = (0..100).map(long).collect();
+        volumes.push(Volume { id: None, state: VolumeState::Plain { blocker: None }, ..long(100) });
+
+        let sent = report(&volumes, &[]);
+
+        assert_eq!(sent.volumes[0].encryption_state(), v1::EncryptionState::NotEncrypted);
+        assert_eq!(sent.volumes.len(), limits::MAX_DEVICE_VOLUMES);
+        for volume in sent.volumes {
+            let mount_point = Text::name("mount_point", volume.mount_point).unwrap();
+            assert!(mount_point.as_str().len() >= limits::MAX_NAME_BYTES - 1, "{mount_point}");
+        }
+    }
+}

@@ -1,0 +1,568 @@
+//! LUKS2 volumes, managed with the machine's cryptsetup.
+//!
+//! - `run` starts a subprocess, and `detached` the one that encrypts. `tool` wraps cryptsetup's
+//!   actions and exit codes. `program` and `tpm` run systemd's programs.
+//! - `metadata` parses a header's JSON, `header` and `ext` read the raw bytes of a volume, and
+//!   `disks` follows mounts down to the block devices, which `discovery` describes as volumes.
+//!   `unmounted` finds data on the remaining disks, and `bitlocker` examines those of Windows.
+//! - `token` and `own` identify the agent's slots. `keys` adds, verifies and removes keys.
+//!   `encrypt` encrypts in place, `abandon` rolls that back, and `finish` does what cryptsetup 2.6
+//!   cannot.
+//! - `crypttab` and `local_secrets` find a first secret, and `passphrase` replaces a forgotten one.
+//!   `installer` records the slots that an installer's passphrase unlocks.
+//! - `exposure` finds the unlock methods that need no secret of the user.
+//! - `boot_order` derives from crypttab and fstab which volumes the boot needs.
+//! - `binding` maintains the slots and tokens of network unlock.
+//! - `snapd` has snapd change the volumes of Ubuntu's TPM-backed encryption.
+//!
+//! Two invariants hold across any interruption: a slot that is not the agent's is removed only if
+//! it is the installer's or a user has confirmed its removal, and the last slot is never removed.
+//! `docs/develop/agent-luks2.md` covers every point at which the agent or cryptsetup can be killed.
+
+mod abandon;
+mod binding;
+mod bitlocker;
+mod boot_order;
+mod crypttab;
+mod detached;
+mod discovery;
+mod disks;
+mod encrypt;
+mod exposure;
+mod ext;
+mod finish;
+mod header;
+mod installer;
+mod keys;
+mod local_secrets;
+mod metadata;
+mod own;
+mod passphrase;
+mod program;
+mod run;
+mod snapd;
+mod token;
+mod tool;
+mod tpm;
+pub mod unlock_secrets;
+mod unmounted;
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use self::discovery::{kind, luks1};
+pub use self::disks::KernelPaths;
+pub(crate) use self::disks::is_encrypted_at_rest;
+use self::disks::{Disk, Role};
+pub(crate) use self::encrypt::file_system_at;
+pub(crate) use self::exposure::has_secure_boot;
+use self::header::{Content, Header};
+use self::metadata::{Conversion, Metadata};
+use self::own::OwnKey;
+pub(crate) use self::program::{Program, ProgramError, TPM2_PCRS};
+use holdfast_core::crypto::tang::Point;
+use holdfast_core::crypto::tang::token::TokenUrls;
+use holdfast_core::domain::{
+    BindingId, KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeId,
+};
+
+use self::tool::Cryptsetup;
+use crate::VolumeError;
+use crate::platform::timeouts::{self, IO_TIMEOUT};
+use crate::volume::{
+    EncryptionPlan, Fingerprint, KeyName, KeyVerification, NewKey, PassphraseSlots, Progress,
+    RecoveryOutcome, SecretMatch, UnlockOrigin, UnlockSecret, Unsupported, Volume, VolumeProvider,
+};
+
+/// Options of the LUKS2 provider.
+#[derive(Debug, Clone)]
+pub struct Luks2Options {
+    /// Path of cryptsetup.
+    pub program: PathBuf,
+    /// A dedicated directory on persistent storage, used while an encryption is being started.
+    pub work_dir: PathBuf,
+    /// A dedicated in-memory directory that lasts until shutdown, for cryptsetup's output during an
+    /// encryption. It must not be on a disk that may be encrypted.
+    pub run_dir: PathBuf,
+    /// The kernel file systems from which devices are discovered.
+    pub kernel: KernelPaths,
+    /// Files that contain volumes, in addition to the block devices.
+    pub files: Vec<PathBuf>,
+    /// Timeout of one cryptsetup call. Testing a key takes a few seconds per slot.
+    pub deadline: Duration,
+    /// Maximum time that an encryption may run without progress.
+    pub stall_timeout: Duration,
+    /// Key derivation time for an added passphrase. Recovery keys need no slow derivation.
+    pub unlock_iteration_time: Duration,
+    /// The niceness that is added for the key tests that no user has asked for.
+    pub examination_niceness: u8,
+    /// Path of systemd-cryptenroll, for volumes that the TPM should unlock.
+    pub cryptenroll: PathBuf,
+    /// The TPM device, as for `systemd-cryptenroll --tpm2-device`.
+    pub tpm2_device: String,
+    /// Path of the signed PCR policies of the running kernel.
+    pub pcr_signatures: PathBuf,
+    /// Path of the table of volumes that are unlocked at boot.
+    pub crypttab: PathBuf,
+    /// Path of the file in which an installer may leave a passphrase for the agent.
+    pub installer_key: PathBuf,
+    /// The directory of the agent's encrypted credentials.
+    pub credentials: PathBuf,
+    /// The directory, without symbolic links, below which stored keys are searched. It is `/`
+    /// except in tests.
+    pub root: PathBuf,
+    /// Path of snapd's socket.
+    pub snapd_socket: PathBuf,
+    /// For tests: an image file that takes the place of the system volume that snapd manages.
+    pub snapd_test_volume: Option<PathBuf>,
+}
+
+impl Default for Luks2Options {
+    fn default() -> Self {
+        Self {
+            program: "/usr/sbin/cryptsetup".into(),
+            work_dir: "/var/lib/holdfast-agent/luks2".into(),
+            run_dir: "/run/holdfast-agent/luks2".into(),
+            kernel: KernelPaths::default(),
+            files: Vec::new(),
+            deadline: Duration::from_secs(180),
+            stall_timeout: Duration::from_secs(600),
+            unlock_iteration_time: Duration::from_secs(2),
+            examination_niceness: 19,
+            cryptenroll: "/usr/bin/systemd-cryptenroll".into(),
+            tpm2_device: "auto".to_owned(),
+            pcr_signatures: "/run/systemd/tpm2-pcr-signature.json".into(),
+            crypttab: "/etc/crypttab".into(),
+            installer_key: "/var/lib/holdfast-agent/install.key".into(),
+            credentials: "/var/lib/holdfast-agent/unlocks".into(),
+            root: "/".into(),
+            snapd_socket: "/run/snapd.socket".into(),
+            snapd_test_volume: None,
+        }
+    }
+}
+
+/// The volume provider for LUKS2.
+pub struct Luks2 {
+    options: Luks2Options,
+    tool: Cryptsetup,
+    examinations: exposure::ExaminationCache,
+    boot_image: binding::ImageCache,
+    /// The content of the installer's file while it exists, with the results of its tests.
+    installer_key: parking_lot::Mutex<Option<UnlockSecret>>,
+    /// The key that snapd generated last, and snapd's id for it.
+    snapd_pending: parking_lot::Mutex<Option<(ProtectorId, String)>>,
+}
+
+/// A device or file, with its content type.
+struct ProbedDisk {
+    disk: Disk,
+    content: Content,
+}
+
+/// A LUKS2 volume whose header could be read.
+struct Luks2Volume {
+    disk: Disk,
+    header: Header,
+    metadata: Metadata,
+    id: VolumeId,
+}
+
+impl Luks2Volume {
+    fn own_keys(&self) -> Vec<OwnKey> {
+        own::keys(&self.metadata, &self.header)
+    }
+
+    fn own(&self, id: ProtectorId) -> Result<OwnKey, VolumeError> {
+        let key = self.own_keys().into_iter().find(|key| key.name.id == id);
+        key.ok_or_else(|| VolumeError::NotAgentKey { id, path: self.disk.path.clone() })
+    }
+
+    /// Fails if a re-encryption is in progress, during which the header accepts no keys or tokens.
+    fn not_converting(&self) -> Result<(), VolumeError> {
+        let path = self.disk.path.clone();
+        match self.metadata.conversion() {
+            None => Ok(()),
+            Some(Conversion::Encryption) => {
+                Err(VolumeError::WrongState { path, is: "being encrypted" })
+            }
+            Some(Conversion::Other) => {
+                Err(VolumeError::Unsupported { path, why: Unsupported::Conversion })
+            }
+        }
+    }
+}
+
+impl Luks2 {
+    /// Creates a LUKS2 volume provider without doing any I/O. Its first operation checks that
+    /// cryptsetup is available.
+    pub fn new(options: Luks2Options) -> Self {
+        Self {
+            tool: Cryptsetup::new(options.clone()),
+            examinations: Default::default(),
+            boot_image: Default::default(),
+            installer_key: Default::default(),
+            options,
+            snapd_pending: Default::default(),
+        }
+    }
+
+    /// Runs blocking file or device I/O on a separate thread, with the timeout of a cryptsetup
+    /// call.
+    async fn blocking<T: Send + 'static>(
+        &self,
+        path: &Path,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VolumeError> {
+        Self::blocking_within(self.options.deadline, path, work).await
+    }
+
+    /// Runs a small read on a separate thread. Its timeout is short, because every report waits for
+    /// such reads of all disks.
+    async fn quick_read<T: Send + 'static>(
+        &self,
+        path: &Path,
+        read: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VolumeError> {
+        Self::blocking_within(self.options.deadline.min(IO_TIMEOUT), path, read).await
+    }
+
+    async fn blocking_within<T: Send + 'static>(
+        timeout: Duration,
+        path: &Path,
+        work: impl FnOnce() -> io::Result<T> + Send + 'static,
+    ) -> Result<T, VolumeError> {
+        let outcome = timeouts::call(&path.to_string_lossy(), timeout, work).await;
+        outcome.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied => {
+                VolumeError::Unreachable { path: path.to_owned() }
+            }
+            _ => VolumeError::io(path.display().to_string(), error),
+        })
+    }
+
+    async fn probe_path(&self, path: &Path) -> Result<ProbedDisk, VolumeError> {
+        if !path.is_absolute() {
+            let error = io::Error::new(io::ErrorKind::InvalidInput, "must be an absolute path");
+            return Err(VolumeError::io(path.display().to_string(), error));
+        }
+
+        let kernel = self.options.kernel.clone();
+        let requested = path.to_owned();
+        let table = self.options.crypttab.clone();
+        let look_up = move || disks::look_up(&kernel, &crypttab::random_keys(&table), &requested);
+        let disk = self.quick_read(path, look_up).await?;
+        self.probe_disk(disk).await
+    }
+
+    async fn probe_disk(&self, disk: Disk) -> Result<ProbedDisk, VolumeError> {
+        let path = disk.path.clone();
+        let content =
+            self.quick_read(&disk.path, move || header::probe(&File::open(path)?)).await?;
+        let content = match content {
+            Content::Ext(_) => content,
+            // Not every mkfs erases an earlier header, but the mount proves that it is obsolete.
+            _ if disk.role == Role::Plaintext => Content::Other,
+            _ => content,
+        };
+
+        Ok(ProbedDisk { disk, content })
+    }
+
+    /// Reads the header of a LUKS2 volume, or returns why it is not a usable LUKS2 volume.
+    async fn read_volume(&self, path: &Path) -> Result<Luks2Volume, VolumeError> {
+        self.tool.check().await?;
+        let ProbedDisk { disk, content } = self.probe_path(path).await?;
+        let path = disk.path.clone();
+
+        let header = match content {
+            Content::Luks2(header) => header,
+            Content::DamagedLuks2 => return Err(VolumeError::Damaged { path }),
+            Content::Luks1(header) => {
+                return Err(VolumeError::Unsupported { path, why: luks1(&disk, &header) });
+            }
+            Content::BitLocker { .. } => {
+                return Err(VolumeError::Unsupported { path, why: Unsupported::BitLocker });
+            }
+            Content::Ext(_) | Content::Other => {
+                return Err(VolumeError::WrongState { path, is: "not encrypted" });
+            }
+        };
+
+        let metadata = self.tool.metadata(&path).await?;
+        if let Some(unknown) = metadata.unknown_requirement() {
+            let why = Unsupported::Requirement(unknown.to_owned());
+            return Err(VolumeError::Unsupported { path, why });
+        }
+
+        let id = header.uuid.parse();
+        let id = id.map_err(|_| VolumeError::Unsupported { path, why: Unsupported::Uuid })?;
+        Ok(Luks2Volume { disk, header, metadata, id })
+    }
+}
+
+impl VolumeProvider for Luks2 {
+    const HAS_NETWORK_UNLOCK: bool = true;
+
+    async fn discover(&self) -> Result<Vec<Volume>, VolumeError> {
+        let mut volumes = self.list_volumes().await?;
+        self.examine_unlock_methods(&mut volumes).await;
+        volumes.iter_mut().for_each(installer::advise_wipe);
+        Ok(volumes)
+    }
+
+    async fn inspect(&self, path: &Path) -> Result<Volume, VolumeError> {
+        self.tool.check().await?;
+        let probed = self.probe_path(path).await?;
+        self.examine(probed).await
+    }
+
+    async fn recover(&self, path: &Path) -> Result<Vec<RecoveryOutcome>, VolumeError> {
+        self.recover_volume(path).await
+    }
+
+    async fn new_key(
+        &self,
+        path: &Path,
+        kind: ProtectorKind,
+        version: KeyVersion,
+        _: &[ProtectorId],
+    ) -> Result<NewKey, VolumeError> {
+        match self.snapd_volume(path).await? {
+            Some(_) => self.new_snapd_key(path, version).await,
+            None => Ok(NewKey::generate(kind, version)),
+        }
+    }
+
+    async fn check_key_capacity(&self, path: &Path) -> Result<(), VolumeError> {
+        self.read_volume(path).await?.find_placement(token::MAX_TOKEN_BYTES).map(drop)
+    }
+
+    async fn add_recovery_key(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        key: &RecoveryKey,
+        name: KeyName,
+    ) -> Result<(), VolumeError> {
+        if key.kind() == ProtectorKind::SnapdRecoveryKey
+            && let Some(volume) = self.snapd_volume(path).await?
+        {
+            return self.add_snapd_key(&volume, name).await;
+        }
+
+        self.add_key(path, unlock, key, name).await
+    }
+
+    async fn reclaim_changed_slot(
+        &self,
+        path: &Path,
+        secret: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let volume = self.read_volume(path).await?;
+        match secret.recovery_key(ProtectorKind::Luks2RecoveryKey) {
+            Some(key) => self.reclaim_slots(&volume, &key).await.map(drop),
+            None => self.release_slots(&volume, secret).await,
+        }
+    }
+
+    fn system_volumes(&self, volumes: &[Volume]) -> Vec<PathBuf> {
+        crypttab::system_volumes(&self.options.crypttab, volumes)
+    }
+
+    fn boot_order(&self, volumes: &[Volume]) -> Vec<VolumeId> {
+        boot_order::of(&self.options.crypttab, volumes)
+    }
+
+    async fn find_local_secret(&self, path: &Path) -> Result<Option<UnlockSecret>, VolumeError> {
+        self.local_secret(&self.read_volume(path).await?).await
+    }
+
+    async fn remove_installer_secret(
+        &self,
+        protected: &[&Path],
+        waiting: &[&Path],
+    ) -> Result<(), VolumeError> {
+        self.retire_installer_key(protected, waiting).await
+    }
+
+    fn installer_secret(&self) -> Result<Option<UnlockSecret>, VolumeError> {
+        self.installer_key()
+    }
+
+    async fn has_untested_slot(&self, path: &Path) -> Result<bool, VolumeError> {
+        Ok(self.read_volume(path).await?.has_untested_slot())
+    }
+
+    async fn test_new_slots(&self, path: &Path, secret: &UnlockSecret) -> Result<(), VolumeError> {
+        self.record_installer_slots(&self.read_volume(path).await?, secret, false).await
+    }
+
+    async fn passphrase_slots(&self, path: &Path) -> Result<PassphraseSlots, VolumeError> {
+        self.describe_passphrases(&self.read_volume(path).await?).await
+    }
+
+    async fn match_secret(
+        &self,
+        path: &Path,
+        typed: &UnlockSecret,
+    ) -> Result<Option<SecretMatch>, VolumeError> {
+        self.match_typed(&self.read_volume(path).await?, typed).await
+    }
+
+    async fn check_passphrase_capacity(&self, path: &Path) -> Result<(), VolumeError> {
+        self.read_volume(path).await?.slot_for_passphrase().map(drop)
+    }
+
+    async fn add_passphrase(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        new: &UnlockSecret,
+        old: &PassphraseSlots,
+    ) -> Result<(), VolumeError> {
+        self.add_typed_passphrase(&self.read_volume(path).await?, unlock, new, &old.removable).await
+    }
+
+    async fn remove_passphrases(
+        &self,
+        path: &Path,
+        old: &PassphraseSlots,
+        remove: &BTreeSet<u8>,
+    ) -> Result<(), VolumeError> {
+        self.remove_old_passphrases(&self.read_volume(path).await?, &old.removable, remove).await
+    }
+
+    async fn restore_token(&self, path: &Path, name: KeyName) -> Result<bool, VolumeError> {
+        self.rewrite_token(path, name).await
+    }
+
+    async fn verify_key(
+        &self,
+        path: &Path,
+        key: &RecoveryKey,
+        name: KeyName,
+    ) -> Result<KeyVerification, VolumeError> {
+        if key.kind() == ProtectorKind::SnapdRecoveryKey
+            && let Some(volume) = self.snapd_volume(path).await?
+        {
+            return self.verify_snapd_key(&volume, key, name).await;
+        }
+
+        self.verify_slot_key(path, key, name).await
+    }
+
+    async fn fingerprint(&self, path: &Path, id: ProtectorId) -> Result<Fingerprint, VolumeError> {
+        let volume = self.read_volume(path).await?;
+        if snapd::is_managed(&volume.metadata) {
+            return self.fingerprint_snapd_key(&volume, id).await;
+        }
+
+        self.fingerprint_key(&volume, id).await
+    }
+
+    async fn remove_protector(
+        &self,
+        path: &Path,
+        old: ProtectorId,
+        verification: &KeyVerification,
+        key: &RecoveryKey,
+    ) -> Result<(), VolumeError> {
+        self.remove_key(path, old, verification, key).await
+    }
+
+    async fn add_unlock(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        new: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        self.add_unlock_secret(path, unlock, new).await
+    }
+
+    async fn test_secret(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {
+        // snapd needs no secret.
+        if unlock.origin() == UnlockOrigin::System && self.snapd_volume(path).await?.is_some() {
+            return Ok(());
+        }
+
+        self.test_unlock(&self.read_volume(path).await?, unlock).await
+    }
+
+    async fn add_tpm(&self, path: &Path, unlock: &UnlockSecret) -> Result<(), VolumeError> {
+        self.enrol_tpm(path, unlock).await
+    }
+
+    async fn repair_tpm(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        approved: u64,
+        pin: Option<&holdfast_core::crypto::Secret>,
+    ) -> Result<(), VolumeError> {
+        self.replace_stale_tpm(path, unlock, approved, pin).await
+    }
+
+    async fn hosts_server(&self) -> Result<bool, VolumeError> {
+        self.has_server_files().await
+    }
+
+    async fn needs_several_factors(&self, path: &Path) -> Result<bool, VolumeError> {
+        Ok(exposure::needs_several_factors(&self.read_volume(path).await?.metadata))
+    }
+
+    async fn check_binding_capacity(
+        &self,
+        path: &Path,
+        urls: &TokenUrls,
+    ) -> Result<(), VolumeError> {
+        self.read_volume(path).await?.place_binding(urls).map(drop)
+    }
+
+    async fn add_binding(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        key: &Point,
+        urls: &TokenUrls,
+    ) -> Result<(), VolumeError> {
+        self.bind(&self.read_volume(path).await?, unlock, key, urls).await
+    }
+
+    async fn remove_binding(&self, path: &Path, id: BindingId) -> Result<(), VolumeError> {
+        self.unbind(&self.read_volume(path).await?, id).await
+    }
+
+    async fn test_binding(&self, path: &Path, id: BindingId) -> Result<(), VolumeError> {
+        self.test_with_clevis(&self.read_volume(path).await?, id).await
+    }
+
+    async fn boot_blocker(&self, volume: &Volume) -> Result<Option<&'static str>, VolumeError> {
+        self.find_boot_blocker(volume).await
+    }
+
+    async fn begin_encryption(
+        &self,
+        path: &Path,
+        plan: &EncryptionPlan,
+        key: &RecoveryKey,
+    ) -> Result<KeyVerification, VolumeError> {
+        self.begin(path, plan, key).await
+    }
+
+    async fn abandon_encryption(&self, path: &Path) -> Result<(), VolumeError> {
+        self.abandon(path).await
+    }
+
+    async fn resume_encryption(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<(), VolumeError> {
+        self.resume(path, unlock, progress).await
+    }
+}

@@ -1,0 +1,247 @@
+//! Determines whether the boot is set up to use a binding of the root volume. The initramfs itself
+//! is read, because an installed package does not show that the image was rebuilt.
+//!
+//! Data volumes are not examined, because their boot depends on the order of all systemd units.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use zeroize::Zeroizing;
+
+use crate::VolumeError;
+use crate::providers::luks2::Luks2;
+use crate::providers::luks2::crypttab::Entry;
+use crate::providers::luks2::exposure::boot_files::{below, list, pe_sections, version};
+use crate::providers::luks2::exposure::initramfs::{self, Visitor};
+use crate::volume::Volume;
+
+/// The programs that decrypt a binding.
+const PROGRAMS: [&str; 4] = ["/clevis-decrypt-sss", "/clevis-decrypt-tang", "/curl", "/jose"];
+/// The script of clevis-initramfs, which starts the network itself.
+const INITRAMFS_TOOLS_HOOK: &str = "/scripts/local-top/clevis";
+/// The programs of clevis-dracut, with and without systemd.
+const DRACUT_HOOKS: [&str; 2] = ["/clevis-luks-askpass", "/clevis-luks-unlocker"];
+/// Parts of the names of files that a regular boot does not use as its initramfs.
+const UNUSED_IMAGES: [&str; 8] =
+    ["kdump", "rescue", "fallback", "bak", ".old", ".new", ".sig", ".hmac"];
+/// Maximum size in bytes of a file that is read from an initramfs.
+const MAX_FILE_BYTES: u64 = 16 * 1024 * 1024;
+
+const BOOT_LOADER: &str = "GRUB has to unlock the volume, and cannot use the network: move /boot \
+     to an unencrypted partition";
+const NO_IMAGE: &str = "no initramfs was found in /boot or /efi: mount the boot partition";
+const NO_CLEVIS: &str = "the initramfs lacks clevis: install clevis-initramfs or clevis-dracut, \
+     and rebuild the image (update-initramfs -u -k all, or dracut -f)";
+const NO_NETWORK: &str = "the initramfs does not start the network: set hostonly_cmdline=yes in \
+     /etc/dracut.conf.d and run dracut -f, or boot with the kernel argument rd.neednet=1";
+const OTHER_KEY: &str = "/etc/crypttab names a key file or a keyscript, so the boot does not ask \
+     clevis: replace it with none";
+const STALE_TOKEN: &str = "the boot may try a clevis token whose key slot is gone: find it with \
+     cryptsetup luksDump, and run cryptsetup token remove";
+
+/// The last initramfs that was read.
+#[derive(Default, Clone)]
+pub(in crate::providers::luks2) struct ImageCache(Arc<Mutex<Option<CachedImage>>>);
+
+/// An initramfs, with its [`version`].
+#[derive(Clone)]
+struct CachedImage {
+    version: String,
+    image: Image,
+}
+
+/// The contents of an initramfs that concern clevis.
+#[derive(Default, Clone)]
+struct Image {
+    files: BTreeSet<&'static str>,
+    starts_network: bool,
+}
+
+fn known_file(name: &str) -> Option<&'static str> {
+    let mut known = PROGRAMS.into_iter().chain(DRACUT_HOOKS).chain([INITRAMFS_TOOLS_HOOK]);
+    known.find(|end| name.ends_with(end))
+}
+
+fn starts_network(arguments: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(arguments);
+    let words = text.lines().filter(|line| !line.starts_with('#')).flat_map(str::split_whitespace);
+    let last = words.rev().find_map(|word| word.strip_prefix("rd.neednet"));
+    last.is_some_and(|value| !matches!(value, "=0" | "=no" | "=off"))
+}
+
+impl Visitor for Image {
+    fn selects(&self, name: &str, bytes: u64) -> bool {
+        bytes <= MAX_FILE_BYTES && (known_file(name).is_some() || name.starts_with("/etc/cmdline"))
+    }
+
+    fn visit(&mut self, name: String, content: Zeroizing<Vec<u8>>) -> io::Result<()> {
+        match known_file(&name) {
+            Some(file) => self.files.extend([file]),
+            None => self.starts_network |= starts_network(&content),
+        }
+        Ok(())
+    }
+}
+
+impl Image {
+    /// Reads an initramfs or a unified kernel image.
+    fn read(path: &Path) -> io::Result<Self> {
+        let mut file = File::open(path)?;
+        let mut image = Self::default();
+        let section = pe_sections(&file)?.into_iter().find(|(name, ..)| name == b".initrd\0");
+        let (offset, bytes) = section.map_or((0, u64::MAX), |(_, offset, bytes)| (offset, bytes));
+        file.seek(SeekFrom::Start(offset))?;
+
+        match initramfs::read(file.take(bytes), &mut image)? {
+            true => Ok(image),
+            false => Err(io::Error::other(format!("{} has an unknown format", path.display()))),
+        }
+    }
+
+    fn blocker(&self, kernel_arguments: &[u8]) -> Option<&'static str> {
+        let has = |file: &str| self.files.contains(file);
+        let has_hook = has(INITRAMFS_TOOLS_HOOK) || DRACUT_HOOKS.into_iter().any(has);
+        if !has_hook || !PROGRAMS.into_iter().all(has) {
+            return Some(NO_CLEVIS);
+        }
+
+        let has_network =
+            has(INITRAMFS_TOOLS_HOOK) || self.starts_network || starts_network(kernel_arguments);
+        (!has_network).then_some(NO_NETWORK)
+    }
+}
+
+/// Returns the image that the next boot uses by default: that of the highest installed kernel
+/// release or, if no path names a release, the newest image.
+fn find_image(root: &Path, running: &str) -> io::Result<Option<PathBuf>> {
+    let mut releases = vec![running.to_owned()];
+    let modules = root.join("lib/modules");
+    if modules.exists() {
+        for entry in modules.read_dir()? {
+            releases.push(entry?.file_name().to_string_lossy().into_owned());
+        }
+    }
+
+    let numbers = |release: &String| -> Vec<u64> {
+        release.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse).collect()
+    };
+
+    let mut images = Vec::new();
+    for path in [list(root, Path::new("/boot"))?, list(root, Path::new("/efi"))?].concat() {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        let is_unified = path.parent().is_some_and(|directory| directory.ends_with("EFI/Linux"));
+        if (name.starts_with("initr") || is_unified)
+            && !UNUSED_IMAGES.iter().any(|part| name.contains(part))
+        {
+            let named = releases.iter().filter(|release| path.to_string_lossy().contains(*release));
+            let file = below(root, &path);
+            images.push((named.map(numbers).max(), file.metadata()?.modified()?, file));
+        }
+    }
+
+    Ok(images.into_iter().max().map(|(.., file)| file))
+}
+
+fn initramfs_blocker(root: &Path, cache: &ImageCache) -> io::Result<Option<&'static str>> {
+    let release = std::fs::read(root.join("proc/sys/kernel/osrelease"))?;
+    let release = String::from_utf8_lossy(&release);
+    let Some(path) = find_image(root, release.trim())? else { return Ok(Some(NO_IMAGE)) };
+
+    let version = version(&path, &path.metadata()?);
+    let cached = cache.0.lock().clone().filter(|cached| cached.version == version);
+    let image = match cached {
+        Some(cached) => cached.image,
+        None => Image::read(&path)?,
+    };
+    *cache.0.lock() = Some(CachedImage { version, image: image.clone() });
+
+    Ok(image.blocker(&std::fs::read(root.join("proc/cmdline"))?))
+}
+
+impl Luks2 {
+    pub(in crate::providers::luks2) async fn find_boot_blocker(
+        &self,
+        volume: &Volume,
+    ) -> Result<Option<&'static str>, VolumeError> {
+        let luks2_volume = self.read_volume(&volume.path).await?;
+        let entry = self.crypttab_entries(&luks2_volume)?.into_iter().next();
+        let holds_boot = luks2_volume.disk.holds_boot;
+        let root = self.options.root.clone();
+        let cache = self.boot_image.clone();
+
+        let mut clevis =
+            luks2_volume.metadata.tokens().values().filter(|token| token.kind == "clevis");
+        if clevis.any(|token| token.slots().next().is_none()) {
+            return Ok(Some(STALE_TOKEN));
+        }
+
+        let find = move || {
+            let has_key =
+                |entry: &Entry| entry.key_file().is_some() || entry.option("keyscript").is_some();
+            if holds_boot
+                && ["boot/grub", "boot/grub2"].iter().any(|directory| root.join(directory).exists())
+            {
+                Ok(Some(BOOT_LOADER))
+            } else if entry.as_ref().is_some_and(has_key) {
+                Ok(Some(OTHER_KEY))
+            } else {
+                initramfs_blocker(&root, &cache)
+            }
+        };
+        self.blocking(Path::new("the boot configuration"), find).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(root: &Path, name: &str, text: &str) {
+        crate::config::tests::write(&root.join(name), text);
+    }
+
+    /// Returns a cpio archive with the programs of clevis and further files.
+    fn archive(more: &[&str]) -> String {
+        let mut archive = String::new();
+        let content = "rd.neednet=1";
+        for name in PROGRAMS.iter().chain(more) {
+            let fields = [0, 0o100_755, 0, 0, 1, 0, content.len(), 0, 0, 0, 0, name.len() + 1, 0];
+            let fields = fields.map(|field| format!("{field:08x}")).concat();
+            archive.push_str(&format!("070701{fields}{name}\0"));
+            let padding = "\0".repeat(archive.len().next_multiple_of(4) - archive.len());
+            archive.push_str(&(padding + content));
+        }
+        archive
+    }
+
+    #[test]
+    fn image_of_the_highest_kernel_is_examined_again_after_each_rebuild() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = ImageCache::default();
+        let root = dir.path();
+        put(root, "proc/sys/kernel/osrelease", "6.1\n");
+        put(root, "proc/cmdline", "quiet\n");
+        assert_eq!(initramfs_blocker(root, &cache).unwrap(), Some(NO_IMAGE));
+
+        let with = |files: &[&str]| {
+            put(root, "boot/initrd.img-6.1", &archive(files));
+            put(root, "boot/initrd.img-5.9", &archive(&[]));
+            initramfs_blocker(root, &cache).unwrap()
+        };
+        assert_eq!(with(&[]), Some(NO_CLEVIS));
+        assert_eq!(with(&[INITRAMFS_TOOLS_HOOK]), None);
+        assert_eq!(with(&[DRACUT_HOOKS[0], "/etc/cmdline.d/99clevis.conf"]), None);
+        assert_eq!(with(&[DRACUT_HOOKS[0]]), Some(NO_NETWORK));
+
+        put(root, "proc/cmdline", "quiet rd.neednet=1\n");
+        assert_eq!(initramfs_blocker(root, &cache).unwrap(), None);
+
+        put(root, "lib/modules/6.10/modules.dep", "");
+        put(root, "boot/initrd.img-6.10", &archive(&[]));
+        assert_eq!(with(&[INITRAMFS_TOOLS_HOOK]), Some(NO_CLEVIS));
+    }
+}

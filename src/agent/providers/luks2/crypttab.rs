@@ -1,0 +1,274 @@
+//! Reads crypttab(5): which volumes the system unlocks at boot, and with which key files.
+
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::path::{Path, PathBuf};
+
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{VolumeId, VolumeKind};
+use holdfast_core::fs::private::read_secret;
+
+use crate::platform::timeouts::access;
+use crate::volume::{MAX_UNLOCK_SECRET_BYTES, UnlockOrigin, UnlockSecret, Volume, VolumeState};
+
+/// The directories in which systemd looks for `NAME.key` if an entry names no key file.
+const KEY_DIRS: [&str; 2] = ["/etc/cryptsetup-keys.d", "/run/cryptsetup-keys.d"];
+/// The tags of a source other than `UUID=`, with the directories that resolve them.
+const TAGS: [(&str, &str); 3] = [
+    ("LABEL=", "/dev/disk/by-label"),
+    ("PARTUUID=", "/dev/disk/by-partuuid"),
+    ("PARTLABEL=", "/dev/disk/by-partlabel"),
+];
+/// The mount points that make a volume part of the system, whether or not crypttab lists it.
+pub(super) const SYSTEM_MOUNT_POINTS: [&str; 8] =
+    ["/", "/boot", "/home", "/opt", "/srv", "/usr", "/var", super::disks::SWAP];
+/// The directories beneath which a desktop mounts the volumes that a user opens.
+const DESKTOP_MOUNT_DIRS: [&str; 2] = ["/media", "/run/media"];
+
+/// One line of crypttab.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) name: String,
+    source: String,
+    key_file: Option<PathBuf>,
+    options: Vec<String>,
+}
+
+impl Entry {
+    pub(super) fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.split_whitespace();
+        let name = fields.next().filter(|name| !name.starts_with('#'))?.to_owned();
+        let source = fields.next()?.replace('"', "");
+        let key_file = fields.next().filter(|file| !["none", "-"].contains(file)).map(Into::into);
+        let options = fields.next().unwrap_or_default().split(',').map(str::to_owned).collect();
+        Some(Self { name, source, key_file, options })
+    }
+
+    /// Returns true if the entry unlocks the volume with this path and LUKS UUID.
+    pub(super) fn is_for(&self, path: &Path, id: Option<VolumeId>) -> bool {
+        if let Some(uuid) = self.source.strip_prefix("UUID=") {
+            return id.is_some() && uuid.to_lowercase().parse().ok() == id;
+        }
+
+        let resolve = |(tag, dir): &(&str, &str)| {
+            self.source.strip_prefix(tag).map(|value| Path::new(dir).join(value))
+        };
+        let source = TAGS.iter().find_map(resolve).unwrap_or_else(|| self.source.clone().into());
+        access(&source, Path::canonicalize).is_ok_and(|source| source == path)
+    }
+
+    /// Returns an option's value, which is empty for a flag; `None` if the option is absent.
+    pub(super) fn option(&self, name: &str) -> Option<&str> {
+        let mut options =
+            self.options.iter().map(|option| option.split_once('=').unwrap_or((option, "")));
+        options.find(|(key, _)| *key == name).map(|(_, value)| value)
+    }
+
+    /// Returns the key file with which the entry unlocks its volume, if it has one.
+    pub(super) fn key_file(&self) -> Option<PathBuf> {
+        let mut usual =
+            KEY_DIRS.iter().map(|dir| Path::new(dir).join(format!("{}.key", self.name)));
+        self.key_file.clone().or_else(|| usual.find(|file| file.exists()))
+    }
+
+    /// Reads the entry's key; `None` if it has none. Fails if it has one that the agent cannot
+    /// read, such as a file on a USB stick or the output of a script.
+    pub(super) fn key(&self) -> io::Result<Option<UnlockSecret>> {
+        // Calamares names cat as the keyscript, which only prints the key file.
+        if self
+            .option("keyscript")
+            .is_some_and(|script| !["/bin/cat", "/usr/bin/cat"].contains(&script))
+        {
+            return Err(io::Error::other("it comes from a keyscript"));
+        }
+
+        let Some(path) = self.key_file() else { return Ok(None) };
+        let number = |name| self.option(name).map_or(Ok(0), str::parse::<u64>);
+        let number = |name| number(name).map_err(io::Error::other);
+        let offset = number("keyfile-offset")?;
+        let size = Some(number("keyfile-size")?).filter(|size| *size > 0).unwrap_or(u64::MAX);
+
+        access(&path, move |path| {
+            // Opening a FIFO would block, and a device such as /dev/urandom has no end.
+            if !path.metadata()?.is_file() {
+                return Err(io::Error::other("it is not a regular file"));
+            }
+
+            let mut file = File::open(path)?;
+            file.seek(SeekFrom::Start(offset))?;
+            read_key_file(file.take(size)).map(Some)
+        })
+    }
+}
+
+/// Reads a key file byte for byte.
+pub(super) fn read_key_file(file: impl io::Read) -> io::Result<UnlockSecret> {
+    let mut bytes = read_secret(file, MAX_UNLOCK_SECRET_BYTES as u64)?;
+    let secret = Secret::new(std::mem::take(&mut *bytes));
+    UnlockSecret::new(UnlockOrigin::KeyFile, secret).map_err(io::Error::other)
+}
+
+pub(super) fn read(crypttab: &Path) -> io::Result<Vec<Entry>> {
+    match std::fs::read(crypttab) {
+        Ok(text) => Ok(String::from_utf8_lossy(&text).lines().filter_map(Entry::parse).collect()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the names of the mappings that get a new random key at each boot. An unreadable table
+/// vouches for no mapping; [`system_volumes`] logs that fault.
+pub(super) fn random_keys(crypttab: &Path) -> Vec<String> {
+    let is_random = |file: &Path| ["/dev/urandom", "/dev/random"].map(Path::new).contains(&file);
+    let entries = read(crypttab).unwrap_or_default().into_iter();
+    entries
+        .filter(|entry| entry.key_file.as_deref().is_some_and(is_random))
+        .map(|entry| entry.name)
+        .collect()
+}
+
+/// Returns true if any entry unlocks its volume with this file.
+pub(super) fn names_key_file(crypttab: &Path, file: &Path) -> io::Result<bool> {
+    let file = file.canonicalize()?;
+    for named in read(crypttab)?.iter().filter_map(Entry::key_file) {
+        match access(&named, Path::canonicalize) {
+            Ok(named) if named == file => return Ok(true),
+            // A name that cannot be resolved now may lead to the file.
+            Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
+            Ok(_) | Err(_) => {}
+        }
+    }
+
+    Ok(false)
+}
+
+/// Returns the entries for one volume.
+pub(super) fn entries_of(crypttab: &Path, path: &Path, id: VolumeId) -> io::Result<Vec<Entry>> {
+    Ok(read(crypttab)?.into_iter().filter(|entry| entry.is_for(path, Some(id))).collect())
+}
+
+fn is_system_directory(path: &Path) -> bool {
+    SYSTEM_MOUNT_POINTS.map(Path::new).contains(&path)
+}
+
+/// Returns true if a volume holds a part of the system, or the home directory of a user.
+pub(super) fn holds_system_directory(volume: &Volume) -> bool {
+    let is_home = |mount_point: &Path| {
+        ["/home", "/var/home"]
+            .map(|directory| Some(Path::new(directory)))
+            .contains(&mount_point.parent())
+    };
+    volume
+        .mount_points
+        .iter()
+        .any(|mount_point| is_system_directory(mount_point) || is_home(mount_point))
+}
+
+/// Returns true if crypttab lists a volume or its image file, or cannot be read.
+pub(super) fn lists(crypttab: &Path, volume: &Volume, file: Option<&Path>) -> bool {
+    let is_match = |entry: &Entry| {
+        entry.is_for(&volume.path, volume.id) || file.is_some_and(|file| entry.is_for(file, None))
+    };
+    read(crypttab).ok().is_none_or(|entries| entries.iter().any(is_match))
+}
+
+/// Returns the paths of the LUKS volumes that the system uses or unlocks at boot. crypttab is
+/// only one way to unlock a volume, beside the kernel command line, ZFS, Stratis and others.
+pub(super) fn system_volumes(crypttab: &Path, volumes: &[Volume]) -> Vec<PathBuf> {
+    let entries = read(crypttab).unwrap_or_else(|error| {
+        tracing::warn!(
+            path = %crypttab.display(),
+            %error,
+            event = "agent.crypttab_unreadable",
+            "crypttab can't be read: only mounted system volumes are managed by default"
+        );
+        Vec::new()
+    });
+
+    let is_system = |volume: &&Volume| {
+        let points = &volume.mount_points;
+        let is_open =
+            volume.state == VolumeState::Protected || points.iter().any(|at| at.has_root());
+        let is_fixed = volume.kind != VolumeKind::RemovableData;
+        let is_of_desktop = |at: &PathBuf| DESKTOP_MOUNT_DIRS.iter().any(|dir| at.starts_with(dir));
+        // Such a volume may be another system's, which a user or an administrator has only opened.
+        let may_be_foreign = (!points.is_empty() && points.iter().all(is_of_desktop))
+            || volume.protectors.iter().any(|protector| protector.own.is_some());
+        let unlocks = |entry: &Entry| {
+            entry.option("noauto").is_none() && entry.is_for(&volume.path, volume.id)
+        };
+
+        volume.kind == VolumeKind::OperatingSystem
+            || points.iter().any(|at| is_system_directory(at))
+            || ((is_fixed || is_open) && entries.iter().any(unlocks))
+            || (is_fixed && is_open && !may_be_foreign)
+    };
+
+    // A LUKS volume that the agent cannot protect is included, so that the status shows why.
+    let is_luks = |volume: &&Volume| {
+        volume.id.is_some()
+            || matches!(volume.state, VolumeState::Unsupported(_) | VolumeState::Damaged)
+    };
+    let local = volumes.iter().filter(|volume| !volume.is_foreign);
+    local.filter(is_luks).filter(is_system).map(|volume| volume.path.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::write;
+    use crate::testing::volume as id;
+
+    #[test]
+    fn only_encrypted_volumes_of_the_system_are_managed_by_default() {
+        let dir = tempfile::tempdir().unwrap();
+        let table = dir.path().join("crypttab");
+        let upper = id(2).to_string().to_uppercase();
+        let third = id(3);
+        let fourth = id(4);
+        let lines = format!("a UUID=\"{upper}\"\nb UUID={third} none noauto\n#c UUID={fourth}\n");
+        write(&table, &lines);
+
+        let volume = |number, state| {
+            Volume::bare(Path::new(&format!("/dev/vd{number}")), Some(id(number)), state)
+        };
+        let root = |volume| Volume { kind: VolumeKind::OperatingSystem, ..volume };
+        let volumes = [
+            root(volume(1, VolumeState::Protected)),
+            volume(2, VolumeState::Locked),
+            volume(3, VolumeState::Locked),
+            Volume { mount_points: vec!["/media/a".into()], ..volume(4, VolumeState::Protected) },
+            Volume { mount_points: vec!["/home".into()], ..volume(5, VolumeState::Protected) },
+            Volume { id: None, ..root(volume(6, VolumeState::Plain { blocker: None })) },
+            volume(7, VolumeState::Protected),
+            Volume { kind: VolumeKind::RemovableData, ..volume(8, VolumeState::Protected) },
+        ];
+
+        assert_eq!(
+            system_volumes(&table, &volumes),
+            ["/dev/vd1", "/dev/vd2", "/dev/vd5", "/dev/vd7"].map(Path::new)
+        );
+    }
+
+    #[test]
+    fn key_is_read_with_its_offset_and_size_and_only_from_a_regular_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("key");
+        write(&file, "0123456789\n");
+        let key = |rest: &str| {
+            let entry = Entry::parse(&format!("holdfast-test /dev/vda {rest}")).unwrap();
+            entry.key().map(|key| key.map(|key| key.expose_secret().to_vec()))
+        };
+        let file = file.display();
+
+        assert_eq!(key(&format!("{file} luks")).unwrap().unwrap(), b"0123456789\n");
+        let part = key(&format!("{file} keyfile-offset=2,keyfile-size=3"));
+        assert_eq!(part.unwrap().unwrap(), b"234");
+        let printed = key(&format!("{file} luks,keyscript=/bin/cat"));
+        assert_eq!(printed.unwrap().unwrap(), b"0123456789\n");
+        assert_eq!(key("none luks").unwrap(), None);
+        for unreadable in ["/dev/urandom swap", "/key:LABEL=stick", "none keyscript=/bin/script"] {
+            assert!(key(unreadable).is_err(), "{unreadable}");
+        }
+    }
+}

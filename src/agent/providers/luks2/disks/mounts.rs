@@ -1,0 +1,257 @@
+//! The mount table and the swap areas, and where each type of file system keeps its files.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader};
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+
+/// File systems that store their files, unencrypted, on the block device that they are mounted
+/// from.
+const ON_DEVICE: &str = "btrfs exfat ext2 ext3 ext4 f2fs fuseblk hfsplus jfs msdos nilfs2 ntfs \
+     ntfs3 reiserfs udf vfat xfs";
+/// Read-only images of software, to which no user's data can be written.
+const IMAGES: &str = "cramfs erofs iso9660 romfs squashfs";
+/// File systems in memory, and interfaces of the kernel.
+const IN_MEMORY: &str = "autofs binder binfmt_misc bpf cgroup cgroup2 configfs cpuset debugfs \
+    devpts devtmpfs efivarfs functionfs fusectl hugetlbfs mqueue nfsd nsfs pidfs proc pstore ramfs \
+    resctrl rootfs rpc_pipefs securityfs selinuxfs smackfs sysfs tmpfs tracefs xenfs";
+/// File systems whose files are on another machine.
+const REMOTE: &str = "9p afs ceph cifs fuse.glusterfs fuse.rclone fuse.s3fs fuse.sshfs \
+    fuse.vmhgfs-fuse lustre nfs nfs4 smb3 vboxsf virtiofs";
+/// File systems that present the files of other mounts, which are judged themselves.
+const STACKED: &str = "ecryptfs fuse.bindfs fuse.fuse-overlayfs fuse.gvfsd-fuse fuse.lxcfs \
+    fuse.mergerfs fuse.portal fuse.snapfuse fuse.veracrypt fuse.vmware-vmblock overlay";
+/// Mount options that name a further block device of the file system.
+const DEVICE_OPTIONS: [&str; 2] = ["logdev=", "rtdev="];
+
+/// Size of the buffer for the mount table of another process, in bytes. The kernel formats only as
+/// many lines as are read, and most tables are skipped after their first line.
+const TABLE_BUFFER_BYTES: usize = 512;
+
+/// The kind of content that has a signature on a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::providers::luks2) enum Signature {
+    /// An unencrypted file system or swap area.
+    Plaintext,
+    /// A read-only image of software, or its checksums.
+    Image,
+    /// Content that may be encrypted inside.
+    Other,
+}
+
+impl Signature {
+    /// Classifies a type as `blkid` names it.
+    pub(in crate::providers::luks2) fn of(name: &str) -> Self {
+        if contains(ON_DEVICE, name) || ["swap", "swsuspend"].contains(&name) {
+            Self::Plaintext
+        } else if contains(IMAGES, name) || name == "DM_verity_hash" {
+            Self::Image
+        } else {
+            Self::Other
+        }
+    }
+}
+
+fn contains(list: &str, name: &str) -> bool {
+    list.split_whitespace().any(|listed| listed == name)
+}
+
+/// Returns the name that takes the place of the mount point for data that is not mounted.
+pub(in crate::providers::luks2) fn unmounted_name(name: &str) -> PathBuf {
+    format!("[UNMOUNTED] {name}").into()
+}
+
+/// Where a file system keeps its files.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Storage {
+    /// On the block devices that it is mounted from.
+    Devices,
+    /// Nothing is written to a disk of this machine, except through another mount.
+    Elsewhere,
+    /// The agent does not know the type of the file system.
+    Unknown,
+}
+
+/// One line of mountinfo.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Mount {
+    /// The device number, as `major:minor`. The major number is 0 for btrfs, and for a file system
+    /// without a block device.
+    pub(super) number: String,
+    pub(super) point: PathBuf,
+    pub(super) file_system: String,
+    pub(super) source: PathBuf,
+    /// The options of the file system, as opposed to those of this mount.
+    options: String,
+}
+
+impl Mount {
+    fn parse(line: &[u8]) -> Option<Self> {
+        let text = |field| String::from_utf8_lossy(field).into_owned();
+        let mut fields = line.split(|byte| *byte == b' ');
+        let number = text(fields.nth(2)?);
+        let point = unescape(fields.nth(1)?);
+
+        let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
+        let file_system = text(fields.next()?);
+        let source = unescape(fields.next()?);
+        Some(Self { number, point, file_system, source, options: text(fields.next()?) })
+    }
+
+    /// Returns an entry that represents a ZFS dataset that is not mounted.
+    pub(super) fn of_unmounted_dataset(name: &str) -> Self {
+        let point = unmounted_name(name);
+        let file_system = "zfs".to_owned();
+        let number = String::new();
+        let options = String::new();
+        Self { number, point, file_system, source: name.into(), options }
+    }
+
+    /// Returns the name of the mounted ZFS dataset, or of the dataset of a mounted snapshot.
+    pub(super) fn dataset(&self) -> Option<&str> {
+        self.source.to_str().filter(|_| self.file_system == "zfs")?.split('@').next()
+    }
+
+    /// Returns the directories of an overlay: the one to which it writes, and then the lower ones.
+    pub(super) fn layers(&self) -> impl Iterator<Item = &Path> {
+        let values =
+            move |name| self.options.split(',').filter_map(move |option| option.strip_prefix(name));
+        let lower = values("lowerdir=").flat_map(|list| list.split(':'));
+        values("upperdir=").chain(lower).chain(values("lowerdir+=")).map(Path::new)
+    }
+
+    pub(super) fn storage(&self) -> Storage {
+        let is_in = |list: &&str| contains(list, &self.file_system);
+        // Any user can mount a FUSE file system under any name, but cannot open a disk for it.
+        let is_of_a_user = self.file_system.split('.').next() == Some("fuse")
+            && !self.options.split(',').any(|option| option == "user_id=0");
+
+        if is_in(&ON_DEVICE) || self.dataset().is_some() {
+            Storage::Devices
+        } else if is_of_a_user || [IMAGES, IN_MEMORY, REMOTE, STACKED].iter().any(is_in) {
+            Storage::Elsewhere
+        } else {
+            Storage::Unknown
+        }
+    }
+
+    /// Returns the paths of the devices that the mount options name, such as an external log.
+    pub(super) fn further_devices(&self) -> impl Iterator<Item = &Path> {
+        self.options.split(',').filter_map(|option| {
+            DEVICE_OPTIONS.iter().find_map(|name| option.strip_prefix(name)).map(Path::new)
+        })
+    }
+}
+
+/// An active swap area.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum SwapArea {
+    Device(PathBuf),
+    File(PathBuf),
+}
+
+/// Reads the machine's mounts.
+///
+/// The table is that of process 1, because the sandbox of the agent's unit adds mounts to the
+/// agent's own table and hides others. File systems that only the agent's table has are appended.
+pub(super) fn read_mounts(proc: &Path) -> io::Result<Vec<Mount>> {
+    let mut mounts = match read_table(&proc.join("1/mountinfo")) {
+        // The `hidepid` option of procfs hides process 1 from users other than root.
+        Err(error) if is_hidden(&error) => Vec::new(),
+        table => table?,
+    };
+
+    let mut agent_mounts = read_table(&proc.join("self/mountinfo"))?;
+    agent_mounts.retain(|candidate| mounts.iter().all(|mount| mount.number != candidate.number));
+    mounts.extend(agent_mounts);
+    Ok(mounts)
+}
+
+/// Reads the file systems on disks that are mounted only in other mount namespaces, and so are not
+/// among the `known` mounts.
+///
+/// Any user can choose the mount points of a namespace, so they get a prefix: none of them must
+/// pass for `/` or `/boot`.
+pub(super) fn read_other_namespaces(proc: &Path, known: &[Mount]) -> io::Result<Vec<Mount>> {
+    let mut numbers: BTreeSet<String> = known.iter().map(|mount| mount.number.clone()).collect();
+    let mut first_lines = BTreeSet::new();
+    let mut mounts = Vec::new();
+
+    for entry in std::fs::read_dir(proc)? {
+        let entry = entry?;
+        if entry.file_name().to_str().is_none_or(|name| name.parse::<u32>().is_err()) {
+            continue;
+        }
+
+        // A process may exit at any moment. Its file systems are then found by their signatures.
+        let Ok(table) = File::open(entry.path().join("mountinfo")) else { continue };
+        let table = BufReader::with_capacity(TABLE_BUFFER_BYTES, table);
+        let mut lines = table.split(b'\n').map_while(Result::ok).peekable();
+
+        // A line starts with a mount id, which identifies the namespace. Reading the link `ns/mnt`
+        // would need CAP_SYS_PTRACE.
+        if !lines.peek().is_some_and(|first| first_lines.insert(first.clone())) {
+            continue;
+        }
+
+        for mount in lines.filter_map(|line| Mount::parse(&line)) {
+            if mount.storage() == Storage::Devices && numbers.insert(mount.number.clone()) {
+                let point = format!("[NAMESPACE] {}", mount.point.display()).into();
+                mounts.push(Mount { point, ..mount });
+            }
+        }
+    }
+
+    Ok(mounts)
+}
+
+fn is_hidden(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied)
+}
+
+fn read_table(path: &Path) -> io::Result<Vec<Mount>> {
+    let table = std::fs::read(path)?;
+    let lines = table.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
+    let malformed = || io::Error::other(format!("{} has a malformed line", path.display()));
+    lines.map(|line| Mount::parse(line).ok_or_else(malformed)).collect()
+}
+
+/// Reads the active swap areas. A kernel without swap support has no such table.
+pub(super) fn read_swap_areas(proc: &Path) -> io::Result<Vec<SwapArea>> {
+    let table = match std::fs::read(proc.join("swaps")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        table => table?,
+    };
+
+    let area = |line: &[u8]| {
+        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
+        let path = unescape(fields.next()?);
+        Some(if fields.next()? == b"file" { SwapArea::File(path) } else { SwapArea::Device(path) })
+    };
+    Ok(table.split(|byte| *byte == b'\n').skip(1).filter_map(area).collect())
+}
+
+/// Decodes a path in which the kernel has escaped spaces and similar characters as three octal
+/// digits.
+fn unescape(text: &[u8]) -> PathBuf {
+    let mut path = Vec::with_capacity(text.len());
+    let mut rest = text;
+    while let Some((first, behind)) = rest.split_first() {
+        let octal = (*first == b'\\').then(|| behind.get(..3)).flatten();
+        let octal = octal.and_then(|digits| std::str::from_utf8(digits).ok());
+        match octal.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
+            Some(byte) => {
+                path.push(byte);
+                rest = behind.get(3..).unwrap_or_default();
+            }
+            None => {
+                path.push(*first);
+                rest = behind;
+            }
+        }
+    }
+
+    PathBuf::from(OsString::from_vec(path))
+}

@@ -1,0 +1,141 @@
+//! Determines who can read a file or a block device of this machine.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use holdfast_core::domain::VolumeKind;
+
+use super::KernelPaths;
+use super::graph::Graph;
+use crate::volume::{Volume, VolumeState};
+
+/// The tags that name a device, with the directories under `/dev/disk` that resolve them.
+pub(in crate::providers::luks2) const TAGS: [(&str, &str); 5] = [
+    ("UUID=", "by-uuid"),
+    ("LABEL=", "by-label"),
+    ("PARTUUID=", "by-partuuid"),
+    ("PARTLABEL=", "by-partlabel"),
+    ("ID=", "by-id"),
+];
+
+/// Whether a thief who has the device can read a place, worst case first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::providers::luks2) enum Access {
+    /// The place is on a fixed disk without encryption, which keeps a key after its deletion.
+    PlainDisk,
+    /// The place can be read until its medium is detached, or its volume is repaired.
+    Exposed,
+    /// The place is in memory, on another machine, or on storage that the agent cannot follow.
+    Unknown,
+    /// The place is entirely on encrypted volumes that have no exposed key.
+    Protected,
+}
+
+impl Access {
+    pub(in crate::providers::luks2) fn is_exposed(self) -> bool {
+        self <= Self::Exposed
+    }
+}
+
+/// An attached block device.
+pub(in crate::providers::luks2) struct KeyDevice {
+    /// The path of the device's node.
+    pub(in crate::providers::luks2) path: PathBuf,
+    pub(in crate::providers::luks2) access: Access,
+    /// A directory on which the device is mounted, if any.
+    pub(in crate::providers::luks2) mount_point: Option<PathBuf>,
+}
+
+/// The machine's mounts and devices, with what is known about its volumes so far.
+pub(in crate::providers::luks2) struct Places<'a> {
+    graph: Graph,
+    dev: &'a Path,
+    volumes: &'a [Volume],
+}
+
+impl<'a> Places<'a> {
+    pub(in crate::providers::luks2) fn read(
+        kernel: &'a KernelPaths,
+        volumes: &'a [Volume],
+    ) -> io::Result<Self> {
+        Ok(Self { graph: Graph::read(kernel, &[])?, dev: &kernel.dev, volumes })
+    }
+
+    /// Returns the access to a file, whose path is absolute and has no symbolic links.
+    pub(in crate::providers::luks2) fn of_file(&self, file: &Path) -> Access {
+        let Some(mount) = self.graph.mount_of(file) else { return Access::Unknown };
+        self.of_volumes(|volume| volume.mount_points.contains(&mount.point))
+    }
+
+    /// Returns true if a file system is mounted on this directory.
+    pub(in crate::providers::luks2) fn is_mount_point(&self, directory: &Path) -> bool {
+        self.graph.mount_of(directory).is_some_and(|mount| mount.point == directory)
+    }
+
+    /// Returns true if the volume at this path is a file, or the loop device of a file.
+    pub(in crate::providers::luks2) fn is_image_file(&self, volume: &Path) -> bool {
+        let mut devices = self.graph.devices.iter();
+        let device = devices.find(|(name, _)| self.graph.path_of(name) == volume);
+        device.is_none_or(|(_, device)| device.backing_path.is_some())
+    }
+
+    /// Returns the device with this path or tag; `None` if it is not attached.
+    ///
+    /// # Errors
+    /// Fails if the name is not that of a block device, or if udev provides no names.
+    pub(in crate::providers::luks2) fn device(&self, name: &str) -> io::Result<Option<KeyDevice>> {
+        let name = name.replace('"', "");
+        let by_tag = TAGS.iter().find_map(|(tag, directory)| {
+            let value = name.strip_prefix(tag)?.replace("\\040", " ").replace(' ', "\\x20");
+            Some(format!("/dev/disk/{directory}/{value}"))
+        });
+        let path = by_tag.unwrap_or(name);
+        let Some(relative) = path.strip_prefix("/dev/") else {
+            return Err(io::Error::other("its device has a name of an unknown form"));
+        };
+
+        let find = |path: &str| self.graph.device_at(Path::new(path));
+        let Some(device) = find(&path).or_else(|| find(&path.to_lowercase())) else {
+            if self.dev.join(relative).exists() {
+                return Err(io::Error::other("it is not a block device"));
+            }
+            if relative.starts_with("disk/") && !self.dev.join("disk").exists() {
+                return Err(io::Error::other("/dev/disk does not exist"));
+            }
+            return Ok(None);
+        };
+
+        let backing = self.graph.backing(device);
+        let is_beneath = |volume: &Volume| {
+            backing.volumes.iter().any(|name| self.graph.path_of(name) == volume.path)
+        };
+        let mut mounts = self.graph.mounts.iter();
+        let mount = mounts.find(|mount| {
+            self.graph.devices_of(mount).is_some_and(|devices| devices.contains(&device))
+        });
+
+        Ok(Some(KeyDevice {
+            path: self.graph.path_of(device),
+            access: match (backing.is_exposed, self.graph.is_removable(device)) {
+                (true, false) => Access::PlainDisk,
+                (true, true) => Access::Exposed,
+                (false, _) => self.of_volumes(is_beneath),
+            },
+            mount_point: mount.map(|mount| mount.point.clone()),
+        }))
+    }
+
+    fn of_volumes(&self, holds: impl Fn(&Volume) -> bool) -> Access {
+        let access = |volume: &Volume| match volume.state {
+            VolumeState::Plain { .. } if volume.kind != VolumeKind::RemovableData => {
+                Access::PlainDisk
+            }
+            _ if volume.is_readable_without_secret() => Access::Exposed,
+            VolumeState::Unknown(_) | VolumeState::Damaged => Access::Unknown,
+            _ => Access::Protected,
+        };
+
+        let holders = self.volumes.iter().filter(|volume| holds(volume));
+        holders.map(access).min().unwrap_or(Access::Unknown)
+    }
+}

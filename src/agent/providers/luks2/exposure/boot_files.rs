@@ -1,0 +1,357 @@
+//! Searches the files of the boot partitions for keys, and for settings that name keys.
+//!
+//! The images are read, and not the configuration of the program that builds them: an image keeps a
+//! key long after `KEYFILE_PATTERN`, `install_items` or `FILES` has been corrected.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{File, Metadata};
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use sha2::{Digest as _, Sha256};
+use zeroize::Zeroizing;
+
+use super::initramfs::{self, Visitor, malformed, read_exactly};
+use super::memory::{KeylessImage, Memory, label};
+use super::references::{self, Source};
+use crate::volume::MAX_UNLOCK_SECRET_BYTES;
+
+/// Words in the name of a file, or of its directory, that suggest a key.
+const KEY_WORDS: [&str; 7] =
+    ["key", "keys", "keyfile", "keyfiles", "lek", "passphrase", "password"];
+/// Maximum size in bytes of a setting, and of a key that only a setting in its image names.
+const MAX_SMALL_FILE_BYTES: u64 = 64 * 1024;
+/// Maximum size in bytes of a boot loader's configuration.
+const MAX_CONFIGURATION_BYTES: u64 = 1024 * 1024;
+/// Maximum number of bytes of one image that are in memory at the same time.
+const MAX_HELD_BYTES: usize = 128 * 1024 * 1024;
+/// Maximum number of files and directories on the boot partitions.
+const MAX_ENTRIES: usize = 50_000;
+/// The magic number of the header that U-Boot puts before an initramfs.
+const U_BOOT_MAGIC: &[u8] = b"\x27\x05\x19\x56";
+/// The size in bytes of that header.
+const U_BOOT_HEADER_BYTES: u64 = 64;
+
+/// The key files that the running system names, by which their copies are recognised.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct KnownKeys {
+    pub(super) paths: BTreeSet<PathBuf>,
+    /// The [`version`] of each file that was read.
+    pub(super) versions: BTreeSet<String>,
+    /// The SHA-256 hashes of the files, by their size in bytes.
+    hashes: BTreeMap<u64, BTreeSet<[u8; 32]>>,
+}
+
+impl KnownKeys {
+    pub(super) fn add_content(&mut self, content: &[u8]) {
+        self.hashes.entry(content.len() as u64).or_default().insert(Sha256::digest(content).into());
+    }
+
+    fn may_be_key(&self, name: &str, bytes: u64) -> bool {
+        let is_named = self.paths.contains(Path::new(name)) || has_key_name(name);
+        bytes <= MAX_UNLOCK_SECRET_BYTES as u64 && (is_named || self.hashes.contains_key(&bytes))
+    }
+
+    fn is_key(&self, name: &str, content: &[u8]) -> bool {
+        let hashes = self.hashes.get(&(content.len() as u64));
+        hashes.is_some_and(|hashes| hashes.contains(&<[u8; 32]>::from(Sha256::digest(content))))
+            || self.paths.contains(Path::new(name))
+            || (has_key_name(name) && !content.starts_with(b"\x7fELF"))
+    }
+}
+
+fn has_key_name(path: &str) -> bool {
+    // Each guess costs one key derivation per slot, and /usr holds only packaged files.
+    let names = path.rsplit('/').take(2);
+    let mut words = names.flat_map(|name| name.split(|letter: char| !letter.is_ascii_alphabetic()));
+    !path.starts_with("/usr/")
+        && !path.ends_with(".mod")
+        && words.any(|word| KEY_WORDS.iter().any(|key| word.eq_ignore_ascii_case(key)))
+}
+
+/// A file's absolute path and its content.
+pub(super) type NamedContent = (String, Zeroizing<Vec<u8>>);
+
+/// The parts of one file on a boot partition that concern keys.
+#[derive(Default)]
+pub(super) struct BootFile {
+    /// True if the file is, or contains, an initramfs.
+    pub(super) has_initramfs: bool,
+    /// The possible keys: files in the initramfs, or the file itself.
+    pub(super) keys: Vec<NamedContent>,
+    pub(super) crypttabs: Vec<Zeroizing<String>>,
+    pub(super) command_lines: Vec<Zeroizing<String>>,
+    /// The reason why the file could not be searched completely, if any.
+    pub(super) fault: Option<String>,
+    /// The file's [`version`]; `None` if another search may have a different result.
+    pub(super) version: Option<String>,
+}
+
+impl BootFile {
+    /// Returns the result in the form in which it is saved; `None` unless the file is an image that
+    /// was searched completely, and contains nothing that may be a key.
+    fn keyless_image(&self) -> Option<KeylessImage> {
+        let mut named =
+            self.command_lines.iter().flat_map(|line| references::in_command_line(line, &[]));
+        // The argument of a keyscript may be a passphrase.
+        let has_key = self.crypttabs.iter().any(|table| table.contains("keyscript"))
+            || !self.keys.is_empty()
+            || named.any(|reference| matches!(reference.source, Source::Literal(_)));
+
+        let plain =
+            |texts: &[Zeroizing<String>]| texts.iter().map(|text| text.to_string()).collect();
+        (self.has_initramfs && self.fault.is_none() && !has_key).then(|| KeylessImage {
+            crypttabs: plain(&self.crypttabs),
+            command_lines: plain(&self.command_lines),
+        })
+    }
+
+    fn of_image(image: KeylessImage, version: Option<String>) -> Self {
+        let wrap = |texts: Vec<String>| texts.into_iter().map(Zeroizing::new).collect();
+        let crypttabs = wrap(image.crypttabs);
+        let command_lines = wrap(image.command_lines);
+        Self { has_initramfs: true, crypttabs, command_lines, version, ..Self::default() }
+    }
+}
+
+/// Returns a text that changes whenever a file is written or replaced. It omits the inode number,
+/// which FAT does not keep across mounts.
+pub(in crate::providers::luks2) fn version(path: &Path, metadata: &Metadata) -> String {
+    let times = [metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec()];
+    format!("{} {} {times:?}", path.display(), metadata.len())
+}
+
+/// The results of searching files, which stay valid until a file or a known key changes.
+#[derive(Default)]
+pub(super) struct BootFileCache {
+    known: KnownKeys,
+    files: BTreeMap<PathBuf, Arc<BootFile>>,
+}
+
+impl BootFileCache {
+    /// Returns the result for each file. The paths are absolute, and are resolved below `root`.
+    pub(super) fn search(
+        &mut self,
+        root: &Path,
+        paths: Vec<PathBuf>,
+        known: &KnownKeys,
+        memory: &Mutex<Memory>,
+    ) -> Vec<(PathBuf, Arc<BootFile>)> {
+        let mut earlier = std::mem::take(&mut self.files);
+        if self.known != *known {
+            earlier.clear();
+            self.known = known.clone();
+        }
+
+        let mut saved = memory.lock().images.clone();
+        let mut results = Vec::new();
+        let mut images = BTreeMap::new();
+        // A later agent may recognise more keys.
+        let inputs = (env!("CARGO_PKG_VERSION"), &known.paths, &known.versions);
+        for path in paths {
+            let actual = below(root, &path);
+            let version = actual.metadata().ok().map(|metadata| version(&path, &metadata));
+            let name = label(&format!("{version:?} {inputs:?}"));
+            let file = match (earlier.remove(&path), saved.remove(&name)) {
+                (Some(file), _) if file.version == version => file,
+                (_, Some(image)) => Arc::new(BootFile::of_image(image, version)),
+                _ => Arc::new(search_file(&actual, &path.to_string_lossy(), known, version)),
+            };
+
+            if file.version.is_some() {
+                images.extend(file.keyless_image().map(|image| (name, image)));
+                self.files.insert(path.clone(), Arc::clone(&file));
+            }
+            results.push((path, file));
+        }
+
+        memory.lock().images = images;
+        results
+    }
+}
+
+/// Returns the place of an absolute path in a system whose files are below `root`.
+pub(in crate::providers::luks2) fn below(root: &Path, path: &Path) -> PathBuf {
+    root.join(path.strip_prefix("/").unwrap_or(path))
+}
+
+/// Returns the regular files in a directory tree, which need not exist. Follows no link within it.
+pub(in crate::providers::luks2) fn list(root: &Path, top: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    let mut pending = vec![top.to_owned()];
+    let mut count = 0;
+    while let Some(directory) = pending.pop() {
+        let entries = match below(root, &directory).read_dir() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            entries => entries?,
+        };
+
+        for entry in entries {
+            count += 1;
+            if count > MAX_ENTRIES {
+                return Err(io::Error::other(format!("it has more than {MAX_ENTRIES} files")));
+            }
+
+            let entry = entry?;
+            let kind = entry.file_type()?;
+            let path = directory.join(entry.file_name());
+            if kind.is_dir() {
+                pending.push(path);
+            } else if kind.is_file() {
+                files.push(path);
+            }
+        }
+    }
+
+    Ok(files)
+}
+
+/// Searches one file, which has this [`version`].
+fn search_file(actual: &Path, name: &str, known: &KnownKeys, version: Option<String>) -> BootFile {
+    let mut search =
+        Search { known, result: BootFile::default(), small: Vec::new(), kept_bytes: 0 };
+    let error = File::open(actual).and_then(|file| search.read(file, name)).err();
+    let Search { mut result, small, .. } = search;
+
+    // A small file is a possible key if a setting in the same image names it.
+    let settings = result.crypttabs.iter().chain(&result.command_lines);
+    let words: BTreeSet<&str> =
+        settings.flat_map(|text| text.split([' ', '\t', '\n', '=', ':', '"'])).collect();
+    let named: Vec<_> = small.into_iter().filter(|(name, _)| words.contains(&**name)).collect();
+    result.keys.extend(named);
+
+    result.fault = error.as_ref().map(ToString::to_string);
+    let is_final = error.is_none_or(|error| error.kind() == io::ErrorKind::InvalidData);
+    BootFile { version: version.filter(|_| is_final), ..result }
+}
+
+struct Search<'a> {
+    known: &'a KnownKeys,
+    result: BootFile,
+    /// The other small files of the initramfs. A setting later in the archive may name one.
+    small: Vec<NamedContent>,
+    /// The number of bytes that have been kept.
+    kept_bytes: usize,
+}
+
+impl Search<'_> {
+    fn read(&mut self, mut file: File, name: &str) -> io::Result<()> {
+        let bytes = file.metadata()?.len();
+        let start = read_exactly(&mut file, bytes.min(8))?;
+        file.rewind()?;
+
+        if bytes > 0 && self.known.may_be_key(name, bytes) {
+            let content = read_exactly(&mut file, bytes)?;
+            if self.known.is_key(name, &content) {
+                self.result.keys.push((name.to_owned(), content));
+                return Ok(());
+            }
+            file.rewind()?;
+        }
+
+        let ends_with = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
+        if ends_with(&[".cfg", ".conf", "cmdline.txt"]) && bytes <= MAX_CONFIGURATION_BYTES {
+            self.result.command_lines.push(text(&read_exactly(&mut file, bytes)?));
+            return Ok(());
+        }
+
+        if start.starts_with(b"MZ") {
+            return self.read_unified_image(&file);
+        }
+
+        let has_u_boot_header = start.starts_with(U_BOOT_MAGIC);
+        if has_u_boot_header {
+            file.seek(SeekFrom::Start(U_BOOT_HEADER_BYTES))?;
+        }
+        if has_u_boot_header || initramfs::has_magic(&start) {
+            self.result.has_initramfs = initramfs::read(file, self)?;
+        }
+
+        let has_initramfs_name =
+            name.rsplit('/').next().is_some_and(|name| name.starts_with("initr"));
+        if has_initramfs_name && !self.result.has_initramfs && !ends_with(&[".sig", ".hmac"]) {
+            return Err(malformed("it has an unknown format"));
+        }
+        Ok(())
+    }
+
+    /// Reads the sections `.initrd` and `.cmdline` of a unified kernel image.
+    fn read_unified_image(&mut self, mut file: &File) -> io::Result<()> {
+        for (name, offset, bytes) in pe_sections(file)? {
+            file.seek(SeekFrom::Start(offset))?;
+            if name == *b".cmdline" && bytes <= MAX_SMALL_FILE_BYTES {
+                self.result.command_lines.push(text(&read_exactly(&mut file, bytes)?));
+            } else if name == *b".initrd\0" {
+                if !initramfs::read(file.take(bytes), self)? {
+                    return Err(malformed("its initramfs has an unknown format"));
+                }
+                self.result.has_initramfs = true;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Visitor for Search<'_> {
+    fn selects(&self, name: &str, bytes: u64) -> bool {
+        (bytes <= MAX_SMALL_FILE_BYTES && !name.contains("/lib/modules/"))
+            || self.known.may_be_key(name, bytes)
+    }
+
+    fn visit(&mut self, name: String, content: Zeroizing<Vec<u8>>) -> io::Result<()> {
+        let bytes = size_of::<(String, Vec<u8>)>() + name.len() + content.len();
+        self.kept_bytes = self.kept_bytes.saturating_add(bytes);
+        if self.kept_bytes > MAX_HELD_BYTES {
+            return Err(malformed("it contains too many small files"));
+        }
+
+        if name.ends_with("/crypttab") {
+            self.result.crypttabs.push(text(&content));
+        } else if name.starts_with("/etc/cmdline") {
+            self.result.command_lines.push(text(&content));
+        } else if self.known.is_key(&name, &content) {
+            self.result.keys.push((name, content));
+        } else {
+            self.small.push((name, content));
+        }
+        Ok(())
+    }
+}
+
+fn text(content: &[u8]) -> Zeroizing<String> {
+    Zeroizing::new(String::from_utf8_lossy(content).trim_end_matches('\0').to_owned())
+}
+
+/// Returns the name, offset and size in bytes of each section of a PE file; none for another file.
+pub(in crate::providers::luks2) fn pe_sections(
+    file: &File,
+) -> io::Result<Vec<([u8; 8], u64, u64)>> {
+    let number = |offset: u64| {
+        let mut bytes = [0; 4];
+        file.read_exact_at(&mut bytes, offset).map(|()| u64::from(u32::from_le_bytes(bytes)))
+    };
+
+    let header = match number(0x3c).and_then(|header| Ok((header, number(header)?))) {
+        Ok((header, signature)) if signature == u64::from(u32::from_le_bytes(*b"PE\0\0")) => header,
+        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => return Err(error),
+        Ok(_) | Err(_) => return Ok(Vec::new()),
+    };
+
+    let count = number(header + 6)? & 0xffff;
+    let optional_bytes = number(header + 20)? & 0xffff;
+    let section = |index: u64| {
+        let entry_offset = header + 24 + optional_bytes + 40 * index;
+        let mut name = [0; 8];
+        file.read_exact_at(&mut name, entry_offset)?;
+        // The size in the file includes padding, and the virtual size does not.
+        Ok((
+            name,
+            number(entry_offset + 20)?,
+            number(entry_offset + 8)?.min(number(entry_offset + 16)?),
+        ))
+    };
+    (0..count).map(section).collect()
+}

@@ -1,0 +1,300 @@
+//! Finds a secret for a volume without asking anybody: a key file in crypttab, an enrolled TPM2, a
+//! Clevis binding, or the file that an installer left for the agent.
+
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use holdfast_core::crypto::Secret;
+use holdfast_core::fs::parent;
+
+use super::crypttab::{self, Entry, read_key_file};
+use super::program::Program;
+use super::{Luks2, Luks2Volume};
+use crate::VolumeError;
+use crate::platform::timeouts;
+use crate::volume::{UnlockOrigin, UnlockSecret};
+
+pub(super) const CLEVIS: &str = "/usr/bin/clevis";
+/// Timeout for Clevis, whose Tang server may be out of reach.
+const CLEVIS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the passphrase that the machine's Clevis recovers for a slot.
+pub(super) async fn clevis_passphrase(path: &Path, slot: u8) -> Result<UnlockSecret, String> {
+    let slot = slot.to_string().into();
+    let args = ["luks".into(), "pass".into(), "-d".into(), path.into(), "-s".into(), slot];
+    let clevis = Program { path: Path::new(CLEVIS), deadline: CLEVIS_TIMEOUT };
+    let output = clevis.run(&args, &[]).await.map_err(|error| error.to_string())?;
+    read_key_file(output.as_slice()).map_err(|error| error.to_string())
+}
+
+impl Luks2 {
+    /// Returns the first secret that unlocks the volume. A source that fails is logged and skipped.
+    pub(super) async fn local_secret(
+        &self,
+        volume: &Luks2Volume,
+    ) -> Result<Option<UnlockSecret>, VolumeError> {
+        let accept = |source: &str, secret| {
+            tracing::info!(
+                path = %volume.disk.path.display(),
+                source,
+                "found a secret that opens the volume"
+            );
+            Ok(Some(secret))
+        };
+
+        for entry in self.crypttab_entries(volume)? {
+            let key = entry.key().map_err(|error| error.to_string());
+            if let Some(key) = key.transpose()
+                && let Ok(key) = self.tested(volume, "crypttab key file", key).await
+            {
+                return accept("crypttab key file", key);
+            }
+        }
+
+        if let Some(token) = self.tpm2_token(volume).await {
+            return accept("TPM2", token);
+        }
+        if let Some(secret) = self.clevis_secret(volume).await {
+            return accept("Clevis", secret);
+        }
+
+        let Some(key) = self.installer_key()? else { return Ok(None) };
+        match self.opening_variant(volume, None, &key).await? {
+            Some(key) => accept("installer's file", key),
+            None => {
+                log_unusable(volume, "installer's file", "it does not open the volume");
+                Ok(None)
+            }
+        }
+    }
+
+    pub(super) fn crypttab_entries(&self, volume: &Luks2Volume) -> Result<Vec<Entry>, VolumeError> {
+        let table = &self.options.crypttab;
+        crypttab::entries_of(table, &volume.disk.path, volume.id)
+            .map_err(|error| VolumeError::io(table.display().to_string(), error))
+    }
+
+    async fn tested(
+        &self,
+        volume: &Luks2Volume,
+        source: &str,
+        secret: Result<UnlockSecret, String>,
+    ) -> Result<UnlockSecret, String> {
+        let test = async {
+            let secret = secret?;
+            let tested = self.test_unlock(volume, &secret).await;
+            tested.map(|()| secret).map_err(|error| error.to_string())
+        };
+        test.await.inspect_err(|reason: &String| log_unusable(volume, source, reason))
+    }
+
+    /// Tests the secret from a source that may be unavailable for a while. Its failure appears in
+    /// the status, and causes an early retry.
+    async fn tested_service(
+        &self,
+        volume: &Luks2Volume,
+        source: &str,
+        secret: Result<UnlockSecret, String>,
+    ) -> Option<UnlockSecret> {
+        let record = |reason: &String| {
+            let name = format!("{source} for {}", volume.disk.path.display());
+            timeouts::record_failure(&name, &format!("{name} provides no secret: {reason}"));
+        };
+        self.tested(volume, source, secret).await.inspect_err(record).ok()
+    }
+
+    /// Returns a TPM2 token that unlocks the volume now. Tokens with a PIN are never tried, because
+    /// each failure would count towards the TPM's lockout.
+    async fn tpm2_token(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
+        for (number, token) in volume.metadata.tokens() {
+            let has_pin =
+                token.rest.get("tpm2-pin").is_some_and(|pin| pin.as_bool() != Some(false));
+            if token.kind == "systemd-tpm2" && !has_pin {
+                let secret = UnlockSecret::new(UnlockOrigin::Token, Secret::new(vec![*number]));
+                let secret = secret.map_err(|error| error.to_string());
+                if let Some(secret) = self.tested_service(volume, "TPM2", secret).await {
+                    return Some(secret);
+                }
+            }
+        }
+
+        None
+    }
+
+    async fn clevis_secret(&self, volume: &Luks2Volume) -> Option<UnlockSecret> {
+        let bindings = volume.metadata.tokens().values().filter(|token| token.kind == "clevis");
+        let slots: Vec<u8> = bindings.flat_map(|token| token.slots()).collect();
+        for slot in slots {
+            let secret = clevis_passphrase(&volume.disk.path, slot).await;
+            if let Some(secret) = self.tested_service(volume, "Clevis", secret).await {
+                return Some(secret);
+            }
+        }
+
+        None
+    }
+
+    /// Reads the installer's file; `None` if there is none.
+    pub(super) fn installer_key(&self) -> Result<Option<UnlockSecret>, VolumeError> {
+        let path = &self.options.installer_key;
+        let read = || {
+            let metadata = match path.symlink_metadata() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                other => other?,
+            };
+            // The file is overwritten later, so it must not be another name of a key file.
+            if !metadata.is_file() || metadata.nlink() != 1 {
+                return Err(io::Error::other("it must be a regular file without other links"));
+            }
+            read_key_file(File::open(path)?).map(Some)
+        };
+
+        let current = read().map_err(|error| VolumeError::io(path.display().to_string(), error))?;
+
+        let mut last = self.installer_key.lock();
+        if last.as_ref().map(UnlockSecret::expose_secret)
+            != current.as_ref().map(UnlockSecret::expose_secret)
+        {
+            *last = current;
+        }
+        Ok(last.as_ref().map(UnlockSecret::duplicate))
+    }
+
+    /// Returns true if the exact secret unlocks the given slot, or any slot.
+    pub(super) async fn opens(
+        &self,
+        volume: &Luks2Volume,
+        slot: Option<u8>,
+        secret: &UnlockSecret,
+    ) -> Result<bool, VolumeError> {
+        let mut outcome = Ok(false);
+        // Each slot is tested separately, because cryptsetup does not report which one opened.
+        for slot in slot.map_or_else(|| volume.metadata.prompt_slots(), |slot| [slot].into()) {
+            match self.opens_slot(volume, slot, secret).await {
+                Ok(true) => return Ok(true),
+                Ok(false) => {}
+                Err(error @ VolumeError::OutOfMemory { .. }) => outcome = Err(error),
+                Err(error) => return Err(error),
+            }
+        }
+
+        outcome
+    }
+
+    /// Tests a secret against a slot, unless the secret has the result of an earlier test.
+    async fn opens_slot(
+        &self,
+        volume: &Luks2Volume,
+        slot: u8,
+        secret: &UnlockSecret,
+    ) -> Result<bool, VolumeError> {
+        let fingerprint = self.fingerprint_slot(volume, slot).await?;
+        if let Some(opens) = secret.test_result(fingerprint) {
+            return Ok(opens);
+        }
+
+        let path = &volume.disk.path;
+        let opens = match self.tool.test_secret(path, Some(slot), secret.expose_secret()).await {
+            Err(VolumeError::WrongSecret { .. }) => false,
+            other => other.map(|()| true)?,
+        };
+
+        secret.record_test(fingerprint, opens);
+        if opens {
+            self.note_secret_of_slot(&volume.metadata, slot);
+        }
+        Ok(opens)
+    }
+
+    /// Fails unless a secret, or the token that it refers to, unlocks the volume.
+    pub(super) async fn test_unlock(
+        &self,
+        volume: &Luks2Volume,
+        unlock: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let path = volume.disk.path.clone();
+        // The agent's own slots are cheap, and cryptsetup tries them first.
+        if !matches!(unlock.origin(), UnlockOrigin::Passphrase | UnlockOrigin::KeyFile) {
+            return self.tool.test_unlock(&path, unlock).await;
+        }
+
+        let opens = self.opens(volume, None, unlock).await?;
+        opens.then_some(()).ok_or(VolumeError::WrongSecret { path })
+    }
+
+    /// Returns the secret as it unlocks the given slot, or any slot: with or without a line ending.
+    pub(super) async fn opening_variant(
+        &self,
+        volume: &Luks2Volume,
+        slot: Option<u8>,
+        secret: &UnlockSecret,
+    ) -> Result<Option<UnlockSecret>, VolumeError> {
+        for variant in
+            [Some(secret.duplicate()), secret.with_line_end_toggled()].into_iter().flatten()
+        {
+            if self.opens(volume, slot, &variant).await? {
+                return Ok(Some(variant));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Records the installer's slots, and then removes the installer's file. The slots stay,
+    /// because nothing in the running system shows that the boot can do without them: a token may
+    /// lack a package or the network there, and another slot may hold a secret that the user does
+    /// not have.
+    pub(super) async fn retire_installer_key(
+        &self,
+        protected: &[&Path],
+        waiting: &[&Path],
+    ) -> Result<(), VolumeError> {
+        let Some(key) = self.installer_key()?.filter(|_| !protected.is_empty()) else {
+            return Ok(());
+        };
+
+        for path in protected {
+            self.record_installer_slots(&self.read_volume(path).await?, &key, true).await?;
+        }
+        for path in waiting {
+            if self.opening_variant(&self.read_volume(path).await?, None, &key).await?.is_some() {
+                return Ok(());
+            }
+        }
+
+        let file = &self.options.installer_key;
+        // The file may be the only key of a volume that the agent does not manage.
+        let table = &self.options.crypttab;
+        let is_in_use = crypttab::names_key_file(table, file);
+        if is_in_use.map_err(|error| VolumeError::io(table.display().to_string(), error))? {
+            return Ok(());
+        }
+
+        wipe(file).map_err(|error| VolumeError::io(file.display().to_string(), error))?;
+        *self.installer_key.lock() = None;
+        tracing::info!(file = %file.display(), "removed the installer's file");
+        Ok(())
+    }
+}
+
+fn log_unusable(volume: &Luks2Volume, source: &str, reason: &str) {
+    tracing::warn!(
+        path = %volume.disk.path.display(),
+        source,
+        why = reason,
+        event = "agent.local_secret_unusable",
+        "a secret on this machine can't be used for the volume: trying the next source"
+    );
+}
+
+/// Overwrites a file with zeros and removes it.
+fn wipe(path: &Path) -> io::Result<()> {
+    let mut file = File::options().write(true).open(path)?;
+    io::copy(&mut io::repeat(0).take(file.metadata()?.len()), &mut file)?;
+    file.sync_all()?;
+
+    std::fs::remove_file(path)?;
+    File::open(parent(path))?.sync_all()
+}

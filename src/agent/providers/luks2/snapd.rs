@@ -1,0 +1,265 @@
+//! Volumes of Ubuntu's TPM-backed encryption. They are LUKS2 volumes whose key slots belong to
+//! snapd, so the agent only reads the header, and snapd makes every change without a secret.
+//!
+//! snapd cannot remove a slot, only replace its key. The agent therefore uses one slot with a fixed
+//! name. The header has no place for a key id, so a state file records which key is in that slot.
+
+mod api;
+
+use std::path::Path;
+
+use holdfast_core::domain::{KeyVersion, ProtectorId, ProtectorKind, RecoveryKey, VolumeKind};
+use holdfast_core::fs::private::create_private_dir;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use zeroize::Zeroizing;
+
+use self::api::SnapdError;
+use super::metadata::{Metadata, Token};
+use super::{Luks2, Luks2Volume};
+use crate::VolumeError;
+use crate::platform::timeouts;
+use crate::state::file::{State, StateFile};
+use crate::state::fs::StateFs;
+use crate::volume::{
+    Fingerprint, KeyName, KeyStatus, KeyVerification, NewKey, ProtectorType, StaleTpm, TpmRepair,
+    Volume,
+};
+
+/// The type of the token of a slot that the TPM unlocks (secboot, `internal/luksview/tokens.go`).
+pub(super) const PLATFORM_TOKEN: &str = "ubuntu-fde";
+/// The type of the token of a slot with a recovery key.
+pub(super) const RECOVERY_TOKEN: &str = "ubuntu-fde-recovery";
+/// The LUKS2 label of the volume that contains the root file system.
+pub(super) const DATA_LABEL: &str = "ubuntu-data-enc";
+/// The LUKS2 label of the small volume in which snapd keeps the device's identity. It receives the
+/// same recovery key as the data volume.
+pub(super) const SAVE_LABEL: &str = "ubuntu-save-enc";
+/// The name of the agent's slot.
+const SLOT_NAME: &str = "holdfast";
+
+/// The key in the agent's slot.
+#[derive(Serialize, Deserialize)]
+struct SlotRecord {
+    key_id: ProtectorId,
+    version: KeyVersion,
+    /// The slot's salt, which changes whenever another key is stored in the slot.
+    salt: Option<String>,
+}
+
+impl State for SlotRecord {
+    const FORMAT: &'static str = "holdfast agent snapd slot v1";
+}
+
+/// Returns true if snapd manages the key slots of this header.
+pub(super) fn is_managed(metadata: &Metadata) -> bool {
+    metadata.tokens().values().any(|token| token.kind == PLATFORM_TOKEN)
+}
+
+/// Returns the protector type of a token of the type [`PLATFORM_TOKEN`].
+pub(super) fn protector_type(token: &Token) -> ProtectorType {
+    let has = |name| token.rest.get("ubuntu_fde_data").is_some_and(|data| data.get(name).is_some());
+    ProtectorType::SnapdTpm { needs_secret: has("pin_params") || has("passphrase_params") }
+}
+
+fn agent_slot(metadata: &Metadata) -> Option<u8> {
+    let is_agent_token = |token: &&Token| {
+        token.kind == RECOVERY_TOKEN
+            && token.rest.get("ubuntu_fde_name").and_then(Value::as_str) == Some(SLOT_NAME)
+    };
+    metadata.tokens().values().filter(is_agent_token).find_map(|token| token.slots().next())
+}
+
+fn snapd_error(path: &Path, reason: impl ToString) -> VolumeError {
+    VolumeError::Snapd { path: path.to_owned(), why: reason.to_string() }
+}
+
+impl Luks2 {
+    fn slot_record(&self) -> StateFile<SlotRecord> {
+        StateFile::new(StateFs, self.options.work_dir.with_file_name("snapd.json"))
+    }
+
+    /// Returns the key in the agent's slot, and the slot's number. Returns `None` if there is no
+    /// such slot or its key is unknown; the next key then replaces it.
+    fn snapd_key(&self, metadata: &Metadata) -> Result<Option<(KeyName, u8)>, VolumeError> {
+        let file = self.slot_record();
+        let record = match file.read() {
+            Err(error) if error.kind() == std::io::ErrorKind::InvalidData => None,
+            read => {
+                read.map_err(|error| VolumeError::io(file.path().display().to_string(), error))?
+            }
+        };
+
+        let stored = record.zip(agent_slot(metadata));
+        let stored = stored.filter(|(record, slot)| record.salt == metadata.salt(*slot));
+        Ok(stored
+            .map(|(record, slot)| (KeyName { id: record.key_id, version: record.version }, slot)))
+    }
+
+    /// Marks the agent's slot among the protectors of a volume that snapd manages.
+    pub(super) fn mark_snapd_key(
+        &self,
+        volume: &mut Volume,
+        metadata: &Metadata,
+    ) -> Result<(), VolumeError> {
+        if let Some((name, slot)) = self.snapd_key(metadata)? {
+            let in_slot =
+                volume.protectors.iter_mut().filter(|protector| protector.slot == Some(slot));
+            in_slot.for_each(|protector| protector.own = Some((name, KeyStatus::Present)));
+        }
+        Ok(())
+    }
+
+    /// Reports the TPM enrolment of the system volume as working only if it unlocked this boot.
+    pub(super) async fn examine_snapd_tpm(&self, volume: &mut Volume) {
+        let is_system = volume.kind == VolumeKind::OperatingSystem
+            || self.options.snapd_test_volume.as_ref() == Some(&volume.path);
+        let status = if is_system {
+            self.with_timeout(api::activation_status(&self.options.snapd_socket)).await
+        } else {
+            Err(SnapdError::Other("the running system was not started from it".to_owned()))
+        };
+
+        for protector in &mut volume.protectors {
+            let ProtectorType::SnapdTpm { needs_secret: has_pin } = protector.kind else {
+                continue;
+            };
+
+            let untested = |reason| ProtectorType::UntestedTpm {
+                has_pin,
+                by_snapd: true,
+                name: "token:ubuntu-fde",
+                why: reason,
+            };
+            protector.kind = match status.as_deref() {
+                Ok("active" | "degraded") => continue,
+                Ok("recovery") => ProtectorType::StaleTpm(StaleTpm {
+                    relies_on_secure_boot: false,
+                    has_pin,
+                    cause: "this boot needed a recovery key",
+                    repair: TpmRepair::Snapd,
+                }),
+                Ok(_) => {
+                    untested("snapd does not know how it was unlocked: update snapd".to_owned())
+                }
+                Err(error) => untested(format!("snapd: {error}")),
+            };
+        }
+    }
+
+    /// Reads a volume if snapd manages it; `None` for any other volume.
+    pub(super) async fn snapd_volume(
+        &self,
+        path: &Path,
+    ) -> Result<Option<Luks2Volume>, VolumeError> {
+        let volume = match self.read_volume(path).await {
+            Err(VolumeError::WrongState { .. }) => return Ok(None),
+            other => other?,
+        };
+        if !is_managed(&volume.metadata) {
+            return Ok(None);
+        }
+
+        // snapd changes only the running system's volumes, whichever volume the agent has in mind.
+        let is_system = super::kind(&volume.disk) == VolumeKind::OperatingSystem
+            || self.options.snapd_test_volume.as_deref() == Some(path);
+        if !is_system {
+            return Err(snapd_error(path, "the running system was not started from this volume"));
+        }
+
+        Ok(Some(volume))
+    }
+
+    async fn with_timeout<T>(
+        &self,
+        call: impl Future<Output = Result<T, SnapdError>>,
+    ) -> Result<T, SnapdError> {
+        let name = "snapd";
+        let deadline = self.options.deadline;
+        let failed = |error: std::io::Error| SnapdError::Other(error.to_string());
+        timeouts::check(name).map_err(failed)?;
+
+        let answer = tokio::time::timeout(deadline, call).await;
+        answer.map_err(|_| failed(timeouts::timed_out(name, deadline)))?
+    }
+
+    /// Has snapd generate the next key. The volume is not modified.
+    pub(super) async fn new_snapd_key(
+        &self,
+        path: &Path,
+        version: KeyVersion,
+    ) -> Result<NewKey, VolumeError> {
+        let generated = self.with_timeout(api::generate(&self.options.snapd_socket)).await;
+        let generated = generated.map_err(|error| snapd_error(path, error))?;
+
+        let text = Zeroizing::new(generated.recovery_key);
+        let key = RecoveryKey::parse(ProtectorKind::SnapdRecoveryKey, &text)
+            .map_err(|_| snapd_error(path, "it returned a recovery key of an unknown format"))?;
+
+        let name = KeyName { id: ProtectorId::new(uuid::Uuid::new_v4()), version };
+        *self.snapd_pending.lock() = Some((name.id, generated.key_id));
+        Ok(NewKey { name, key, package: None })
+    }
+
+    /// Has snapd store the key that it generated last. If snapd has forgotten the key, this fails
+    /// with [`VolumeError::VerificationFailed`], so that the reconciler generates another one.
+    pub(super) async fn add_snapd_key(
+        &self,
+        volume: &Luks2Volume,
+        name: KeyName,
+    ) -> Result<(), VolumeError> {
+        let path = &volume.disk.path;
+        let unusable = || VolumeError::VerificationFailed { id: name.id, path: path.clone() };
+        let pending = self.snapd_pending.lock().clone().filter(|(id, _)| *id == name.id);
+        let (_, key_id) = pending.ok_or_else(unusable)?;
+
+        let exists = agent_slot(&volume.metadata).is_some();
+        let install = api::install(&self.options.snapd_socket, &key_id, SLOT_NAME, exists);
+        match self.with_timeout(install).await {
+            Err(SnapdError::InvalidKey) => return Err(unusable()),
+            other => other.map_err(|error| snapd_error(path, error))?,
+        }
+
+        let metadata = self.tool.metadata(path).await?;
+        let slot = agent_slot(&metadata).ok_or_else(unusable)?;
+        let record =
+            SlotRecord { key_id: name.id, version: name.version, salt: metadata.salt(slot) };
+
+        let file = self.slot_record();
+        create_private_dir(holdfast_core::fs::parent(file.path()))
+            .and_then(|()| file.write(&record))
+            .map_err(|error| VolumeError::io(file.path().display().to_string(), error))
+    }
+
+    /// Has snapd check that the key in the agent's slot unlocks all system volumes.
+    pub(super) async fn verify_snapd_key(
+        &self,
+        volume: &Luks2Volume,
+        key: &RecoveryKey,
+        name: KeyName,
+    ) -> Result<KeyVerification, VolumeError> {
+        let path = &volume.disk.path;
+        match self.with_timeout(api::check(&self.options.snapd_socket, key.expose_secret())).await {
+            Err(SnapdError::InvalidKey) => {
+                Err(VolumeError::VerificationFailed { id: name.id, path: path.clone() })
+            }
+            Err(error) => Err(snapd_error(path, error)),
+            Ok(()) => {
+                let fingerprint = self.fingerprint_snapd_key(volume, name.id).await?;
+                Ok(KeyVerification::new(volume.id, name, fingerprint))
+            }
+        }
+    }
+
+    /// Returns the fingerprint of the agent's slot if it contains this key.
+    pub(super) async fn fingerprint_snapd_key(
+        &self,
+        volume: &Luks2Volume,
+        id: ProtectorId,
+    ) -> Result<Fingerprint, VolumeError> {
+        match self.snapd_key(&volume.metadata)?.filter(|(name, _)| name.id == id) {
+            Some((_, slot)) => self.fingerprint_slot(volume, slot).await,
+            None => Err(VolumeError::VerificationFailed { id, path: volume.disk.path.clone() }),
+        }
+    }
+}

@@ -1,0 +1,438 @@
+//! Wraps cryptsetup's actions and interprets its exit codes.
+//!
+//! Secrets are passed only on standard input. No decision depends on cryptsetup's messages; its
+//! version, which is available only as text, is parsed strictly.
+//!
+//! `open --test-passphrase` tries the volume's tokens *before* the given key, so any key would
+//! "open" a volume that has a token for the kernel keyring or the TPM. The agent therefore
+//! restricts it to a token type that does not exist.
+
+mod slots;
+
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use holdfast_core::domain::{RecoveryKey, VolumeId};
+use serde::Deserialize;
+use tokio::sync::OnceCell;
+
+use super::Luks2Options;
+use super::detached;
+use super::metadata::{Metadata, Number};
+use super::run::{self, Call, ProcessOutput, RunError};
+use super::token::PBKDF_HASH;
+use crate::VolumeError;
+use crate::platform::timeouts::IO_TIMEOUT;
+use crate::volume::{Progress, UnlockOrigin, UnlockSecret};
+
+/// Minimum cryptsetup version, which introduced `--new-key-slot` and `--progress-json`.
+const MIN_VERSION: Version = Version { major: 2, minor: 6 };
+const MIN_VERSION_TEXT: &str = "2.6";
+/// A LUKS2 token type that does not exist. Passed to cryptsetup so that a key test cannot succeed
+/// through a token.
+const NO_TOKEN: &str = "holdfast-none";
+/// The operation name of the long-running encryption, for error messages.
+const ENCRYPT: &str = "encrypt the volume";
+/// The cipher and key size of new encryptions.
+const CIPHER: &str = "aes-xts-plain64";
+const KEY_BITS: &str = "512";
+/// Bytes by which cryptsetup reduces the data area for an in-place encryption. This is twice the
+/// size of the header and key slots: one half becomes the header, and the other temporarily holds
+/// the start of the data.
+pub(super) const REDUCE_BYTES: u64 = 32 * 1024 * 1024;
+
+/// The cryptsetup program, whose version is checked once.
+pub(super) struct Cryptsetup {
+    options: Luks2Options,
+    checked: OnceCell<()>,
+}
+
+/// The number and iteration count of a new key slot.
+pub(super) struct NewSlot {
+    pub(super) slot: u8,
+    pub(super) iterations: u32,
+}
+
+/// The parameters of the LUKS2 header that is created when an in-place encryption starts.
+pub(super) struct NewHeader<'a> {
+    pub(super) volume: VolumeId,
+    pub(super) subsystem: &'a str,
+    pub(super) iterations: u32,
+    /// The directory in which the header is created before it is moved into the volume.
+    pub(super) directory: &'a Path,
+}
+
+/// A version of cryptsetup, without its patch level.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Version {
+    major: u32,
+    minor: u32,
+}
+
+#[derive(Deserialize)]
+struct ProgressLine {
+    device_bytes: Number,
+    device_size: Number,
+}
+
+fn words<const N: usize>(words: [&str; N]) -> Vec<OsString> {
+    words.iter().map(OsString::from).collect()
+}
+
+fn add<const N: usize>(args: &mut Vec<OsString>, more: [OsString; N]) {
+    args.extend(more);
+}
+
+/// Returns the arguments with which cryptsetup unlocks through the token that `unlock` refers to;
+/// `None` for any other secret.
+fn token_args(unlock: &UnlockSecret) -> Option<Vec<OsString>> {
+    let number =
+        unlock.expose_secret().first().filter(|_| unlock.origin() == UnlockOrigin::Token)?;
+    Some(words(["--token-only", "--token-id", &number.to_string()]))
+}
+
+impl Cryptsetup {
+    pub(super) fn new(options: Luks2Options) -> Self {
+        Self { options, checked: OnceCell::new() }
+    }
+
+    /// Checks that cryptsetup can be started and is recent enough. Only a successful check is
+    /// cached.
+    pub(super) async fn check(&self) -> Result<(), VolumeError> {
+        let check = || async {
+            let answer = self.query("print its version", &words(["--version"])).await?;
+            let text = String::from_utf8_lossy(&answer.output).into_owned();
+            let Some((version_text, version)) = version(&text).filter(|_| answer.code == 0) else {
+                let reason = "it printed no version".to_owned();
+                return Err(VolumeError::UnexpectedToolOutput {
+                    what: "print its version",
+                    why: reason,
+                });
+            };
+
+            if version < MIN_VERSION {
+                let path = self.options.program.clone();
+                return Err(VolumeError::ToolTooOld {
+                    path,
+                    found: version_text,
+                    needed: MIN_VERSION_TEXT,
+                });
+            }
+            Ok(())
+        };
+
+        self.checked.get_or_try_init(check).await?;
+        Ok(())
+    }
+
+    /// Reads and parses the JSON metadata of a LUKS2 header, using `cryptsetup luksDump`.
+    pub(super) async fn metadata(&self, path: &Path) -> Result<Metadata, VolumeError> {
+        let operation = "read the header";
+        let mut args = words(["luksDump", "--dump-json-metadata"]);
+        args.push(path.into());
+
+        let answer = self.query(operation, &args).await?;
+        check_exit_code(operation, path, &answer)?;
+        Metadata::parse(&answer.output)
+            .map_err(|reason| VolumeError::UnexpectedToolOutput { what: operation, why: reason })
+    }
+
+    /// Tests a key both against its own slot and as a user at a prompt would. An explicitly named
+    /// slot is tried regardless of its priority, even if a normal unlock would ignore it.
+    pub(super) async fn test_key(
+        &self,
+        path: &Path,
+        slot: u8,
+        key: &RecoveryKey,
+    ) -> Result<(), VolumeError> {
+        let key = key.expose_secret().as_bytes();
+        self.test_secret(path, Some(slot), key).await?;
+        self.test_secret(path, None, key).await
+    }
+
+    /// Tests a secret, or the token that it refers to, against any slot.
+    pub(super) async fn test_unlock(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let Some(token) = token_args(unlock) else {
+            return self.test_secret(path, None, unlock.expose_secret()).await;
+        };
+        let args = [words(["open", "-q", "--test-passphrase"]), token, vec![path.into()]].concat();
+        self.call_checked("try the token", path, args, &[]).await.map(drop)
+    }
+
+    /// Tests a secret against the given slot, or against any slot.
+    pub(super) async fn test_secret(
+        &self,
+        path: &Path,
+        slot: Option<u8>,
+        secret: &[u8],
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["open", "-q", "--test-passphrase", "--key-file", "-"]);
+        args.extend(words(["--disable-external-tokens", "--token-type", NO_TOKEN]));
+        if let Some(slot) = slot {
+            add(&mut args, ["--key-slot".into(), slot.to_string().into()]);
+        }
+        args.push(path.into());
+
+        self.call_checked("try the key", path, args, secret).await.map(drop)
+    }
+
+    /// Writes a token into the LUKS2 header, or replaces an existing token.
+    pub(super) async fn write_token(
+        &self,
+        path: &Path,
+        number: u8,
+        json: &serde_json::Value,
+        replace: bool,
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["token", "import", "--json-file", "-", "--token-id"]);
+        args.push(number.to_string().into());
+        if replace {
+            args.push("--token-replace".into());
+        }
+        args.push(path.into());
+
+        let json = json.to_string();
+        self.call_checked("write a token", path, args, json.as_bytes()).await.map(drop)
+    }
+
+    /// Gives a slot priority over the others. cryptsetup stops at the first slot for which there is
+    /// not enough memory, and the agent's slots need none.
+    pub(super) async fn prefer_slot(&self, path: &Path, slot: u8) -> Result<(), VolumeError> {
+        let mut args = words(["config", "-q", "--priority", "prefer", "--key-slot"]);
+        add(&mut args, [slot.to_string().into(), path.into()]);
+        self.call_checked("prefer a key slot", path, args, &[]).await.map(drop)
+    }
+
+    pub(super) async fn remove_token(&self, path: &Path, number: u8) -> Result<(), VolumeError> {
+        let mut args = words(["token", "remove", "--token-id"]);
+        add(&mut args, [number.to_string().into(), path.into()]);
+        self.call_checked("remove a token", path, args, &[]).await.map(drop)
+    }
+
+    /// Sets the header's subsystem label.
+    pub(super) async fn set_subsystem(&self, path: &Path, label: &str) -> Result<(), VolumeError> {
+        let mut args = words(["config", "-q", "--subsystem", label]);
+        args.push(path.into());
+        self.call_checked("label the header", path, args, &[]).await.map(drop)
+    }
+
+    /// Creates the header of an unencrypted volume, with this key in slot 0. No data is encrypted
+    /// yet.
+    pub(super) async fn begin_encryption(
+        &self,
+        path: &Path,
+        header: &NewHeader<'_>,
+        key: &RecoveryKey,
+    ) -> Result<(), VolumeError> {
+        let operation = "begin the encryption";
+        let mut args = words(["reencrypt", "-q", "--encrypt", "--init-only", "--type", "luks2"]);
+        args.extend(words(["--cipher", CIPHER, "--key-size", KEY_BITS, "--key-file", "-"]));
+        args.extend(words(["--pbkdf", "pbkdf2", "--hash", PBKDF_HASH, "--key-slot", "0"]));
+        add(&mut args, ["--pbkdf-force-iterations".into(), header.iterations.to_string().into()]);
+        add(&mut args, ["--reduce-device-size".into(), REDUCE_BYTES.to_string().into()]);
+        add(&mut args, ["--uuid".into(), header.volume.to_string().into()]);
+        add(&mut args, ["--subsystem".into(), header.subsystem.into(), path.into()]);
+
+        let key = key.expose_secret().as_bytes();
+        let answer = self.call(operation, &args, key, Some(header.directory)).await?;
+        check_exit_code(operation, path, &answer)
+    }
+
+    /// Repairs the state left by a killed encryption. If there is nothing to repair, only tests the
+    /// key.
+    pub(super) async fn repair(
+        &self,
+        path: &Path,
+        unlock: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["repair", "-q", "--key-file", "-"]);
+        args.push(path.into());
+        self.call_checked("repair the header", path, args, unlock.expose_secret()).await.map(drop)
+    }
+
+    /// Waits for an encryption that an earlier agent started and that is still running.
+    pub(super) async fn await_encryption(
+        &self,
+        volume: VolumeId,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<(), VolumeError> {
+        let log = self.log(volume);
+        let stall = self.options.stall_timeout;
+        let waited =
+            detached::wait_for_earlier(&log, stall, &|line| report_progress(line, progress)).await;
+        waited.map_err(|error| match error {
+            RunError::TimedOut => VolumeError::EarlierEncryptionStalled { after: stall },
+            error => self.failed(ENCRYPT, stall, error),
+        })
+    }
+
+    /// Returns true if cryptsetup is encrypting the volume for this agent or an earlier one.
+    pub(super) fn is_encrypting(&self, volume: VolumeId) -> Result<bool, VolumeError> {
+        let log = self.log(volume);
+        detached::is_locked(&log).map_err(|error| VolumeError::io(log.display().to_string(), error))
+    }
+
+    /// Returns the file to which cryptsetup writes its progress.
+    fn log(&self, volume: VolumeId) -> PathBuf {
+        self.options.run_dir.join(format!("encrypt-{volume}.log"))
+    }
+
+    /// Runs cryptsetup to encrypt the rest of a volume whose encryption has been started, and
+    /// reports the progress.
+    pub(super) async fn resume_encryption(
+        &self,
+        (volume, path): (VolumeId, &Path),
+        is_file: bool,
+        unlock: &UnlockSecret,
+        progress: &(dyn Fn(Progress) + Send + Sync),
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["reencrypt", "-q", "--resume-only", "--key-file", "-"]);
+        args.extend(words(["--progress-json", "--progress-frequency", "1"]));
+        if is_file {
+            // cryptsetup cannot tell whether a file is in use; the caller has checked that.
+            args.push("--force-offline-reencrypt".into());
+        }
+        args.push(path.into());
+
+        let call = Call {
+            program: &self.options.program,
+            args: &args,
+            input: unlock.expose_secret(),
+            file: None,
+            directory: Path::new("/"),
+            deadline: self.options.stall_timeout,
+        };
+
+        let answer =
+            detached::run(&call, &self.log(volume), &|line| report_progress(line, progress)).await;
+        let answer =
+            answer.map_err(|error| self.failed(ENCRYPT, self.options.stall_timeout, error))?;
+        check_exit_code(ENCRYPT, path, &answer)
+    }
+
+    /// Restores a saved header to the volume.
+    pub(super) async fn restore_header(
+        &self,
+        path: &Path,
+        saved: &Path,
+    ) -> Result<(), VolumeError> {
+        let mut args = words(["luksHeaderRestore", "-q", "--header-backup-file"]);
+        add(&mut args, [saved.into(), path.into()]);
+        self.call_checked("restore the header", path, args, &[]).await.map(drop)
+    }
+
+    /// Runs an action that derives no key and changes nothing. Its timeout is short, because every
+    /// report waits for such actions.
+    async fn query(
+        &self,
+        operation: &'static str,
+        args: &[OsString],
+    ) -> Result<ProcessOutput, VolumeError> {
+        let program = &self.options.program;
+        let deadline = self.options.deadline.min(IO_TIMEOUT);
+        let call =
+            Call { program, args, input: &[], file: None, directory: Path::new("/"), deadline };
+        run::run(&call).await.map_err(|error| self.failed(operation, deadline, error))
+    }
+
+    async fn call_checked(
+        &self,
+        operation: &'static str,
+        path: &Path,
+        args: Vec<OsString>,
+        input: &[u8],
+    ) -> Result<ProcessOutput, VolumeError> {
+        let answer = self.call(operation, &args, input, None).await?;
+        check_exit_code(operation, path, &answer)?;
+        Ok(answer)
+    }
+
+    async fn call(
+        &self,
+        operation: &'static str,
+        args: &[OsString],
+        input: &[u8],
+        directory: Option<&Path>,
+    ) -> Result<ProcessOutput, VolumeError> {
+        let deadline = self.options.deadline;
+        let program = &self.options.program;
+        let directory = directory.unwrap_or_else(|| Path::new("/"));
+        let call = Call { program, args, input, file: None, directory, deadline };
+
+        let answer = run::run(&call).await;
+        answer.map_err(|error| self.failed(operation, deadline, error))
+    }
+
+    fn failed(&self, operation: &'static str, after: Duration, error: RunError) -> VolumeError {
+        match error {
+            RunError::Start(source) => {
+                VolumeError::ToolMissing { path: self.options.program.clone(), source }
+            }
+            RunError::TimedOut => VolumeError::ToolTimedOut { what: operation, after },
+            RunError::OutputTooLarge => {
+                VolumeError::UnexpectedToolOutput { what: operation, why: error.to_string() }
+            }
+            RunError::Pipe(source) => VolumeError::io("the pipes to cryptsetup", source),
+        }
+    }
+}
+
+/// Forwards a progress line. Other lines are ignored, because completion is read from the header.
+fn report_progress(line: &[u8], progress: &(dyn Fn(Progress) + Send + Sync)) {
+    if let Ok(line) = serde_json::from_slice::<ProgressLine>(line) {
+        progress(Progress { done: line.device_bytes.get(), total: line.device_size.get() });
+    }
+}
+
+/// Maps cryptsetup's exit code to success or a volume error (cryptsetup(8), "RETURN CODES").
+fn check_exit_code(
+    operation: &'static str,
+    path: &Path,
+    answer: &ProcessOutput,
+) -> Result<(), VolumeError> {
+    let path = || PathBuf::from(path);
+    match answer.code {
+        0 => Ok(()),
+        2 => Err(VolumeError::WrongSecret { path: path() }),
+        3 => Err(VolumeError::OutOfMemory { what: operation }),
+        4 => Err(VolumeError::Unreachable { path: path() }),
+        5 => Err(VolumeError::Busy { path: path() }),
+        code => Err(VolumeError::ToolFailed { what: operation, code, said: answer.stderr.clone() }),
+    }
+}
+
+/// Parses the version from `cryptsetup 2.6.1 flags: ...`, as text and as numbers.
+fn version(text: &str) -> Option<(String, Version)> {
+    let mut words = text.split_whitespace();
+    let version = (words.next()? == "cryptsetup").then(|| words.next()).flatten()?;
+
+    let mut numbers = version.split(['.', '-']);
+    let mut number = || numbers.next()?.parse::<u32>().ok();
+    let parsed = Version { major: number()?, minor: number()? };
+    Some((version.chars().take(20).collect(), parsed))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn version_is_parsed_strictly() {
+        let read = |text| version(text).map(|(_, parsed)| (parsed.major, parsed.minor));
+
+        assert_eq!(read("cryptsetup 2.6.1 flags: UDEV BLKID\n"), Some((2, 6)));
+        assert_eq!(read("cryptsetup 2.7.0-rc1"), Some((2, 7)));
+        assert_eq!(read("cryptsetup 10.0"), Some((10, 0)));
+
+        for invalid in
+            ["", "cryptsetup", "cryptsetup 2", "cryptsetup two.six", "other 2.6.1", "2.6.1"]
+        {
+            assert_eq!(read(invalid), None, "{invalid:?}");
+        }
+    }
+}

@@ -1,0 +1,224 @@
+//! The few TPM 2.0 commands with which an enrolment is tested (TPM 2.0 Library, part 3).
+//!
+//! None of them unseals a secret or tries a PIN. The agent sends them itself, because systemd has
+//! no such test, and tpm2-tools are not installed on most devices.
+
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use crate::platform::timeouts::IO_TIMEOUT;
+
+/// `TPM_ALG_SHA256`.
+pub(super) const SHA256: u16 = 0x000B;
+/// Maximum size of a TPM's response, in bytes.
+const MAX_RESPONSE_BYTES: usize = 4096;
+/// Size of the tag, the length and the code with which each message starts, in bytes.
+const HEADER_BYTES: usize = 10;
+/// Maximum number of times that a command is sent to a TPM that asks for a retry.
+const MAX_ATTEMPTS: usize = 5;
+
+const CC_CREATE_PRIMARY: u32 = 0x131;
+const CC_LOAD: u32 = 0x157;
+const CC_FLUSH_CONTEXT: u32 = 0x165;
+const CC_READ_PUBLIC: u32 = 0x173;
+const CC_PCR_READ: u32 = 0x17E;
+const RH_OWNER: u32 = 0x4000_0001;
+const RC_HANDLE: u32 = 0x08B;
+const RC_INTEGRITY: u32 = 0x09F;
+const RC_LOCKOUT: u32 = 0x921;
+/// `TPM_RC_YIELDED`, `TPM_RC_TESTING` and `TPM_RC_RETRY`.
+const RC_TRY_AGAIN: [u32; 3] = [0x908, 0x90A, 0x922];
+/// The bits of a format-one response code without the number of the handle or parameter.
+const RC_ERROR_MASK: u32 = 0x0BF;
+/// An authorisation area with one session: the empty password.
+const EMPTY_PASSWORD: [u8; 13] = [0, 0, 0, 9, 0x40, 0, 0, 9, 0, 0, 0, 0, 0];
+
+/// The `TPMT_PUBLIC` of the ECC P-256 parent that Clevis and systemd up to 253 create.
+pub(super) const ECC_PARENT: &[u8] = &[
+    0, 0x23, 0, 0x0B, 0, 3, 0, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 0, 3, 0, 0x10, 0, 0, 0,
+    0,
+];
+/// The `TPMT_PUBLIC` of their RSA-2048 parent.
+pub(super) const RSA_PARENT: &[u8] =
+    &[0, 1, 0, 0x0B, 0, 3, 0, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 8, 0, 0, 0, 0, 0, 0, 0];
+/// The `TPMT_PUBLIC` of an HMAC key, which a TPM derives much faster than an asymmetric key.
+const HMAC_KEY: &[u8] = &[0, 8, 0, 0x0B, 0, 4, 4, 0x72, 0, 0, 0, 5, 0, 0x0B, 0, 0];
+
+/// A cursor in a marshalled TPM structure.
+pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+
+impl<'a> Reader<'a> {
+    pub(super) fn take(&mut self, bytes: usize) -> io::Result<&'a [u8]> {
+        let truncated = || io::Error::other("a TPM structure is truncated");
+        self.0.split_off(..bytes).ok_or_else(truncated)
+    }
+
+    pub(super) fn u32(&mut self) -> io::Result<u32> {
+        Ok(self.take(4)?.iter().fold(0, |number, byte| number << 8 | u32::from(*byte)))
+    }
+
+    /// Returns the content of a `TPM2B`.
+    pub(super) fn sized(&mut self) -> io::Result<&'a [u8]> {
+        let size = self.take(2)?.iter().fold(0, |size, byte| size << 8 | usize::from(*byte));
+        self.take(size)
+    }
+}
+
+/// Marshals a `TPM2B`.
+pub(super) fn sized(bytes: &[u8]) -> io::Result<Vec<u8>> {
+    let size = u16::try_from(bytes.len()).map_err(io::Error::other)?;
+    Ok([&size.to_be_bytes(), bytes].concat())
+}
+
+/// Marshals a `TPML_PCR_SELECTION` of one bank. Bit n of `pcrs` selects PCR n.
+pub(super) fn selection(bank: u16, pcrs: u32) -> Vec<u8> {
+    let [high, low] = bank.to_be_bytes();
+    let [first, second, third, _] = pcrs.to_le_bytes();
+    vec![0, 0, 0, 1, high, low, 3, first, second, third]
+}
+
+trait Transport: Read + Write {}
+impl<T: Read + Write> Transport for T {}
+
+/// A connection to a TPM. All of its calls block.
+pub(super) struct Tpm(Box<dyn Transport>);
+
+/// The body of a successful response, or the response code of a refusal.
+type Response = Result<Vec<u8>, u32>;
+
+fn refused(code: u32) -> io::Error {
+    match code {
+        RC_LOCKOUT => io::Error::other("the TPM is in dictionary-attack lockout"),
+        _ => io::Error::other(format!("the TPM returned the error {code:#x}")),
+    }
+}
+
+impl Tpm {
+    /// Connects to a TPM that is named as for `systemd-cryptenroll --tpm2-device`.
+    pub(super) fn open(device: &str, sys: &Path) -> io::Result<Self> {
+        if let Some(options) = device.strip_prefix("swtpm:") {
+            let option = |name| options.split(',').find_map(|setting| setting.strip_prefix(name));
+            let port: u16 = option("port=").unwrap_or("2321").parse().map_err(io::Error::other)?;
+            let stream = TcpStream::connect((option("host=").unwrap_or("localhost"), port))?;
+            stream.set_read_timeout(Some(IO_TIMEOUT))?;
+            return Ok(Self(Box::new(stream)));
+        }
+
+        let path = if device == "auto" {
+            let first = std::fs::read_dir(sys.join("class/tpmrm"))
+                .ok()
+                .and_then(|mut entries| entries.next());
+            let first = first.ok_or_else(|| io::Error::other("no TPM2 was found"))?;
+            Path::new("/dev").join(first?.file_name())
+        } else {
+            device.strip_prefix("device:").unwrap_or(device).into()
+        };
+        Ok(Self(Box::new(File::options().read(true).write(true).open(path)?)))
+    }
+
+    /// Returns the present value of a PCR.
+    pub(super) fn read_pcr(&mut self, bank: u16, pcr: u32) -> io::Result<Vec<u8>> {
+        let selected = selection(bank, 1 << pcr);
+        let body = self.call(CC_PCR_READ, None, &selected)?.map_err(refused)?;
+
+        let mut body = Reader(&body);
+        let _update_counter = body.u32()?;
+        if body.take(selected.len())? != selected || body.u32()? != 1 {
+            return Err(io::Error::other("its PCR bank is not active"));
+        }
+        Ok(body.sized()?.to_vec())
+    }
+
+    /// Returns a value that changes when the TPM is cleared or replaced: the public area of a key
+    /// that is derived from the storage seed.
+    pub(super) fn identity(&mut self) -> io::Result<Vec<u8>> {
+        let (handle, public) = self.create_primary(HMAC_KEY)?;
+        self.flush(handle).map(|()| public)
+    }
+
+    /// Returns true if the persistent key at `handle` has this name.
+    pub(super) fn has_key(&mut self, handle: u32, name: &[u8]) -> io::Result<bool> {
+        match self.call(CC_READ_PUBLIC, None, &handle.to_be_bytes())? {
+            Ok(body) => {
+                let mut body = Reader(&body);
+                let _public = body.sized()?;
+                Ok(body.sized()? == name)
+            }
+            Err(code) if code & RC_ERROR_MASK == RC_HANDLE => Ok(false),
+            Err(code) => Err(refused(code)),
+        }
+    }
+
+    /// Returns true if this TPM created a sealed object (its private and public areas) under the
+    /// primary key with the template `parent`.
+    pub(super) fn can_load(&mut self, parent: &[u8], object: &[u8]) -> io::Result<bool> {
+        let (parent, _) = self.create_primary(parent)?;
+        let loaded = self.call(CC_LOAD, Some(parent), object)?;
+        self.flush(parent)?;
+
+        match loaded {
+            Ok(body) => self.flush(Reader(&body).u32()?).map(|()| true),
+            Err(code) if code & RC_ERROR_MASK == RC_INTEGRITY => Ok(false),
+            Err(code) => Err(refused(code)),
+        }
+    }
+
+    /// Returns the handle and the public area of a new primary key. The owner hierarchy is not
+    /// subject to the dictionary-attack protection, even if it has a password.
+    fn create_primary(&mut self, template: &[u8]) -> io::Result<(u32, Vec<u8>)> {
+        // The sensitive area, the outside information and the PCR selection are empty.
+        let parameters = [sized(&[0; 4])?, sized(template)?, vec![0; 6]].concat();
+        let body = self.call(CC_CREATE_PRIMARY, Some(RH_OWNER), &parameters)?.map_err(refused)?;
+
+        let mut body = Reader(&body);
+        let handle = body.u32()?;
+        let _parameter_bytes = body.u32()?;
+        Ok((handle, body.sized()?.to_vec()))
+    }
+
+    fn flush(&mut self, handle: u32) -> io::Result<()> {
+        self.call(CC_FLUSH_CONTEXT, None, &handle.to_be_bytes())?.map(drop).map_err(refused)
+    }
+
+    /// Sends a command. The use of the handle `authorised` is authorised with the empty password.
+    fn call(&mut self, code: u32, authorised: Option<u32>, rest: &[u8]) -> io::Result<Response> {
+        let (tag, session) = match authorised {
+            Some(handle) => ([0x80, 2], [&handle.to_be_bytes()[..], &EMPTY_PASSWORD].concat()),
+            None => ([0x80, 1], Vec::new()),
+        };
+        let length = u32::try_from(HEADER_BYTES + session.len() + rest.len());
+        let length = length.map_err(io::Error::other)?.to_be_bytes();
+        let command = [&tag[..], &length, &code.to_be_bytes(), &session, rest].concat();
+
+        let mut response = self.exchange(&command)?;
+        for _ in 1..MAX_ATTEMPTS {
+            if response.as_ref().is_err_and(|code| RC_TRY_AGAIN.contains(code)) {
+                response = self.exchange(&command)?;
+            }
+        }
+        Ok(response)
+    }
+
+    fn exchange(&mut self, command: &[u8]) -> io::Result<Response> {
+        self.0.write_all(command)?;
+
+        // Older kernels discard what the first read of a response leaves.
+        let mut input = io::BufReader::with_capacity(MAX_RESPONSE_BYTES, &mut self.0);
+        let mut header = [0; HEADER_BYTES];
+        input.read_exact(&mut header)?;
+
+        let mut header = Reader(&header);
+        let _tag = header.take(2)?;
+        let length = header.u32()? as usize;
+        let code = header.u32()?;
+        if !(HEADER_BYTES..=MAX_RESPONSE_BYTES).contains(&length) {
+            return Err(io::Error::other("the TPM's response has an invalid length"));
+        }
+
+        let mut body = vec![0; length - HEADER_BYTES];
+        input.read_exact(&mut body)?;
+        Ok(if code == 0 { Ok(body) } else { Err(code) })
+    }
+}

@@ -1,0 +1,374 @@
+//! The agent's secrets on disk, stored as encrypted systemd credentials that only this machine can
+//! decrypt.
+//!
+//! Secrets are passed to and from systemd-creds through pipes. A credential file has mode 0400, and
+//! contains the ciphertext and metadata that describes it; nothing in it is secret.
+
+use std::fs::{DirBuilder, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use holdfast_core::crypto::Secret;
+use holdfast_core::domain::{KeyVersion, ProtectorId, VolumeId};
+use holdfast_core::fs::parent;
+use serde::{Deserialize, Serialize};
+
+use super::held::ContentId;
+use super::{SealWith, UnlockOptions};
+use crate::VolumeError;
+use crate::providers::luks2::{Program, ProgramError, TPM2_PCRS, is_encrypted_at_rest};
+use crate::volume::KeyName;
+
+const FORMAT: &str = "holdfast agent credential v1";
+/// Maximum size of a credential file that is read, in bytes.
+const MAX_FILE_BYTES: u64 = 1024 * 1024;
+/// systemd's host key, from which systemd-creds derives its key if there is no TPM.
+const HOST_KEY: &str = "/var/lib/systemd/credential.secret";
+/// The test value that is encrypted and decrypted to check that both operations work.
+const PROBE: &[u8] = b"probe";
+
+holdfast_core::named_enum! {
+    /// The purpose of a credential.
+    pub(super) enum Purpose {
+        /// The agent's admin key for a volume. It is stored for years.
+        Admin = "admin",
+        /// The only key of a volume that is being encrypted. It is stored for hours, and rotated
+        /// afterwards.
+        InterimKey = "kept",
+        /// The user's input for a volume that is waiting for the servers. It is stored for as long
+        /// as they are unreachable.
+        UserInput = "given",
+        /// The passphrase that an installer left. It is stored for years.
+        Installer = "installer",
+    }
+}
+
+holdfast_core::named_enum! {
+    /// The key source with which a credential is encrypted.
+    pub(super) enum KeySource {
+        Tpm2 = "tpm2",
+        Host = "host",
+    }
+}
+
+/// The regular unlock method to add once the volume is encrypted, as recorded in a credential of
+/// [`Purpose::InterimKey`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum SavedUnlockMethod {
+    /// A passphrase or key file, which is stored in the credential after the recovery key, if any.
+    Secret,
+    Tpm2,
+}
+
+/// The information about a volume that is stored with its key in a credential of
+/// [`Purpose::InterimKey`].
+#[derive(Debug, Default)]
+pub(super) struct CredentialMetadata {
+    pub(super) behind: Option<SavedUnlockMethod>,
+    /// The volume's content when the input was supplied, and its content once it is encrypted.
+    pub(super) contents: Vec<ContentId>,
+}
+
+/// The on-disk form of one of the agent's stored secrets: the systemd-creds ciphertext, and
+/// metadata that is not secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Credential {
+    format: String,
+    volume: VolumeId,
+    key: ProtectorId,
+    version: KeyVersion,
+    pub(super) behind: Option<SavedUnlockMethod>,
+    #[serde(default)]
+    pub(super) contents: Vec<ContentId>,
+    sealed_with: KeySource,
+    /// The ciphertext, in the form that `systemd-creds decrypt` accepts.
+    sealed: String,
+}
+
+impl Credential {
+    pub(super) const fn name(&self) -> KeyName {
+        KeyName { id: self.key, version: self.version }
+    }
+}
+
+/// The store of the agent's secrets on this machine, each encrypted with systemd-creds.
+pub(super) struct Credentials {
+    options: UnlockOptions,
+}
+
+impl Credentials {
+    pub(super) const fn new(options: UnlockOptions) -> Self {
+        Self { options }
+    }
+
+    /// Returns the timeout of one program call or one disk read.
+    pub(super) const fn deadline(&self) -> Duration {
+        self.options.deadline
+    }
+
+    fn path(&self, purpose: Purpose, volume: VolumeId) -> PathBuf {
+        self.options.directory.join(format!("{volume}.{}", purpose.as_str()))
+    }
+
+    pub(super) fn has_tpm(&self) -> bool {
+        let devices = self.options.kernel.sys.join("class/tpmrm");
+        self.options.tpm2_device != "auto"
+            || std::fs::read_dir(devices).is_ok_and(|mut devices| devices.next().is_some())
+    }
+
+    /// Returns the key sources with which a credential can be encrypted, best first, or a message
+    /// for the user if there is none.
+    pub(super) fn key_sources(&self, purpose: Purpose) -> Result<Vec<KeySource>, String> {
+        if !self.options.systemd_creds.exists() {
+            let program = self.options.systemd_creds.display();
+            return Err(format!(
+                "{program} is not installed, and the agent needs it to save a key of its own"
+            ));
+        }
+
+        let host_is_safe = || {
+            is_encrypted_at_rest(&self.options.kernel, Path::new(HOST_KEY)).unwrap_or_else(|error| {
+                tracing::debug!(%error, "can't tell whether the host key is on an encrypted disk");
+                false
+            })
+        };
+
+        match (self.options.seal_with, purpose) {
+            (SealWith::Never, _) => {
+                Err("the configuration forbids the agent a key of its own".to_owned())
+            }
+            (SealWith::Tpm2, _) if self.has_tpm() => Ok(vec![KeySource::Tpm2]),
+            (SealWith::Tpm2, _) => {
+                Err("the agent may only save a key of its own with a TPM2, and there is none"
+                    .to_owned())
+            }
+            (SealWith::Host, _) => Ok(vec![KeySource::Host]),
+            // The encrypted disk protects the host key. A TPM would add a way to lose the
+            // credential: one update of the Secure Boot lists changes PCR 7 on a whole fleet.
+            (SealWith::Auto, _) if host_is_safe() => Ok(vec![KeySource::Host]),
+            (SealWith::Auto, _) => {
+                let mut sources = Vec::new();
+                if self.has_tpm() {
+                    sources.push(KeySource::Tpm2);
+                }
+
+                // A key that is on the disk for a few hours, next to data that is not encrypted
+                // yet, exposes little.
+                if purpose == Purpose::InterimKey {
+                    sources.push(KeySource::Host);
+                }
+
+                if sources.is_empty() {
+                    return Err("the agent can't save a key of its own safely: there is no TPM2, \
+                         and the machine's key is on a disk that is not encrypted"
+                        .to_owned());
+                }
+                Ok(sources)
+            }
+        }
+    }
+
+    /// Returns the credential of a volume, if there is one.
+    pub(super) fn find(
+        &self,
+        purpose: Purpose,
+        volume: VolumeId,
+    ) -> Result<Option<Credential>, VolumeError> {
+        let path = self.path(purpose, volume);
+        let read = || -> io::Result<Option<Credential>> {
+            let length = match path.metadata() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+                other => other?.len(),
+            };
+            if length > MAX_FILE_BYTES {
+                return Err(io::Error::other(format!("it has {length} bytes")));
+            }
+
+            let credential: Credential = serde_json::from_slice(&std::fs::read(&path)?)?;
+            if credential.format != FORMAT || credential.volume != volume {
+                return Err(io::Error::other("it is of another format or volume"));
+            }
+            Ok(Some(credential))
+        };
+
+        read().map_err(|error| failed(purpose, volume, "read", error.to_string()))
+    }
+
+    /// Encrypts and stores a secret, replacing any existing credential.
+    pub(super) async fn store(
+        &self,
+        purpose: Purpose,
+        volume: VolumeId,
+        name: KeyName,
+        secret: &[u8],
+        metadata: CredentialMetadata,
+    ) -> Result<(), VolumeError> {
+        let sources =
+            self.key_sources(purpose).map_err(|reason| failed(purpose, volume, "kept", reason))?;
+
+        let mut outcome = Err(ProgramError::Other("there is no way".to_owned()));
+        for source in sources {
+            let args = self.encrypt_args(source);
+            outcome = self.call("encrypt", purpose, volume, &args, secret).await;
+            let Ok(sealed) = &outcome else { continue };
+            let sealed = std::str::from_utf8(sealed).map_err(|error| error.to_string());
+            let sealed = sealed.map_err(|reason| failed(purpose, volume, "kept", reason))?;
+
+            let credential = Credential {
+                format: FORMAT.to_owned(),
+                volume,
+                key: name.id,
+                version: name.version,
+                behind: metadata.behind,
+                contents: metadata.contents,
+                sealed_with: source,
+                sealed: sealed.split_whitespace().collect(),
+            };
+
+            let written = write(&self.path(purpose, volume), &credential);
+            return written.map_err(|error| failed(purpose, volume, "kept", error.to_string()));
+        }
+
+        outcome.map(drop).map_err(|error| call_failed(purpose, volume, "kept", &error))
+    }
+
+    /// Decrypts the secret of a credential.
+    pub(super) async fn open(
+        &self,
+        purpose: Purpose,
+        credential: &Credential,
+    ) -> Result<Secret, VolumeError> {
+        let volume = credential.volume;
+        let sealed = credential.sealed.as_bytes();
+        let args = self.decrypt_args(credential.sealed_with);
+        let opened = self.call("decrypt", purpose, volume, &args, sealed).await;
+        opened.map(Secret::from).map_err(|error| call_failed(purpose, volume, "opened", &error))
+    }
+
+    /// Returns true if a round trip with this credential's key source works now. If it does and the
+    /// credential still cannot be decrypted, the credential was encrypted with another TPM or host
+    /// key. systemd-creds itself reports this only in its message text.
+    pub(super) async fn round_trip_works(&self, purpose: Purpose, credential: &Credential) -> bool {
+        let volume = credential.volume;
+        let source = credential.sealed_with;
+        let args = self.encrypt_args(source);
+        let Ok(sealed) = self.call("encrypt", purpose, volume, &args, PROBE).await else {
+            return false;
+        };
+
+        let opened =
+            self.call("decrypt", purpose, volume, &self.decrypt_args(source), &sealed).await;
+        opened.is_ok_and(|opened| *opened == PROBE)
+    }
+
+    /// Checks that the TPM2 can encrypt a credential. Its presence is not enough: systemd needs
+    /// libraries for it, and runs without TPM support if they are missing.
+    pub(super) async fn try_tpm(&self) -> Result<(), String> {
+        if !self.has_tpm() {
+            return Err("this machine has no TPM2".to_owned());
+        }
+
+        let purpose = Purpose::InterimKey;
+        let nil_volume = VolumeId::from_bytes([0; 16]);
+        let args = self.encrypt_args(KeySource::Tpm2);
+        self.call("encrypt", purpose, nil_volume, &args, PROBE)
+            .await
+            .map(drop)
+            .map_err(|error| error.to_string())
+    }
+
+    /// Overwrites a credential and removes it.
+    pub(super) fn wipe(&self, purpose: Purpose, volume: VolumeId) -> Result<(), VolumeError> {
+        let path = self.path(purpose, volume);
+        let wipe = || {
+            let length = match path.metadata() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+                other => usize::try_from(other?.len()).map_err(io::Error::other)?,
+            };
+
+            std::fs::set_permissions(&path, Permissions::from_mode(0o600))?;
+            let mut file = File::options().write(true).open(&path)?;
+            file.write_all(&vec![0; length])?;
+            file.sync_all()?;
+
+            std::fs::remove_file(&path)?;
+            File::open(parent(&path))?.sync_all()
+        };
+
+        wipe().map_err(|error: io::Error| failed(purpose, volume, "wiped", error.to_string()))
+    }
+
+    fn encrypt_args(&self, source: KeySource) -> [String; 3] {
+        [format!("--with-key={}", source.as_str()), self.tpm(), TPM2_PCRS.to_owned()]
+    }
+
+    /// Returns the arguments for decryption. The PCRs are recorded in the ciphertext.
+    fn decrypt_args(&self, source: KeySource) -> Vec<String> {
+        match source {
+            KeySource::Tpm2 => vec![self.tpm()],
+            KeySource::Host => Vec::new(),
+        }
+    }
+
+    fn tpm(&self) -> String {
+        format!("--tpm2-device={}", self.options.tpm2_device)
+    }
+
+    async fn call(
+        &self,
+        verb: &str,
+        purpose: Purpose,
+        volume: VolumeId,
+        extra_args: &[String],
+        input: &[u8],
+    ) -> Result<zeroize::Zeroizing<Vec<u8>>, ProgramError> {
+        // The name is authenticated with the ciphertext, so one credential cannot be substituted
+        // for another.
+        let name = format!("--name=holdfast-{}-{volume}", purpose.as_str());
+        let mut args = vec![verb.into(), name.into()];
+        args.extend(extra_args.iter().map(Into::into));
+        args.extend(["-".into(), "-".into()]);
+
+        let path = &self.options.systemd_creds;
+        let deadline = self.options.deadline;
+        Program { path, deadline }.run(&args, input).await
+    }
+}
+
+fn failed(purpose: Purpose, volume: VolumeId, action: &'static str, reason: String) -> VolumeError {
+    call_failed(purpose, volume, action, &ProgramError::Other(reason))
+}
+
+fn call_failed(
+    purpose: Purpose,
+    volume: VolumeId,
+    action: &'static str,
+    error: &ProgramError,
+) -> VolumeError {
+    VolumeError::Credential {
+        name: format!("{volume}.{}", purpose.as_str()),
+        what: action,
+        why: error.to_string(),
+        is_tpm_lockout: matches!(error, ProgramError::TpmLockout),
+    }
+}
+
+/// Writes the credential atomically: after a power cut, the file contains either the previous
+/// credential or this one.
+fn write(path: &Path, credential: &Credential) -> io::Result<()> {
+    let directory = parent(path);
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(serde_json::to_string_pretty(credential)?.as_bytes())?;
+    file.as_file().set_permissions(Permissions::from_mode(0o400))?;
+    file.as_file().sync_all()?;
+
+    file.persist(path).map_err(|error| error.error)?;
+    File::open(directory)?.sync_all()?;
+    File::open(parent(directory))?.sync_all()
+}

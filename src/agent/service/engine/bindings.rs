@@ -1,0 +1,582 @@
+//! Executes the steps of [`crate::volume::binding`] at the end of a round, so that no key and no
+//! report waits for clevis. The orders in the response to a report are used for one pass only.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use holdfast_client::{ClientError, with_causes};
+use holdfast_core::backoff::Backoff;
+use holdfast_core::crypto::tang::token::TokenUrls;
+use holdfast_core::domain::{BindingId, BindingStatus, VolumeFailure, VolumeId, VolumeKind};
+use holdfast_core::net;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout};
+
+use super::Agent;
+use crate::decisions::reconciler::{ReconcileError, VolumeReport};
+use crate::decisions::status::{BindingSummary, Component};
+use crate::state::unlock_changes::Author;
+use crate::volume::binding::{
+    BindingBlocker, BindingGoal, BindingStep, ListedBinding, UnlockOrders, next_step,
+};
+use crate::volume::{
+    Change, ProtectorType, UnlockSecret, Volume, VolumeProvider as _, VolumeState,
+};
+use crate::{VolumeError, platform};
+
+/// Time after which a pass starts no further step that may run clevis, because prompts and control
+/// requests wait for the round.
+const PASS_TIME_LIMIT: Duration = Duration::from_secs(60);
+/// Maximum number of steps for one volume in a pass. A replacement needs four.
+const MAX_STEPS: usize = 16;
+/// The backoff after a failed test, and that of the additional reports after a failed pass.
+const RETRY_BACKOFF: Backoff =
+    Backoff::new(Duration::from_secs(600), Duration::from_secs(6 * 3600));
+/// Timeout for connecting to a server's port for network unlock.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The fault of a server's host that is set up for network unlock.
+const HOSTS_SERVER: &str = "this host is a Holdfast server, which must boot without the cluster: \
+     remove network_unlock from the agent's configuration";
+/// The remark on the binding of a data volume if the root volume is encrypted.
+const KEY_FILE_ADVICE: &str =
+    "prefer a key file on the encrypted root volume, which needs no network";
+
+/// The reason why a volume does not have the binding that it should have.
+#[derive(Debug, thiserror::Error)]
+enum BindingError {
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Reconcile(#[from] ReconcileError),
+    #[error("{}", with_causes(.0))]
+    Call(#[from] ClientError),
+    #[error("the binding has failed its test: {0}")]
+    Test(String),
+    #[error("the binding is not finished: a later round continues")]
+    Postponed,
+}
+
+/// The time of the next attempt, and the backoff for further failures.
+#[derive(Clone)]
+struct NextAttempt {
+    at: Instant,
+    backoff: Backoff,
+}
+
+/// A secret that a user has supplied for one volume.
+pub(super) struct SuppliedSecret {
+    pub(super) path: PathBuf,
+    pub(super) secret: UnlockSecret,
+}
+
+/// The state of network unlock between rounds. Its loss only changes when the next test runs.
+#[derive(Default)]
+pub(super) struct BindingMemory {
+    /// The orders at the end of the last pass. No step relies on them.
+    last_orders: Option<UnlockOrders>,
+    /// The time of each binding's next test, and the backoff for its failures.
+    tests: BTreeMap<BindingId, NextAttempt>,
+    /// When a failed pass is repeated, and the backoff for further failures.
+    retry: Option<NextAttempt>,
+    /// True if the next pass tests every binding.
+    pub(super) tests_all: bool,
+    /// The secret that `protect` has supplied for the next round. Without an admin key, the agent
+    /// may have no other.
+    pub(super) supplied: Option<SuppliedSecret>,
+}
+
+impl BindingMemory {
+    pub(super) const fn has_failed(&self) -> bool {
+        self.retry.is_some()
+    }
+
+    /// Returns true if the round must send a report, to get the orders for a retry.
+    pub(super) fn needs_report(&self) -> bool {
+        self.retry.as_ref().is_some_and(|retry| retry.at <= Instant::now())
+    }
+
+    /// Makes the next pass repeat the failed tests.
+    pub(super) fn end_backoff(&mut self) {
+        self.tests.retain(|_, test| test.backoff.failures() == 0);
+    }
+}
+
+/// The state of one pass over all volumes.
+struct Pass {
+    orders: UnlockOrders,
+    supplied: Option<SuppliedSecret>,
+    stop_at: Instant,
+    /// True if the operating system volume is encrypted, so that it can hold key files.
+    is_root_encrypted: bool,
+    outcome: PassOutcome,
+}
+
+/// The results of one pass. Each text is a sentence for the status.
+#[derive(Default)]
+struct PassOutcome {
+    /// The faults that a retry may end.
+    failures: Vec<String>,
+    /// The faults that only an administrator can end.
+    conflicts: Vec<String>,
+    /// Why data volumes are not bound.
+    notes: Vec<String>,
+    /// True if a header may have been changed.
+    has_changed: bool,
+}
+
+impl PassOutcome {
+    /// Records that a volume gets no new binding.
+    fn record_blocker(&mut self, volume: &Volume, blocker: BindingBlocker, is_bound: bool) {
+        let path = volume.path.display();
+        if is_bound {
+            self.conflicts.push(format!(
+                "{path}: {}: see \"Which volumes are bound\" in the manual",
+                kept_binding_remark(blocker)
+            ));
+            return;
+        }
+
+        let text = format!("{path} is not bound for network unlock, because {blocker}");
+        match blocker {
+            BindingBlocker::NotAllowed | BindingBlocker::Removable => {}
+            // The administrator and the machine both expect an unattended boot.
+            _ if volume.kind == VolumeKind::OperatingSystem => self.conflicts.push(text),
+            _ => self.notes.push(text),
+        }
+    }
+}
+
+fn kept_binding_remark(blocker: BindingBlocker) -> String {
+    format!("the binding is kept, but would not be created now, because {blocker}")
+}
+
+/// What a pass has decided for one volume.
+#[derive(Clone, Copy)]
+struct VolumePlan<'a> {
+    goal: BindingGoal<'a>,
+    blocker: Option<BindingBlocker>,
+}
+
+impl Pass {
+    fn check_time(&self) -> Result<(), BindingError> {
+        if Instant::now() < self.stop_at { Ok(()) } else { Err(BindingError::Postponed) }
+    }
+}
+
+/// Returns the addresses of each server, and adds the failed lookups to `problems`.
+async fn resolve_servers(addresses: &[String], problems: &mut Vec<String>) -> Vec<Vec<SocketAddr>> {
+    if addresses.is_empty() {
+        problems.push("no server has published its address yet".to_owned());
+    }
+
+    let mut servers = Vec::new();
+    for address in addresses {
+        let resolve = async {
+            let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+            let port = port.ok_or_else(|| "it has no port".to_owned())?;
+            let resolved =
+                net::resolve(net::host_of(address)).await.map_err(|error| error.to_string())?;
+            Ok::<_, String>(
+                resolved.iter().map(|socket| SocketAddr::new(socket.ip(), port)).collect(),
+            )
+        };
+        servers.push(resolve.await.unwrap_or_else(|reason| {
+            problems.push(format!("{address:?} can't be resolved: {reason}"));
+            Vec::new()
+        }));
+    }
+
+    servers
+}
+
+/// Describes each server of a binding that accepts no connection. The test with clevis passes as
+/// long as one server answers.
+async fn unreachable_servers(volume: &Volume, id: BindingId) -> Vec<String> {
+    let urls = volume
+        .bindings()
+        .into_iter()
+        .find(|binding| binding.id == id)
+        .and_then(|binding| binding.urls.clone());
+
+    let mut failed = Vec::new();
+    for server in urls.map(|urls| urls.servers).unwrap_or_default() {
+        if !matches!(timeout(CONNECT_TIMEOUT, TcpStream::connect(server)).await, Ok(Ok(_))) {
+            failed.push(format!("the machine cannot reach {server}"));
+        }
+    }
+
+    failed
+}
+
+/// Returns true if the header has been read, accepts changes, and has a slot besides its bindings
+/// and the admin key, which may be stored on the volume itself.
+fn is_changeable(volume: &Volume) -> bool {
+    matches!(volume.state, VolumeState::Protected | VolumeState::Locked)
+        && !volume.is_managed_by_snapd()
+        && volume.protectors.iter().any(|protector| {
+            protector.slot.is_some()
+                && protector.binding().is_none()
+                && protector.kind != ProtectorType::AdminKey
+        })
+}
+
+impl Agent {
+    /// Returns the volumes for a report, in which a binding counts as a foreign one unless marking
+    /// this device as lost revokes it. Until the first orders arrive, the token's URLs decide.
+    pub(super) fn with_foreign_bindings(&self, discovered: &[Volume]) -> Vec<Volume> {
+        let mut volumes = discovered.to_vec();
+        let orders = self.bindings.last_orders.as_ref();
+        for protector in volumes.iter_mut().flat_map(|volume| &mut volume.protectors) {
+            if let Some(binding) = protector.binding()
+                && let Some(urls) = &binding.urls
+                && (urls.device != self.profile.device.id
+                    || orders.is_some_and(|orders| {
+                        orders.bindings.iter().all(|listed| listed.id != binding.id)
+                    }))
+            {
+                protector.kind = ProtectorType::Network;
+            }
+        }
+
+        volumes
+    }
+
+    /// Reconciles the bindings of all volumes, if this round has received orders. Returns true if a
+    /// header may have been changed.
+    pub(super) async fn reconcile_bindings(
+        &mut self,
+        reconciled: Option<&(Vec<VolumeReport>, Vec<Volume>)>,
+    ) -> bool {
+        let orders = self.link.take_unlock_orders();
+        let supplied = self.bindings.supplied.take();
+        if !platform::Provider::HAS_NETWORK_UNLOCK {
+            return false;
+        }
+
+        let orders = orders.filter(|orders| orders.device == self.profile.device.id);
+        let (Some(orders), Some((reports, volumes))) = (orders, reconciled) else {
+            if self.bindings.needs_report() {
+                self.schedule_retry();
+            }
+            return false;
+        };
+
+        let is_root_encrypted = volumes.iter().any(|volume| {
+            volume.kind == VolumeKind::OperatingSystem && volume.depends_on_unlock_methods()
+        });
+        let stop_at = Instant::now() + PASS_TIME_LIMIT;
+        let outcome = PassOutcome::default();
+        let mut pass = Pass { orders, supplied, stop_at, is_root_encrypted, outcome };
+        if let Err(error) = self.run_pass(&mut pass, reports, volumes).await {
+            pass.outcome.failures.push(error.to_string());
+        }
+
+        let PassOutcome { failures, conflicts, notes, has_changed } = pass.outcome;
+        if failures.is_empty() {
+            self.bindings.retry = None;
+        } else {
+            self.schedule_retry();
+        }
+
+        let faults = [failures, conflicts].concat();
+        self.fault(Component::NetworkUnlock, (!faults.is_empty()).then(|| faults.join("; ")));
+        self.status.lock().network_unlock_notes = notes;
+
+        let summary = |listed: &ListedBinding| {
+            let path = volumes.iter().find(|volume| volume.id == Some(listed.volume))?.path.clone();
+            let binding_id = listed.id.to_string();
+            let cause = listed.cause.replace(char::is_control, " ");
+            Some(BindingSummary { path, binding_id, status: listed.status, cause })
+        };
+        self.status.lock().network_unlock =
+            pass.orders.bindings.iter().filter_map(summary).collect();
+        self.bindings
+            .tests
+            .retain(|id, _| pass.orders.bindings.iter().any(|listed| listed.id == *id));
+
+        self.bindings.last_orders = Some(pass.orders);
+        self.bindings.tests_all = false;
+        has_changed
+    }
+
+    fn schedule_retry(&mut self) {
+        let first = NextAttempt { at: Instant::now(), backoff: RETRY_BACKOFF };
+        let retry = self.bindings.retry.get_or_insert(first);
+        retry.at = Instant::now() + retry.backoff.next_delay();
+    }
+
+    /// Takes all possible steps, and records the results in the pass.
+    async fn run_pass(
+        &mut self,
+        pass: &mut Pass,
+        reports: &[VolumeReport],
+        volumes: &[Volume],
+    ) -> Result<(), VolumeError> {
+        let servers = self.servers_to_bind(pass).await?;
+
+        for volume in volumes.iter().filter(|volume| is_changeable(volume)) {
+            let Some(id) = volume.id else { continue };
+            let report = reports.iter().find(|report| report.volume_id == Some(id));
+            let present = volume.bindings();
+            let mut urls = present.iter().filter_map(|binding| binding.urls.as_ref());
+            let is_own = report.is_some()
+                || pass.orders.of_volume(id).next().is_some()
+                || urls.any(|token| token.device == pass.orders.device) && !volume.is_foreign;
+            if !is_own {
+                continue;
+            }
+
+            let servers = servers.as_deref();
+            if let Err(error) = self.reconcile_volume(pass, volume, id, report, servers).await {
+                pass.outcome.failures.push(format!("{}: {error}", volume.path.display()));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Returns the addresses of each server, of which a refused device has none; `None` if the
+    /// machine must have no binding.
+    async fn servers_to_bind(
+        &self,
+        pass: &mut Pass,
+    ) -> Result<Option<Vec<Vec<SocketAddr>>>, VolumeError> {
+        if !self.config.network_unlock {
+            return Ok(None);
+        }
+        if self.finder.hosts_server().await? {
+            pass.outcome.conflicts.extend(pass.orders.allowed.then(|| HOSTS_SERVER.to_owned()));
+            return Ok(None);
+        }
+        if !pass.orders.allowed {
+            return Ok(Some(Vec::new()));
+        }
+
+        Ok(Some(resolve_servers(&pass.orders.addresses, &mut pass.outcome.failures).await))
+    }
+
+    /// Reconciles the bindings of a volume of this machine. `report` is `None` if the volume is not
+    /// managed, and `servers` is the result of [`Self::servers_to_bind`].
+    async fn reconcile_volume(
+        &mut self,
+        pass: &mut Pass,
+        volume: &Volume,
+        id: VolumeId,
+        report: Option<&VolumeReport>,
+        servers: Option<&[Vec<SocketAddr>]>,
+    ) -> Result<(), BindingError> {
+        let blocker = match servers {
+            None => None,
+            Some(_) if !pass.orders.allowed => Some(BindingBlocker::NotAllowed),
+            Some(_) => {
+                let needs_several = self.finder.needs_several_factors(&volume.path).await?;
+                BindingBlocker::of(volume, &self.link.rules(), needs_several)
+            }
+        };
+        let may_create = blocker.is_none() && report.is_some_and(|report| report.protected);
+        let goal = match servers {
+            None => BindingGoal::Unbound,
+            Some(servers) if may_create => BindingGoal::Bound(servers),
+            Some(_) => BindingGoal::Bound(&[]),
+        };
+
+        let present = volume.bindings();
+        let mut stepped = Ok(());
+        if next_step(id, &present, &pass.orders, goal).is_some() {
+            let plan = VolumePlan { goal, blocker };
+            stepped = self.take_binding_steps(pass, &volume.path, id, plan).await;
+        }
+
+        if let Some(blocker) = blocker {
+            let mut urls = present.iter().filter_map(|binding| binding.urls.as_ref());
+            let is_bound = pass.orders.of_volume(id).next().is_some()
+                || urls.any(|token| token.device != pass.orders.device);
+            pass.outcome.record_blocker(volume, blocker, is_bound);
+        }
+
+        stepped
+    }
+
+    async fn take_binding_steps(
+        &mut self,
+        pass: &mut Pass,
+        path: &Path,
+        id: VolumeId,
+        plan: VolumePlan<'_>,
+    ) -> Result<(), BindingError> {
+        let mut is_assessed = false;
+        for _ in 0..MAX_STEPS {
+            let volume = self.finder.inspect(path).await?;
+            if volume.id != Some(id) || !is_changeable(&volume) {
+                break;
+            }
+            if self.reconciler.other_owner(&volume).is_some() {
+                return Ok(());
+            }
+
+            match next_step(id, &volume.bindings(), &pass.orders, plan.goal) {
+                Some(BindingStep::Revoke(binding)) => {
+                    self.report_binding(pass, binding, BindingStatus::Removed, "").await?;
+                }
+                Some(BindingStep::Remove(binding)) => {
+                    self.reconciler
+                        .begin_unlock_change(&volume, Change::RemoveBinding, Author::Agent)
+                        .await?;
+                    pass.outcome.has_changed = true;
+                    let removed = self.finder.remove_binding(path, binding).await;
+                    self.reconciler.finish_unlock_change(path).await;
+                    removed?;
+                    tracing::info!(
+                        path = %path.display(),
+                        %binding,
+                        "removed a binding for network unlock"
+                    );
+                }
+                Some(BindingStep::Create(servers)) => {
+                    self.create_binding(pass, &volume, id, servers).await?;
+                }
+                Some(BindingStep::Assess(listed)) if !is_assessed => {
+                    self.assess_binding(pass, &volume, &listed, plan.blocker).await?;
+                    is_assessed = true;
+                }
+                Some(BindingStep::Assess(_)) | None => return Ok(()),
+            }
+        }
+
+        Err(BindingError::Postponed)
+    }
+
+    /// Creates a binding, after checking everything that could keep it from being added.
+    async fn create_binding(
+        &mut self,
+        pass: &mut Pass,
+        volume: &Volume,
+        id: VolumeId,
+        servers: BTreeSet<SocketAddr>,
+    ) -> Result<(), BindingError> {
+        pass.check_time()?;
+        let path = &volume.path;
+        let device = pass.orders.device;
+        let urls = TokenUrls { device, servers };
+        self.finder.check_binding_capacity(path, &urls).await?;
+
+        let supplied = pass.supplied.take_if(|supplied| supplied.path == *path);
+        let unlock = match (self.reconciler.unlock_secret(volume, id).await, supplied) {
+            (Ok(secret), _) => secret,
+            (Err(_), Some(SuppliedSecret { secret, .. })) => {
+                self.finder.test_secret(path, &secret).await.map(|()| secret)?
+            }
+            (Err(error), None) => self.finder.find_local_secret(path).await?.ok_or(error)?,
+        };
+
+        let key = self.link.create_binding(device, id).await?;
+        pass.orders.record_creation(id, key.thumbprint());
+
+        // What another program has changed during the call must not be attributed to the agent.
+        let current = self.finder.inspect(path).await?;
+        self.reconciler.begin_unlock_change(&current, Change::AddBinding, Author::Agent).await?;
+        pass.outcome.has_changed = true;
+        let added = self.finder.add_binding(path, &unlock, &key, &urls).await;
+        self.reconciler.finish_unlock_change(path).await;
+        added?;
+
+        tracing::info!(
+            path = %path.display(),
+            binding = %key.thumbprint(),
+            "added a binding for network unlock"
+        );
+        Ok(())
+    }
+
+    /// Tests a binding if that is due, examines the boot, and reports a changed result.
+    async fn assess_binding(
+        &mut self,
+        pass: &mut Pass,
+        volume: &Volume,
+        listed: &ListedBinding,
+        blocker: Option<BindingBlocker>,
+    ) -> Result<(), BindingError> {
+        let interval = Duration::from_secs(self.config.keys.verify_interval_s);
+        let mut failure = (!listed.status.is_tested()).then(|| listed.cause.clone());
+
+        // A start of the agent repeats no passed test, because each test causes an audit record.
+        let first = Instant::now() + if failure.is_none() { interval } else { Duration::ZERO };
+        let known = self.bindings.tests.get(&listed.id).cloned();
+        // The servers have another result than the last one after a restore or a lost response.
+        let known = known.filter(|test| (test.backoff.failures() > 0) == failure.is_some());
+        let NextAttempt { at: mut due, mut backoff } =
+            known.unwrap_or(NextAttempt { at: first, backoff: RETRY_BACKOFF });
+
+        let is_due = self.bindings.tests_all || due <= Instant::now();
+        if is_due {
+            pass.check_time()?;
+            let tested = self.finder.test_binding(&volume.path, listed.id).await;
+            failure = tested.err().map(|error| error.to_string());
+            if failure.is_none() {
+                backoff.reset();
+            }
+            due = Instant::now() + if failure.is_none() { interval } else { backoff.next_delay() };
+        }
+
+        let (status, mut cause) = match failure {
+            Some(cause) => (BindingStatus::Untested, cause),
+            None => self.boot_status(volume).await,
+        };
+        if matches!(status, BindingStatus::Ready | BindingStatus::Tested) {
+            let is_advised = status == BindingStatus::Tested && pass.is_root_encrypted;
+            let advice = is_advised.then(|| KEY_FILE_ADVICE.to_owned());
+            cause = blocker.map(kept_binding_remark).or(advice).unwrap_or_default();
+            // A server that was unreachable is tried again in every pass.
+            if is_due || listed.cause != cause {
+                let unreachable = unreachable_servers(volume, listed.id).await;
+                let remark = (!cause.is_empty()).then_some(cause);
+                cause = remark.into_iter().chain(unreachable).collect::<Vec<_>>().join("; ");
+            }
+        }
+
+        // The servers store this form, and any other would differ from their orders in each round.
+        let cause = VolumeFailure::lossy(0, &cause).text.to_string();
+        if (status, &cause) != (listed.status, &listed.cause) {
+            self.report_binding(pass, listed.id, status, &cause).await?;
+        }
+
+        self.bindings.tests.insert(listed.id, NextAttempt { at: due, backoff });
+        if status.is_tested() { Ok(()) } else { Err(BindingError::Test(cause)) }
+    }
+
+    /// Returns the status of a binding that has passed its test, and why the boot cannot use it.
+    async fn boot_status(&self, volume: &Volume) -> (BindingStatus, String) {
+        if volume.kind != VolumeKind::OperatingSystem {
+            return (BindingStatus::Tested, String::new());
+        }
+
+        match self.finder.boot_blocker(volume).await {
+            Ok(None) => (BindingStatus::Ready, String::new()),
+            Ok(Some(cause)) => (BindingStatus::NotAtBoot, cause.to_owned()),
+            Err(error) => {
+                (BindingStatus::NotAtBoot, format!("the boot can't be examined: {error}"))
+            }
+        }
+    }
+
+    async fn report_binding(
+        &self,
+        pass: &mut Pass,
+        binding: BindingId,
+        status: BindingStatus,
+        cause: &str,
+    ) -> Result<(), ClientError> {
+        self.link.report_binding(pass.orders.device, binding, status, cause).await?;
+        pass.orders.record_status(binding, status, cause);
+        tracing::info!(
+            %binding,
+            %status,
+            cause,
+            "reported the status of a binding for network unlock"
+        );
+        Ok(())
+    }
+}

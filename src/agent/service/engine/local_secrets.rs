@@ -1,0 +1,164 @@
+//! Protects the system's volumes with nobody present: manages them by default, and finds their
+//! first secret on the machine.
+
+use std::path::{Path, PathBuf};
+
+use super::Agent;
+use crate::VolumeError;
+use crate::decisions::reconciler::{ReconcileError, UnlockProvider as _, VolumeReport, WaitReason};
+use crate::decisions::status::Component;
+use crate::volume::other_keys::OtherOwner;
+use crate::volume::{Change, UnlockSecret, Volume, VolumeProvider as _, VolumeState};
+
+impl Agent {
+    /// Returns the configured volumes and, unless that is turned off, the system's and those that
+    /// the policy requires.
+    pub(super) fn wanted_volumes(&self, volumes: &[Volume]) -> Vec<PathBuf> {
+        let mut wanted = self.config.volumes.clone();
+        if self.config.manage_system_volumes {
+            wanted.extend(self.finder.system_volumes(volumes));
+
+            // A system volume that cannot be inspected now must not vanish from the status.
+            let was_encrypted = |path: &&PathBuf| {
+                let mut records = self.reconciler.volume_store().records();
+                records.any(|record| record.encrypted && record.path == **path)
+            };
+            let is_unknown = |volume: &&Volume| {
+                matches!(volume.state, VolumeState::Unknown(_)) && !volume.mount_points.is_empty()
+            };
+            let unknown = volumes.iter().filter(is_unknown).map(|volume| &volume.path);
+            wanted.extend(unknown.filter(was_encrypted).cloned());
+
+            wanted.extend(self.finder.required_volumes(volumes, &self.link.rules()));
+        }
+
+        wanted
+    }
+
+    /// Returns true if an encrypted volume waits because the agent has no secret that unlocks it.
+    pub(super) fn lacks_secret(&self, report: &VolumeReport, volume: &Volume) -> bool {
+        let unlocks = self.reconciler.unlocks();
+        matches!(report.waiting, WaitReason::Person(_))
+            && is_encrypted(volume)
+            && volume.id.is_some_and(|id| !unlocks.availability(volume, id).can_unlock)
+    }
+
+    /// Runs a round, and a second one if the machine has a secret that the first one lacked. The
+    /// installer's secret is dealt with before a report can call a volume protected.
+    pub(super) async fn round_with_local_secrets(
+        &mut self,
+        paths: &[&Path],
+    ) -> Result<Vec<VolumeReport>, ReconcileError> {
+        let reports = self.reconciler.round(paths).await?;
+
+        let mut has_new_secret = false;
+        let mut fault = None;
+        for report in
+            reports.iter().filter(|report| matches!(report.waiting, WaitReason::Person(_)))
+        {
+            let find = async {
+                let volume = self.finder.inspect(&report.path).await?;
+                if !self.lacks_secret(report, &volume) {
+                    return Ok(None);
+                }
+                let secret = self.finder.find_local_secret(&volume.path).await;
+                secret.map(|secret| secret.map(|secret| (volume, secret)))
+            };
+            match find.await {
+                Ok(Some((volume, secret))) => {
+                    self.reconciler.unlocks().hold_local_secret(&volume, secret);
+                    has_new_secret = true;
+                }
+                Ok(None) => {}
+                Err(error) => fault = Some(format!("no local secret can be read: {error}")),
+            }
+        }
+        self.fault(Component::Secrets, fault);
+        let reports = if has_new_secret { self.reconciler.round(paths).await? } else { reports };
+
+        let tracked = match self.finder.installer_secret() {
+            Ok(Some(secret)) => self.remove_installer_secret(&reports, &secret).await,
+            Ok(None) => self.test_new_slots(&reports).await,
+            Err(error) => Err(error),
+        };
+        let describe =
+            |error| format!("the installer's secret can't be tested or removed: {error}");
+        self.fault(Component::Installer, tracked.err().map(describe));
+
+        Ok(reports)
+    }
+
+    /// Returns the installer's secret, from its file or else from its credential.
+    pub(super) async fn installer_secret(&self) -> Result<Option<UnlockSecret>, VolumeError> {
+        match self.finder.installer_secret()? {
+            None => self.reconciler.unlocks().installer_secret().await,
+            secret => Ok(secret),
+        }
+    }
+
+    /// Removes the file that an installer left, once no managed volume needs it.
+    async fn remove_installer_secret(
+        &self,
+        reports: &[VolumeReport],
+        secret: &UnlockSecret,
+    ) -> Result<(), VolumeError> {
+        let mut protected = Vec::new();
+        let mut waiting = Vec::new();
+        let owned_by_another = WaitReason::OtherSystem(OtherOwner::Active);
+        for report in reports.iter().filter(|report| report.waiting != owned_by_another) {
+            if report.protected
+                && matches!(report.waiting, WaitReason::Nothing | WaitReason::Tpm(_))
+            {
+                self.check_repair(&report.path).await?;
+                protected.push(report.path.as_path());
+            } else if matches!(report.waiting, WaitReason::Inspection(_)) {
+                // A volume that cannot be inspected now may need the secret.
+                return Ok(());
+            } else if is_encrypted(&self.finder.inspect(&report.path).await?) {
+                waiting.push(report.path.as_path());
+            }
+        }
+
+        if protected.is_empty() {
+            return Ok(());
+        }
+
+        self.reconciler.unlocks().save_installer_secret(secret).await?;
+        self.finder.remove_installer_secret(&protected, &waiting).await
+    }
+
+    /// Checks that the results of tests with the installer's secret may be written to a header.
+    async fn check_repair(&self, path: &Path) -> Result<(), VolumeError> {
+        let volume = self.finder.inspect(path).await?;
+        self.reconciler.check_change(&volume, Change::Repair).await
+    }
+
+    /// Tests the key slots that were written since the last round with the installer's secret.
+    async fn test_new_slots(&self, reports: &[VolumeReport]) -> Result<(), VolumeError> {
+        let unlocks = self.reconciler.unlocks();
+        if !unlocks.has_installer_secret()? {
+            return Ok(());
+        }
+
+        let mut outcome = Ok(());
+        for VolumeReport { path, .. } in reports.iter().filter(|report| report.protected) {
+            let test = async {
+                if self.finder.has_untested_slot(path).await?
+                    && let Some(secret) = unlocks.installer_secret().await?
+                {
+                    self.check_repair(path).await?;
+                    self.finder.test_new_slots(path, &secret).await?;
+                }
+                Ok::<_, VolumeError>(())
+            };
+            // The failure of one volume must not leave the others untested.
+            outcome = outcome.and(test.await);
+        }
+
+        outcome
+    }
+}
+
+fn is_encrypted(volume: &Volume) -> bool {
+    matches!(volume.state, VolumeState::Protected | VolumeState::Locked)
+}
