@@ -77,9 +77,9 @@ impl Backoff {
         retry_after: Option<Duration>,
         rng: &mut impl Rng,
     ) -> Duration {
-        let drawn = self.next_delay().mul_f64(rng.random_range(0.0..=1.0));
+        let jitter = self.next_delay().mul_f64(rng.random_range(0.0..=1.0));
         let requested = retry_after.unwrap_or_default().min(self.max_requested);
-        drawn.saturating_add(requested).max(self.min)
+        jitter.saturating_add(requested).max(self.min)
     }
 
     /// Records a failure and returns a delay, in whole milliseconds, from half of the nominal delay
@@ -103,9 +103,11 @@ mod tests {
     fn nominal_delay_doubles_up_to_the_current_maximum_until_a_reset() {
         let mut backoff = Backoff::new(SECOND, 5 * SECOND);
         assert_eq!([(); 5].map(|()| backoff.next_delay().as_secs()), [1, 2, 4, 5, 5]);
+
         backoff.set_max(12 * SECOND);
         assert_eq!([(); 3].map(|()| backoff.next_delay().as_secs()), [5, 10, 12]);
         assert_eq!(backoff.failures(), 8);
+
         backoff.reset();
         assert_eq!((backoff.failures(), backoff.next_delay()), (0, SECOND));
     }
@@ -114,9 +116,11 @@ mod tests {
     fn failure_count_never_overflows() {
         let mut backoff = Backoff { failures: u32::MAX - 1, ..Backoff::new(SECOND, 2 * SECOND) };
         let mut rng = StdRng::seed_from_u64(1);
+
         for _ in 0..3 {
             assert!(backoff.next_with_full_jitter(None, &mut rng) <= 2 * SECOND);
         }
+
         assert_eq!(backoff.failures(), u32::MAX);
     }
 }

@@ -51,14 +51,18 @@ injected_bugs! {
     CorruptionCutOff, "corruption-cut-off",
         "a log with corruption in the middle is truncated there";
     SnapshotLacksTable, "snapshot-lacks-table", "snapshots omit the table of grants";
-    DiscloseBeforeAudit, "disclose-before-audit", "a key is disclosed before the record of it is committed";
+    DiscloseBeforeAudit, "disclose-before-audit",
+        "a key is disclosed before the record of it is committed";
     RepeatsForgotten, "repeats-forgotten", "a retried request is treated as a new one";
     VersionUnbound, "version-unbound", "the binding of a sealed key lacks its version";
     RolesUnchecked, "roles-unchecked", "an operator needs no role";
-    TimeoutDrawnOnce, "timeout-drawn-once", "the election timeout is drawn once instead of for each election";
-    PurgeBeforeSnapshot, "purge-before-snapshot", "the log is purged although the snapshot may not be on disk";
+    TimeoutDrawnOnce, "timeout-drawn-once",
+        "the election timeout is drawn once instead of for each election";
+    PurgeBeforeSnapshot, "purge-before-snapshot",
+        "the log is purged although the snapshot may not be on disk";
     ApplyBeforeLog, "apply-before-log", "entries are applied before the log has them on disk";
-    UnlockFromLocalState, "unlock-from-local-state", "network unlock is answered without a read barrier";
+    UnlockFromLocalState, "unlock-from-local-state",
+        "network unlock is answered without a read barrier";
     UnlockUnaudited, "unlock-unaudited", "network unlock is answered without an audit record";
 }
 
@@ -76,8 +80,8 @@ fn names() -> String {
 /// Returns the injected bug called `name`.
 #[cfg(feature = "inject-bugs")]
 pub fn find(name: &str) -> Result<InjectedBug, UnknownBug> {
-    let found = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
-    found.ok_or_else(|| UnknownBug(name.to_owned()))
+    let bug = InjectedBug::ALL.iter().copied().find(|bug| bug.name() == name);
+    bug.ok_or_else(|| UnknownBug(name.to_owned()))
 }
 
 /// Returns the injected bug that is active in this process, or `None` if none is selected.
@@ -89,6 +93,7 @@ pub fn chosen() -> Result<Option<InjectedBug>, UnknownBug> {
         Some(name) if !name.is_empty() => find(&name.to_string_lossy()).map(Some),
         _ => Ok(None),
     };
+
     CHOSEN.get_or_init(read).clone()
 }
 
@@ -100,7 +105,7 @@ pub fn is(bug: InjectedBug) -> bool {
 
 /// Returns false: no bug is active without the `inject-bugs` feature.
 #[cfg(not(feature = "inject-bugs"))]
-pub const fn is(_plant: InjectedBug) -> bool {
+pub const fn is(_bug: InjectedBug) -> bool {
     false
 }
 
@@ -141,6 +146,7 @@ mod tests {
         let mut names: Vec<_> = InjectedBug::ALL.iter().map(|bug| bug.name()).collect();
         names.sort_unstable();
         names.dedup();
+
         assert_eq!(names.len(), InjectedBug::ALL.len());
     }
 

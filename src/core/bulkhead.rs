@@ -1,9 +1,9 @@
 //! A bulkhead for blocking calls that may never return, such as calls to a network file system.
 //!
-//! A blocking call cannot be cancelled. On Tokio's shared pool, each retry against a hung dependency
-//! would occupy another thread, until no other blocking work can run. A bulkhead gives one
-//! dependency a fixed number of threads, and gives the caller a timeout. The threads are detached,
-//! so they do not delay the exit of the process.
+//! A blocking call cannot be cancelled. On Tokio's shared pool, each retry against a hung
+//! dependency would occupy another thread, until no other blocking work can run. A bulkhead gives
+//! one dependency a fixed number of threads, and gives the caller a timeout. The threads are
+//! detached, so they do not delay the exit of the process.
 
 use std::io;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ pub struct Bulkhead {
 }
 
 impl Bulkhead {
-    /// Creates a bulkhead that runs at most `max_threads` calls at a time, on threads that are named
-    /// `name`. Linux shows the first 15 bytes of the name.
+    /// Creates a bulkhead that runs at most `max_threads` calls at a time, on threads that are
+    /// named `name`. Linux shows the first 15 bytes of the name.
     pub fn new(name: &'static str, max_threads: usize) -> Self {
         Self { name, threads: Arc::new(Semaphore::new(max_threads)) }
     }
@@ -37,9 +37,9 @@ impl Bulkhead {
     /// blocks, such as that of a file, does not run on an async thread.
     ///
     /// # Errors
-    /// Returns the error of `call`, or [`io::ErrorKind::TimedOut`] if the wait for a free thread and
-    /// the call together take longer than `timeout`. A call that has started keeps running after the
-    /// timeout, and may still have its effect.
+    /// Returns the error of `call`, or [`io::ErrorKind::TimedOut`] if the wait for a free thread
+    /// and the call together take longer than `timeout`. A call that has started keeps running
+    /// after the timeout, and may still have its effect.
     pub async fn run<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -48,16 +48,20 @@ impl Bulkhead {
         if runtime::simulated() {
             return call();
         }
+
         let finished = async {
             let threads = Arc::clone(&self.threads);
             let permit = threads.acquire_owned().await.map_err(io::Error::other)?;
+
             let (sender, result) = oneshot::channel();
             std::thread::Builder::new().name(self.name.to_owned()).spawn(move || {
                 drop(sender.send(call()));
                 drop(permit);
             })?;
+
             result.await.map_err(|_| io::Error::other(runtime::TaskInterrupted))?
         };
+
         tokio::time::timeout(timeout, finished).await.unwrap_or_else(|_| {
             Err(io::Error::new(io::ErrorKind::TimedOut, format!("no response within {timeout:?}")))
         })
@@ -81,6 +85,7 @@ impl Bulkhead {
         if let Ok(result) = tokio::time::timeout(SLOW_CALL_THRESHOLD, &mut running).await {
             return result;
         }
+
         fault.report(format!("{subject}: no response within {SLOW_CALL_THRESHOLD:?}"));
         running.await
     }
@@ -94,8 +99,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_hung_call_times_out_and_keeps_its_thread_until_it_returns() {
-        let (bulkhead, short) = (Bulkhead::new("test", 1), Duration::from_millis(20));
+        let bulkhead = Bulkhead::new("test", 1);
+        let short = Duration::from_millis(20);
         let (release, released) = mpsc::channel::<()>();
+
         let hung = bulkhead.run(short, move || Ok(released.recv())).await;
         assert_eq!(hung.unwrap_err().kind(), io::ErrorKind::TimedOut);
 

@@ -8,13 +8,14 @@ pub fn with_causes(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
-        if !text.contains(&more) {
+        let message = error.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&more);
+            text.push_str(&message);
         }
         cause = error.source();
     }
+
     text
 }
 
@@ -23,18 +24,20 @@ mod tests {
     use super::*;
 
     #[derive(Debug, thiserror::Error)]
-    #[error("{what}")]
+    #[error("{message}")]
     struct Layer {
-        what: &'static str,
+        message: &'static str,
         source: Option<Box<Layer>>,
     }
 
     #[test]
     fn each_cause_appears_once() {
-        let layer = |what, source: Option<Layer>| Layer { what, source: source.map(Box::new) };
+        let layer =
+            |message, source: Option<Layer>| Layer { message, source: source.map(Box::new) };
         let disk = layer("no space", None);
         let file = layer("writing a file: no space", Some(disk));
         let key = layer("the key can't be kept", Some(file));
+
         assert_eq!(with_causes(&key), "the key can't be kept: writing a file: no space");
     }
 }

@@ -30,8 +30,8 @@ pub struct SystemClock;
 impl Clock for SystemClock {
     #[allow(clippy::disallowed_methods, reason = "this is the one place that reads the clock")]
     fn now(&self) -> Timestamp {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Timestamp::from_millis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Timestamp::from_millis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Returns the number of seconds in the file that `FAKETIME_SKIPPED_FILE` names. System tests
@@ -42,7 +42,9 @@ impl Clock for SystemClock {
     fn skipped(&self) -> Duration {
         static FILE: std::sync::LazyLock<Option<std::ffi::OsString>> =
             std::sync::LazyLock::new(|| std::env::var_os("FAKETIME_SKIPPED_FILE"));
+
         let text = FILE.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
-        Duration::from_secs(text.and_then(|text| text.trim().parse().ok()).unwrap_or(0))
+        let seconds = text.and_then(|text| text.trim().parse().ok()).unwrap_or(0);
+        Duration::from_secs(seconds)
     }
 }

@@ -2,9 +2,9 @@
 //! (docs/operate/upgrade.md).
 
 /// The remedy in every refusal of a preview's data directory, server or invitation.
-pub const UPGRADE_REMEDY: &str = "From a preview, the upgrade is a backup and a restore: stop all servers, run \
-    `holdfast backup from-data-dir` of the old program on each, and restore the newest backup with the new program \
-    (see \"Upgrade from a preview\" in the manual)";
+pub const UPGRADE_REMEDY: &str = "From a preview, the upgrade is a backup and a restore: stop all \
+    servers, run `holdfast backup from-data-dir` of the old program on each, and restore the \
+    newest backup with the new program (see \"Upgrade from a preview\" in the manual)";
 
 /// The version of the protocols between servers, and between an inviter and a new server. Features
 /// that a rolling upgrade adds raise the state version instead.

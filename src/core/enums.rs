@@ -85,20 +85,20 @@ macro_rules! named_enum {
         }
 
         impl $crate::enums::serde::Serialize for $type {
-            fn serialize<S>(&self, to: S) -> ::std::result::Result<S::Ok, S::Error>
+            fn serialize<S>(&self, serializer: S) -> ::std::result::Result<S::Ok, S::Error>
             where
                 S: $crate::enums::serde::Serializer,
             {
-                to.serialize_str(self.as_str())
+                serializer.serialize_str(self.as_str())
             }
         }
 
         impl<'de> $crate::enums::serde::Deserialize<'de> for $type {
-            fn deserialize<D>(from: D) -> ::std::result::Result<Self, D::Error>
+            fn deserialize<D>(deserializer: D) -> ::std::result::Result<Self, D::Error>
             where
                 D: $crate::enums::serde::Deserializer<'de>,
             {
-                $crate::enums::deserialize(from, Self::parse, &[$($name),+])
+                $crate::enums::deserialize(deserializer, Self::parse, &[$($name),+])
             }
         }
     )+};
@@ -107,11 +107,11 @@ macro_rules! named_enum {
 /// Deserialises a value of a [`named_enum!`]. The error for an unknown name lists `names`.
 #[doc(hidden)]
 pub fn deserialize<'de, T, D: serde::Deserializer<'de>>(
-    from: D,
+    deserializer: D,
     parse: fn(&str) -> Option<T>,
     names: &'static [&'static str],
 ) -> Result<T, D::Error> {
-    let name: String = serde::Deserialize::deserialize(from)?;
+    let name: String = serde::Deserialize::deserialize(deserializer)?;
     parse(&name).ok_or_else(|| serde::de::Error::unknown_variant(&name, names))
 }
 

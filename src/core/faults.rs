@@ -48,8 +48,16 @@ impl Fault {
     }
 }
 
-/// The start and the description of each fault of a kind, by the id of its reporter.
-type Reports = BTreeMap<u64, (Instant, String)>;
+/// One reporter's report of a fault.
+#[derive(Debug)]
+struct Report {
+    /// The start of the fault.
+    since: Instant,
+    detail: String,
+}
+
+/// The reports of the faults of one kind, by the id of their reporter.
+type Reports = BTreeMap<u64, Report>;
 
 /// The registry of one server's faults, with at most one for each kind. Clones share it.
 #[derive(Debug, Clone, Default)]
@@ -68,12 +76,19 @@ impl Faults {
         let is_new = {
             let mut failing = self.failing.lock();
             let reports = failing.entry(kind).or_default();
-            let since = reports.values().map(|(since, _)| *since).min();
-            reports.insert(self.reporter, (since.unwrap_or_else(Instant::now), detail.clone()));
-            since.is_none()
+            let earliest = reports.values().map(|report| report.since).min();
+            let since = earliest.unwrap_or_else(Instant::now);
+            reports.insert(self.reporter, Report { since, detail: detail.clone() });
+            earliest.is_none()
         };
+
         if is_new {
-            tracing::warn!(component = %kind, detail, event = "component.failed", "a component has failed");
+            tracing::warn!(
+                component = %kind,
+                detail,
+                event = "component.failed",
+                "a component has failed"
+            );
         }
     }
 
@@ -89,10 +104,11 @@ impl Faults {
     fn withdraw(&self, kind: FaultKind) -> Option<Instant> {
         let mut failing = self.failing.lock();
         let reports = failing.get_mut(&kind)?;
-        let (since, _) = reports.remove(&self.reporter)?;
+        let Report { since, .. } = reports.remove(&self.reporter)?;
         if !reports.is_empty() {
             return None;
         }
+
         failing.remove(&kind);
         Some(since)
     }
@@ -120,7 +136,7 @@ impl Faults {
     pub fn current(&self) -> Vec<Fault> {
         let failing = self.failing.lock();
         let faults = failing.iter().filter_map(|(kind, reports)| {
-            let (since, detail) = reports.values().next()?;
+            let Report { since, detail } = reports.values().next()?;
             Some(Fault { duration: since.elapsed(), ..Fault::new(*kind, detail) })
         });
         faults.collect()
@@ -169,6 +185,7 @@ mod tests {
         faults.report(FaultKind::Webhook, "connection refused");
         tokio::time::advance(Duration::from_secs(5)).await;
         faults.report(FaultKind::Webhook, "timeout");
+
         assert_eq!(
             faults.current(),
             [Fault {
@@ -176,6 +193,7 @@ mod tests {
                 ..Fault::new(FaultKind::Webhook, "timeout")
             }]
         );
+
         faults.record(FaultKind::Webhook, &Ok::<(), String>(()));
         assert_eq!(faults.current(), []);
     }
@@ -184,12 +202,15 @@ mod tests {
     async fn a_component_fails_until_each_reporter_has_recovered_or_ended() {
         let faults = Faults::default();
         let [first, second] = [(); 2].map(|()| faults.reporter(FaultKind::SyslogServer));
+
         first.report("first");
         second.report("second");
         assert_eq!(faults.current().len(), 1);
+
         first.clear();
         faults.clear(FaultKind::SyslogServer);
         assert_eq!(faults.current()[0].detail, "second");
+
         drop(second);
         assert!(!faults.is_failing(FaultKind::SyslogServer));
     }

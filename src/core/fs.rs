@@ -43,13 +43,16 @@ pub enum OpenMode {
 pub enum OwnerError {
     /// The path, or the directory in which it would be created, belongs to another user.
     #[error(
-        "{shown} belongs to another user (uid {owner}), and this process has uid {user}. Start the server with systemctl, and run commands as its user \
-         (runuser -u holdfast -- ...). Only if the server is meant to run as uid {user}: chown -R {user} {shown}", shown = path.display()
+        "{shown} belongs to another user (uid {owner}), and this process has uid {user}. Start the \
+         server with systemctl, and run commands as its user (runuser -u holdfast -- ...). Only if \
+         the server is meant to run as uid {user}: chown -R {user} {shown}",
+        shown = path.display()
     )]
     OtherUser { path: PathBuf, owner: u32, user: u32 },
     /// A file in the user's own directory belongs to another user.
     #[error(
-        "{} belongs to another user (uid {owner}), who has run a server or copied files here. The disk is not at fault. Run as root: chown -R {user} {}/",
+        "{} belongs to another user (uid {owner}), who has run a server or copied files here. The \
+         disk is not at fault. Run as root: chown -R {user} {}/",
         file.display(), dir.display()
     )]
     Mixed { dir: PathBuf, file: PathBuf, owner: u32, user: u32 },
@@ -117,6 +120,7 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
         let file = self.open(path, OpenMode::Read)?;
         let len = usize::try_from(file.len()?)
             .map_err(|_| with_path(path, "read", io::ErrorKind::FileTooLarge.into()))?;
+
         let mut contents = vec![0; len];
         file.read_at(&mut contents, 0)?;
         Ok(contents)
@@ -137,10 +141,12 @@ pub trait FileSystem: std::fmt::Debug + Send + Sync + 'static {
         if self.exists(&temporary)? {
             self.remove_file(&temporary)?;
         }
+
         let file = self.open(&temporary, mode)?;
         file.write_at(contents, 0)?;
         file.sync_all()?;
         drop(file);
+
         self.rename(&temporary, path)?;
         self.sync_dir(parent(path))
     }

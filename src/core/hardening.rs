@@ -65,17 +65,17 @@ pub fn lock_memory_if_unlimited() -> io::Result<()> {
     lock_memory()
 }
 
-/// Counterpart of the Unix protection against core dumps and tracing. Does nothing on Windows, where
-/// only administrators can read the memory of a system service. Crash dumps depend on a Windows
-/// Error Reporting setting (`LocalDumps`; without it none are kept), which is not checked.
+/// Counterpart of the Unix protection against core dumps and tracing. Does nothing on Windows,
+/// where only administrators can read the memory of a system service. Crash dumps depend on a
+/// Windows Error Reporting setting (`LocalDumps`; without it none are kept), which is not checked.
 #[cfg(windows)]
 pub const fn keep_memory_private() -> io::Result<()> {
     Ok(())
 }
 
-/// Counterpart of locking the process's memory against swapping. Does nothing on Windows, where only
-/// individual pages can be locked. The page file is on the Windows volume, which the agent protects
-/// first.
+/// Counterpart of locking the process's memory against swapping. Does nothing on Windows, where
+/// only individual pages can be locked. The page file is on the Windows volume, which the agent
+/// protects first.
 #[cfg(windows)]
 pub const fn lock_memory_if_unlimited() -> io::Result<()> {
     Ok(())
@@ -96,11 +96,13 @@ mod tests {
     #[allow(clippy::unwrap_used, reason = "a panic fails the test")]
     fn harden_and_check() {
         assert_eq!(dumpable_behavior().unwrap(), DumpableBehavior::Dumpable);
+
         keep_memory_private().unwrap();
         let traceable = dumpable_behavior().unwrap() == DumpableBehavior::Dumpable;
         assert_eq!(traceable, tracing_allowed());
         let none = Rlimit { current: Some(0), maximum: Some(0) };
         assert_eq!(getrlimit(Resource::Core), none);
+
         let locked = lock_memory();
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
         let line = status.lines().find_map(|line| line.strip_prefix("VmLck:")).unwrap();
@@ -114,13 +116,15 @@ mod tests {
         if std::env::var_os(IS_CHILD).is_some() {
             return harden_and_check();
         }
+
         let name = "hardening::tests::core_dumps_are_disabled_and_tracing_needs_an_opt_in";
         for allow in ["", "1"] {
             let mut child = Command::new(std::env::current_exe().unwrap());
             child.args(["--exact", name]).env(IS_CHILD, "1").env(ALLOW_TRACING, allow);
             let output = child.output().unwrap();
-            let said = String::from_utf8_lossy(&output.stdout).into_owned();
-            assert!(output.status.success() && said.contains("1 passed"), "{said}");
+
+            let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+            assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
         }
     }
 }

@@ -34,8 +34,11 @@ pub fn slow_disks() {
 /// Returns a random delay for a simulated disk write, or `None` unless this is a simulation with
 /// slow disks.
 pub fn simulated_write_delay() -> Option<std::time::Duration> {
-    (SLOW.get() && simulated())
-        .then(|| std::time::Duration::from_millis(1 + random_u64() % MAX_WRITE_DELAY_MS))
+    if !(SLOW.get() && simulated()) {
+        return None;
+    }
+
+    Some(std::time::Duration::from_millis(1 + random_u64() % MAX_WRITE_DELAY_MS))
 }
 
 /// Returns true if the current thread runs a simulation.
@@ -66,7 +69,8 @@ pub fn random_salt() -> crate::domain::Salt {
 
 /// Returns a random UUID (version 4).
 pub fn random_uuid() -> Uuid {
-    let (high, low) = (random_u64(), random_u64());
+    let high = random_u64();
+    let low = random_u64();
     uuid::Builder::from_random_bytes((u128::from(high) << 64 | u128::from(low)).to_be_bytes())
         .into_uuid()
 }
@@ -88,6 +92,7 @@ pub async fn blocking<T: Send + 'static>(
     if simulated() {
         return Ok(work());
     }
+
     match tokio::task::spawn_blocking(work).await {
         Err(error) if error.is_cancelled() => std::future::pending().await,
         result => result.map_err(|_| TaskInterrupted),
@@ -102,9 +107,11 @@ mod tests {
     fn shutdown_of_the_runtime_is_not_reported_as_an_error() {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         assert!(runtime.block_on(blocking(|| panic!("a bug"))).is_err());
+
         let handle = runtime.handle().clone();
         runtime.shutdown_background();
         let _entered = handle.enter();
+
         let mut context = std::task::Context::from_waker(std::task::Waker::noop());
         assert!(std::pin::pin!(blocking(|| ())).poll(&mut context).is_pending());
     }
@@ -118,6 +125,7 @@ mod tests {
             });
             thread.join().unwrap()
         };
+
         assert_eq!(draws(Some(1)), draws(Some(1)));
         assert_ne!(draws(Some(1)), draws(Some(2)));
         assert_ne!(draws(None), draws(None));
@@ -128,6 +136,7 @@ mod tests {
     async fn blocking_work_runs_on_another_thread_unless_simulated() {
         let here = std::thread::current().id();
         assert_ne!(blocking(move || std::thread::current().id()).await.unwrap(), here);
+
         simulate(1);
         assert_eq!(blocking(move || std::thread::current().id()).await.unwrap(), here);
     }

@@ -45,18 +45,20 @@ macro_rules! layer {
             /// Returns true if no key is set in this layer or its nested tables.
             #[allow(dead_code, reason = "only optional tables need it")]
             pub fn is_empty(&self) -> bool {
-                [$(self.$field.is_none(),)* $($(self.$nested.is_empty(),)*)?].into_iter().all(|it| it)
+                [$(self.$field.is_none(),)* $($(self.$nested.is_empty(),)*)?]
+                    .into_iter()
+                    .all(|is_unset| is_unset)
             }
 
             /// Describes this layer, as the table `name`, and its nested tables for the manual.
             #[cfg(test)]
             pub fn tables(name: &'static str) -> Vec<$crate::testing::reference::SettingsTable> {
-                let own = $crate::testing::reference::SettingsTable {
+                let table = $crate::testing::reference::SettingsTable {
                     name,
                     description: concat!($($about),*),
                     keys: &[$((stringify!($field), concat!($($doc),*))),*],
                 };
-                [vec![own] $($(, <$nested_type>::tables(stringify!($nested)))*)?].concat()
+                [vec![table] $($(, <$nested_type>::tables(stringify!($nested)))*)?].concat()
             }
         }
     };
@@ -77,7 +79,8 @@ pub enum ConfigError {
     },
     /// A server's configuration file has a key that is a replicated setting.
     #[error(
-        "{}: {key} is a setting of the whole cluster: move it to a file of its own, and run `holdfast settings set --file FILE`",
+        "{}: {key} is a setting of the whole cluster: move it to a file of its own, and run \
+         `holdfast settings set --file FILE`",
         path.display()
     )]
     Replicated { path: PathBuf, key: String },
@@ -103,8 +106,8 @@ pub fn read_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
 }
 
 /// Creates the error for a configuration key without a valid value.
-pub fn invalid_setting(key: &'static str, what: impl Into<String>) -> ConfigError {
-    ConfigError::Key { key, what: what.into() }
+pub fn invalid_setting(key: &'static str, problem: impl Into<String>) -> ConfigError {
+    ConfigError::Key { key, what: problem.into() }
 }
 
 /// Returns the value of a configuration key that has no default, or an error if it is missing.
@@ -115,6 +118,7 @@ pub fn required<T>(key: &'static str, value: Option<T>) -> Result<T, ConfigError
 /// Returns true if `text` is a valid `host:port` with a non-zero port.
 pub fn is_host_and_port(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
+
     let bare = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let host_fits = match bare {
         Some(inner) => inner.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -123,6 +127,7 @@ pub fn is_host_and_port(text: &str) -> bool {
                 && host.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-'))
         }
     };
+
     host_fits && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 

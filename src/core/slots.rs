@@ -16,7 +16,7 @@ pub struct Slots<K> {
 
 #[derive(Debug)]
 struct SlotCounts<K> {
-    all: usize,
+    total: usize,
     by_key: BTreeMap<K, usize>,
 }
 
@@ -41,42 +41,45 @@ pub enum SlotLimit {
 impl<K: Ord + Clone> Slots<K> {
     /// Creates a limiter with `total` slots, of which one key may hold at most `per_key`.
     pub fn new(total: usize, per_key: usize) -> Self {
-        let taken = SlotCounts { all: 0, by_key: BTreeMap::new() };
+        let taken = SlotCounts { total: 0, by_key: BTreeMap::new() };
         Self { total, per_key, taken: Arc::new(Mutex::new(taken)) }
     }
 
-    /// Takes a slot for the key `by`.
+    /// Takes a slot for `key`.
     ///
     /// # Errors
     /// Fails if the key's limit or the total limit is reached.
-    pub fn take(&self, by: K) -> Result<Slot<K>, SlotLimit> {
-        self.take_up_to(by, self.per_key)
+    pub fn take(&self, key: K) -> Result<Slot<K>, SlotLimit> {
+        self.take_up_to(key, self.per_key)
     }
 
     /// Takes a slot like [`Self::take`], with `per_key` as the limit for this key.
     ///
     /// # Errors
     /// Fails if that limit or the total limit is reached.
-    pub(crate) fn take_up_to(&self, by: K, per_key: usize) -> Result<Slot<K>, SlotLimit> {
+    pub(crate) fn take_up_to(&self, key: K, per_key: usize) -> Result<Slot<K>, SlotLimit> {
         let mut taken = self.taken.lock();
-        let others = taken.by_key.get(&by).copied().unwrap_or_default();
+        let others = taken.by_key.get(&key).copied().unwrap_or_default();
         if others >= per_key {
             return Err(SlotLimit::PerKey);
         }
-        if taken.all >= self.total {
+        if taken.total >= self.total {
             return Err(SlotLimit::Total);
         }
-        taken.all = taken.all.saturating_add(1);
-        taken.by_key.insert(by.clone(), others.saturating_add(1));
+
+        taken.total = taken.total.saturating_add(1);
+        taken.by_key.insert(key.clone(), others.saturating_add(1));
         drop(taken);
-        Ok(Slot { key: by, others, taken: Arc::clone(&self.taken) })
+
+        Ok(Slot { key, others, taken: Arc::clone(&self.taken) })
     }
 }
 
 impl<K: Ord> Drop for Slot<K> {
     fn drop(&mut self) {
         let mut taken = self.taken.lock();
-        taken.all = taken.all.saturating_sub(1);
+        taken.total = taken.total.saturating_sub(1);
+
         let Some(left) = taken.by_key.get_mut(&self.key) else { return };
         *left = left.saturating_sub(1);
         if *left == 0 {
@@ -108,24 +111,27 @@ mod tests {
     #[test]
     fn per_address_limit_leaves_slots_for_other_addresses() {
         let slots = Slots::new(3, 2);
-        let one = take(&slots, "10.0.0.1").unwrap();
-        let two = take(&slots, "::ffff:10.0.0.1").unwrap();
+        let first = take(&slots, "10.0.0.1").unwrap();
+        let second = take(&slots, "::ffff:10.0.0.1").unwrap();
         let same = take(&slots, "10.0.0.1");
         assert_eq!(same.unwrap_err(), SlotLimit::PerKey, "the same address, however it is written");
-        let three = take(&slots, "10.0.0.2").unwrap();
+
+        let third = take(&slots, "10.0.0.2").unwrap();
         assert_eq!(take(&slots, "10.0.0.3").unwrap_err(), SlotLimit::Total, "all places are taken");
-        drop(two);
+
+        drop(second);
         assert!(take(&slots, "10.0.0.1").is_ok());
-        drop((one, three));
+
+        drop((first, third));
         assert!(slots.taken.lock().by_key.is_empty(), "who is gone takes no memory");
     }
 
     #[test]
     fn ipv6_64_prefix_counts_as_one_address() {
         let slots = Slots::new(9, 1);
-        let one = take(&slots, "2001:db8:1:2::1").unwrap();
+        let first = take(&slots, "2001:db8:1:2::1").unwrap();
         assert!(take(&slots, "2001:db8:1:2:ffff::9").is_err());
         assert!(take(&slots, "2001:db8:1:3::1").is_ok());
-        drop(one);
+        drop(first);
     }
 }

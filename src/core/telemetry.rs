@@ -70,12 +70,13 @@ pub enum TelemetryError {
 /// Builds the log filter. A bare level applies to Holdfast's own lines, and libraries that are too
 /// verbose for operators are then limited by `quieter`. A full filter is used unchanged.
 fn filter(level: &str, quieter: &str) -> Result<EnvFilter, FilterError> {
-    let mut words = level.split(',').map(str::trim);
-    if let Some(word) = words.find(|word| {
+    let is_invalid = |word: &&str| {
         !word.contains('=') && (word.is_empty() || word.parse::<LevelFilter>().is_err())
-    }) {
+    };
+    if let Some(word) = level.split(',').map(str::trim).find(is_invalid) {
         return Err(FilterError::Level(word.to_owned()));
     }
+
     let bare = level.parse::<LevelFilter>().is_ok_and(|level| level >= LevelFilter::WARN);
     let text = if bare { format!("{level},{quieter}") } else { level.to_owned() };
     EnvFilter::try_new(text).map_err(FilterError::Syntax)
@@ -118,6 +119,7 @@ pub fn init_to(
         LogFormat::Text => builder.with_ansi(false).try_init(),
         LogFormat::Json => builder.json().flatten_event(true).with_current_span(true).try_init(),
     };
+
     installed.map_err(|error| TelemetryError::Installed(error.to_string()))
 }
 
@@ -147,6 +149,7 @@ impl<W: Write> Write for FinalLineWriter<W> {
         if *ending && !WRITES_FINAL_LINE.get() {
             return Ok(line.len());
         }
+
         self.0.write_all(line)?;
         Ok(line.len())
     }
@@ -163,6 +166,7 @@ mod tests {
     #[test]
     fn other_threads_are_silenced_after_the_final_line() {
         let mut lines = FinalLineWriter(Vec::new());
+
         // Use a separate thread, so that its thread-local flag does not apply to the rest of the
         // test.
         let output = std::thread::spawn(|| {
@@ -171,8 +175,10 @@ mod tests {
             lines.0
         });
         assert_eq!(output.join().unwrap(), b"why");
+
         lines.write_all(b"openraft: gone").unwrap();
         assert!(lines.0.is_empty());
+
         *FINAL_LINE_STARTED.lock() = false;
         lines.write_all(b"as ever").unwrap();
         assert_eq!(lines.0, b"as ever");
@@ -193,6 +199,7 @@ mod tests {
         for typo in ["infoo", "", "info,hodlfast", "inf,holdfast=debug"] {
             assert!(matches!(check_filter(typo), Err(FilterError::Level(_))), "{typo}");
         }
+
         for level in ["off", "INFO", "info,holdfast_replication::raft=debug"] {
             check_filter(level).unwrap();
         }

@@ -22,21 +22,21 @@ pub fn is_thorough() -> bool {
     std::env::var_os("HOLDFAST_TEST_THOROUGH").is_some_and(|value| value == "1")
 }
 
-/// Returns the number of cases to run: `all` in a thorough run, and otherwise an eighth.
-pub fn cases(all: u32) -> u32 {
-    if is_thorough() { all } else { all.div_ceil(8) }
+/// Returns the number of cases to run: `total` in a thorough run, and otherwise an eighth.
+pub fn cases(total: u32) -> u32 {
+    if is_thorough() { total } else { total.div_ceil(8) }
 }
 
 /// Returns all items in a thorough run, and otherwise every seventh, beginning with the first. An
 /// even step could miss every second operation of a script, such as all its syncs.
-pub fn sample<T>(all: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
-    all.into_iter().step_by(if is_thorough() { 1 } else { 7 })
+pub fn sample<T>(items: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    items.into_iter().step_by(if is_thorough() { 1 } else { 7 })
 }
 
-/// Returns the configuration of a property test that has `all` cases in a thorough run.
+/// Returns the configuration of a property test that has `total` cases in a thorough run.
 /// `PROPTEST_CASES` overrides the number.
-pub fn property_config(all: u32) -> ProptestConfig {
-    ProptestConfig { cases: cases(all), failure_persistence: None, ..ProptestConfig::default() }
+pub fn property_config(total: u32) -> ProptestConfig {
+    ProptestConfig { cases: cases(total), failure_persistence: None, ..ProptestConfig::default() }
 }
 
 /// A mutation of a well-formed message.
@@ -54,9 +54,9 @@ impl Mutation {
         // One past the end is also a valid offset.
         let offsets = bytes.len() + 1;
         match self {
-            Self::Flip(at, with) if !bytes.is_empty() => {
+            Self::Flip(at, mask) if !bytes.is_empty() => {
                 let at = at.index(bytes.len());
-                bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= *with);
+                bytes.get_mut(at).into_iter().for_each(|byte| *byte ^= *mask);
             }
             Self::Flip(..) => {}
             Self::Cut(at) => bytes.truncate(at.index(offsets)),
@@ -65,8 +65,10 @@ impl Mutation {
                 bytes.splice(at..at, more.iter().copied());
             }
             Self::Copy(from, to, at) => {
-                let (from, to) = (from.index(offsets), to.index(offsets));
+                let from = from.index(offsets);
+                let to = to.index(offsets);
                 let part = bytes.get(from.min(to)..from.max(to)).unwrap_or_default().to_vec();
+
                 let at = at.index(offsets);
                 bytes.splice(at..at, part);
             }
@@ -77,7 +79,7 @@ impl Mutation {
 fn damage() -> impl Strategy<Value = Mutation> {
     let index = any::<prop::sample::Index>;
     prop_oneof![
-        4 => (index(), 1_u8..).prop_map(|(at, with)| Mutation::Flip(at, with)),
+        4 => (index(), 1_u8..).prop_map(|(at, mask)| Mutation::Flip(at, mask)),
         1 => index().prop_map(Mutation::Cut),
         2 => (index(), prop::collection::vec(any::<u8>(), 1..12))
             .prop_map(|(at, more)| Mutation::Insert(at, more)),
@@ -93,17 +95,23 @@ pub fn hostile(valid: Vec<Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
             bytes
         },
     );
+
     prop_oneof![1 => prop::collection::vec(any::<u8>(), 0..200), 4 => damaged]
 }
 
 /// Passes each generated case to `decode`, which must not panic. Fails unless more than 1% of the
 /// cases are accepted, because the decoder would otherwise barely have been exercised.
 pub fn survives(valid: Vec<Vec<u8>>, decode: impl Fn(&[u8]) -> bool) {
-    let taken = std::cell::Cell::new(0_u32);
+    let accepted = std::cell::Cell::new(0_u32);
     proptest!(property_config(DECODER_CASES), |(bytes in hostile(valid))| {
         if decode(&bytes) {
-            taken.set(taken.get() + 1);
+            accepted.set(accepted.get() + 1);
         }
     });
-    assert!(taken.get() > cases(DECODER_CASES) / 100, "only {} cases were taken", taken.get());
+
+    assert!(
+        accepted.get() > cases(DECODER_CASES) / 100,
+        "only {} cases were taken",
+        accepted.get()
+    );
 }

@@ -61,7 +61,8 @@ pub fn may_have_name(identity: &str) -> bool {
     matches!(identity.parse(), Ok(Actor::Oidc(_) | Actor::Node(_)))
 }
 
-/// Returns a person's name with their identity beside it, or only the identity if the name is empty.
+/// Returns a person's name with their identity beside it, or only the identity if the name is
+/// empty.
 pub fn named(name: &str, identity: &str, form: Form) -> String {
     // People may be able to choose their name, so it must not imitate the identity that follows.
     let name = name.replace(['<', '['], "(").replace(['>', ']'], ")");

@@ -49,6 +49,7 @@ impl AgentCaParts {
     ) -> Result<Self, CryptoError> {
         let pkcs8 = new_pkcs8()?;
         let key = IssuerKey::from_pkcs8(&pkcs8)?;
+
         let end = now.as_millis().saturating_add(CA_VALIDITY_DAYS.saturating_mul(DAY_MS));
         let mut params = params(now, Timestamp::from_millis(end), rng);
         let name = format!("Holdfast agent CA {cluster} {number}");
@@ -56,12 +57,14 @@ impl AgentCaParts {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params.self_signed(&key).map_err(|_| CryptoError::Library("X.509"))?;
+
         let purpose = WrapPurpose::AgentCa(number);
         let parts = Self {
             number,
             certificate: Bytes::copy_from_slice(certificate.der()),
             private_key: root.wrap(purpose, cluster, pkcs8.expose_secret(), rng)?,
         };
+
         // Do not store a CA that cannot be unlocked.
         AgentCaSigner::unlock(root, cluster, &parts)?;
         Ok(parts)
@@ -97,9 +100,11 @@ impl AgentCaSigner {
         let damaged = || CryptoError::DamagedKeyring(KEY_DESCRIPTION);
         let key = root.unwrap(WrapPurpose::AgentCa(parts.number), cluster, &parts.private_key)?;
         let key = IssuerKey::from_pkcs8(&key.ok_or_else(damaged)?).map_err(|_| damaged())?;
+
         let certificate = CertificateDer::from(parts.certificate.to_vec());
         let end = ca_not_after(&certificate, key.der_bytes()).map_err(|_| damaged())?;
         let issuer = Issuer::from_ca_cert_der(&certificate, key).map_err(|_| damaged())?;
+
         Ok(Self { cluster, number: parts.number, end, issuer })
     }
 
@@ -119,19 +124,23 @@ impl AgentCaSigner {
         if self.end <= now {
             return Err(CryptoError::AgentCaExpired(self.number));
         }
-        let refused = |_: rcgen::Error| CryptoError::Library("X.509");
+
+        let library_error = |_: rcgen::Error| CryptoError::Library("X.509");
         let actor = Actor::Agent(device);
         let days = u64::from(limits::AGENT_CERTIFICATE_DAYS);
         let end = now.as_millis().saturating_add(days.saturating_mul(DAY_MS));
+
         let mut params = params(now, self.end.min(Timestamp::from_millis(end)), rng);
         params.distinguished_name.push(DnType::CommonName, actor.to_string());
-        let uri = actor.spiffe_uri(self.cluster).try_into().map_err(refused)?;
+        let uri = actor.spiffe_uri(self.cluster).try_into().map_err(library_error)?;
         params.subject_alt_names = vec![SanType::URI(uri)];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.use_authority_key_identifier_extension = true;
-        let key = public_key_info(public_key).map_err(refused)?;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(refused)?;
+
+        let key = public_key_info(public_key).map_err(library_error)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(library_error)?;
+
         let leaf = Leaf::read(certificate.der())?;
         let der = Bytes::copy_from_slice(certificate.der());
         Ok(SignedDeviceCertificate { der, leaf, agent_ca: self.number })
@@ -161,6 +170,7 @@ fn params(
     if let Some(first) = serial.first_mut() {
         *first = (*first & 0x7f) | 0x40;
     }
+
     let mut params = CertificateParams::default();
     params.not_before =
         epoch + Duration::from_millis(now.as_millis().saturating_sub(CLOCK_SKEW_MS));

@@ -86,6 +86,7 @@ impl DerivedKeys {
         let certifying_key = key_pair(&*root.derive(CERTIFYING_KEY_LABEL, cluster)?)?;
         let seed = root.derive(DECRYPTION_KEY_LABEL, cluster)?;
         let decryption_key = PrivateKey::from_slice(SUITE, seed.as_ref())?;
+
         let authority = BackupAuthority {
             cluster,
             root_check: root.check_value(cluster)?,
@@ -107,8 +108,8 @@ impl BackupAuthority {
         &self.root_check
     }
 
-    /// Verifies that `node` signed the manifest and the envelope, with a key that is certified under
-    /// this authority's root key.
+    /// Verifies that `node` signed the manifest and the envelope, with a key that is certified
+    /// under this authority's root key.
     pub fn verify(
         &self,
         node: NodeId,
@@ -162,6 +163,7 @@ impl BackupKey {
         let DerivedKeys { authority, certifying_key, .. } = DerivedKeys::new(root, cluster)?;
         let mut seed = Zeroizing::new([0; KEY_BYTES]);
         rng.fill_bytes(seed.as_mut());
+
         let statement = authority.certificate_statement(node, &public_key(&key_pair(&seed)?)?);
         let certificate = sign(&certifying_key, &statement)?;
         Ok(Self { authority, node, seed, certificate })
@@ -188,9 +190,11 @@ impl BackupKey {
         let (&certifying_key, rest) = rest.split_first_chunk()?;
         let encryption_key = KemPublicKey::new("encryption_key", SUITE, rest).ok()?;
         let authority = BackupAuthority { cluster, root_check, certifying_key, encryption_key };
+
         let signing_key = public_key(&key_pair(seed).ok()?).ok()?;
         let statement = authority.certificate_statement(node, &signing_key);
         verify(&certifying_key, &statement, &certificate).ok()?;
+
         Some(Self { authority, node, seed: Zeroizing::new(*seed), certificate })
     }
 
@@ -219,8 +223,11 @@ impl BackupKey {
         buffer.resize(KEY_BYTES, 0);
         rng.fill_bytes(&mut buffer);
         let cipher = ChunkCipher::new(&buffer)?;
-        let (pair, info) = (key_pair(&self.seed)?, hpke_info(manifest));
+
+        let pair = key_pair(&self.seed)?;
+        let info = hpke_info(manifest);
         let encapsulated = encrypt(&self.authority.encryption_key, &mut buffer, &info, &[], rng)?;
+
         let mut envelope = BackupEnvelope {
             signing_key: public_key(&pair)?,
             certificate: self.certificate,
@@ -229,6 +236,7 @@ impl BackupKey {
             signature: [0; SIGNATURE_BYTES],
         };
         envelope.signature = sign(&pair, &envelope.statement(manifest))?;
+
         Ok((envelope, cipher))
     }
 }
@@ -266,6 +274,7 @@ impl BackupEnvelope {
         let (&certificate, rest) = rest.split_first_chunk()?;
         let (encapsulated_key, rest) = rest.split_at_checked(SUITE.encapsulated_key_bytes())?;
         let (file_key, signature) = rest.split_at_checked(KEY_BYTES + TAG_BYTES)?;
+
         Some(Self {
             signing_key,
             certificate,
@@ -288,6 +297,7 @@ impl BackupEnvelope {
     ) -> Result<ChunkCipher, CryptoError> {
         let DerivedKeys { authority, decryption_key, .. } = DerivedKeys::new(root, cluster)?;
         authority.verify(node, manifest, self)?;
+
         let info = hpke_info(manifest);
         let key = decrypt(&decryption_key, &self.encapsulated_key, &info, &[], &self.file_key)?;
         ChunkCipher::new(&key)
@@ -304,8 +314,8 @@ impl BackupEnvelope {
     }
 }
 
-/// AES-256-GCM for the chunks of one backup, in the STREAM construction: the nonce holds the chunk's
-/// number and marks the last chunk, so chunks cannot be reordered, dropped or appended.
+/// AES-256-GCM for the chunks of one backup, in the STREAM construction: the nonce holds the
+/// chunk's number and marks the last chunk, so chunks cannot be reordered, dropped or appended.
 #[derive(Debug)]
 pub struct ChunkCipher {
     key: LessSafeKey,
@@ -344,6 +354,7 @@ impl ChunkCipher {
     fn next_nonce(&mut self, is_last: bool) -> Result<Nonce, CryptoError> {
         let [a, b, c, d, e, f, g, h] = self.next_chunk.to_be_bytes();
         let nonce: [u8; NONCE_LEN] = [0, 0, 0, a, b, c, d, e, f, g, h, is_last.into()];
+
         let next = self.next_chunk.checked_add(1);
         self.next_chunk = next.ok_or(CryptoError::Library("counting chunks"))?;
         Ok(Nonce::assume_unique_for_key(nonce))
@@ -398,21 +409,28 @@ mod tests {
         assert!(BackupKey::from_secret(&stored, CLUSTER, NODE).is_some());
         assert!(BackupKey::from_secret(&stored, CLUSTER, NodeId::new(3)).is_none());
         assert!(BackupKey::from_secret(&stored, ClusterId::from_bytes([7; 16]), NODE).is_none());
-        for at in (0..stored.expose_secret().len()).step_by(16) {
+
+        for offset in (0..stored.expose_secret().len()).step_by(16) {
             let mut changed = stored.expose_secret().to_vec();
-            changed[at] ^= 1;
-            assert!(BackupKey::from_secret(&Secret::new(changed), CLUSTER, NODE).is_none(), "{at}");
+            changed[offset] ^= 1;
+            assert!(
+                BackupKey::from_secret(&Secret::new(changed), CLUSTER, NODE).is_none(),
+                "{offset}"
+            );
         }
     }
 
     #[test]
     fn public_values_do_not_suffice_to_forge_a_backup() {
-        let (root, genuine) = (RootKey::from_bytes([1; 32]), key_of(1));
+        let root = RootKey::from_bytes([1; 32]);
+        let genuine = key_of(1);
         let opens = |key: &BackupKey, node| {
             let (envelope, _) = key.begin_backup(b"manifest", &mut rng()).unwrap();
             envelope.open(&root, (CLUSTER, node), b"manifest").map(drop)
         };
+
         opens(&genuine, NODE).unwrap();
+
         let authority = || genuine.authority.clone();
         let self_certified = BackupKey { authority: authority(), ..key_of(2) };
         let with_copied_certificate = BackupKey { seed: Zeroizing::new([9; 32]), ..key_of(1) };
@@ -421,14 +439,17 @@ mod tests {
         {
             assert!(matches!(opens(key, node), Err(CryptoError::BadSignature)));
         }
+
         // A genuine signature does not cover a file key that the attacker has chosen.
         let (signed, _) = genuine.begin_backup(b"manifest", &mut rng()).unwrap();
-        let mut other = rng();
-        drop(RootKey::generate(&mut other));
-        let (own, _) = self_certified.begin_backup(b"manifest", &mut other).unwrap();
-        let (encapsulated_key, file_key) = (own.encapsulated_key, own.file_key);
+        let mut other_rng = rng();
+        drop(RootKey::generate(&mut other_rng));
+        let (forged, _) = self_certified.begin_backup(b"manifest", &mut other_rng).unwrap();
+        let encapsulated_key = forged.encapsulated_key;
+        let file_key = forged.file_key;
         let spliced = BackupEnvelope { encapsulated_key, file_key, ..signed };
-        let refused = spliced.open(&root, (CLUSTER, NODE), b"manifest");
-        assert!(matches!(refused, Err(CryptoError::BadSignature)));
+
+        let result = spliced.open(&root, (CLUSTER, NODE), b"manifest");
+        assert!(matches!(result, Err(CryptoError::BadSignature)));
     }
 }

@@ -94,6 +94,7 @@ impl Leaf {
     /// than P-256.
     pub fn read(der: &[u8]) -> Result<Self, CertificateError> {
         let certificate = parse(der)?;
+
         let names = certificate.subject_alternative_name();
         let names = names.map_err(|_| CertificateError::Malformed)?;
         let uris: Vec<&str> = names
@@ -102,8 +103,9 @@ impl Leaf {
             .filter_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None })
             .collect();
         let [uri] = uris.as_slice() else { return Err(CertificateError::UriCount(uris.len())) };
+
         let public_key = certified_key(certificate.public_key());
-        let (not_before, not_after) = validity(&certificate);
+        let Validity { not_before, not_after } = validity(&certificate);
         Ok(Self {
             uri: (*uri).to_owned(),
             not_before,
@@ -130,22 +132,24 @@ pub fn first_fingerprint(der: &[u8]) -> Result<Fingerprint, CertificateError> {
 /// Returns the time from which all certificates of a chain are valid. The value is untrusted until
 /// the chain is verified.
 pub fn chain_not_before(chain: &[impl AsRef<[u8]>]) -> Result<Timestamp, CertificateError> {
-    let mut begins = Err(CertificateError::Missing);
+    let mut latest: Option<Timestamp> = None;
     for der in chain {
-        let (not_before, _) = validity(&parse(der.as_ref())?);
-        begins = Ok(begins.map_or(not_before, |begins: Timestamp| begins.max(not_before)));
+        let not_before = validity(&parse(der.as_ref())?).not_before;
+        latest = latest.max(Some(not_before));
     }
-    begins
+
+    latest.ok_or(CertificateError::Missing)
 }
 
 /// Returns a certificate's expiry time, without verifying the certificate.
 pub fn not_after(der: &[u8]) -> Result<Timestamp, CertificateError> {
-    Ok(validity(&parse(der)?).1)
+    Ok(validity(&parse(der)?).not_after)
 }
 
 /// Returns the start and the end of a certificate's validity period, without verifying it.
 pub fn validity_period(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> {
-    Ok(validity(&parse(der)?))
+    let Validity { not_before, not_after } = validity(&parse(der)?);
+    Ok((not_before, not_after))
 }
 
 /// Returns a CA certificate's expiry time, after checking that it is a CA certificate for
@@ -155,11 +159,13 @@ pub(super) fn ca_not_after(der: &[u8], public_key: &[u8]) -> Result<Timestamp, C
     if !certificate.is_ca() {
         return Err(CertificateError::NotACa);
     }
+
     let key = certified_key(certificate.public_key());
     if key.is_none_or(|key| key != public_key) {
         return Err(CertificateError::KeyType);
     }
-    Ok(validity(&certificate).1)
+
+    Ok(validity(&certificate).not_after)
 }
 
 /// The trust anchors for one kind of certificate: one CA, or several during a CA rotation.
@@ -180,15 +186,18 @@ impl Authority {
         if certificates.is_empty() {
             return Err(CertificateError::Missing);
         }
+
         let mut anchors = Vec::with_capacity(certificates.len());
         for der in &certificates {
             if !parse(der)?.is_ca() {
                 return Err(CertificateError::NotACa);
             }
+
             let anchor =
                 webpki::anchor_from_trusted_cert(der).map_err(|_| CertificateError::Malformed)?;
             anchors.push(anchor.to_owned());
         }
+
         Ok(Self { name, certificates, anchors })
     }
 
@@ -200,9 +209,10 @@ impl Authority {
 
     /// Creates a set of trust anchors from the CA certificates in a PEM file.
     pub fn from_pem_file(name: &'static str, path: &Path) -> Result<Self, CertificateError> {
-        let file = |what: String| CertificateError::File { path: path.to_owned(), what };
+        let file_error =
+            |problem: String| CertificateError::File { path: path.to_owned(), what: problem };
         let certificates = read_pem_certificates(path)?;
-        Self::from_der(name, certificates).map_err(|error| file(error.to_string()))
+        Self::from_der(name, certificates).map_err(|error| file_error(error.to_string()))
     }
 
     pub fn certificates(&self) -> &[CertificateDer<'static>] {
@@ -266,8 +276,8 @@ impl Authority {
         if path.length == chain.len() {
             Ok(path.leaf)
         } else {
-            let what = "there is a certificate beside it that does not lead to the CA";
-            Err(CertificateError::Invalid(what.to_owned()))
+            let problem = "there is a certificate beside it that does not lead to the CA";
+            Err(CertificateError::Invalid(problem.to_owned()))
         }
     }
 
@@ -281,9 +291,11 @@ impl Authority {
         let first = CertificateDer::from(first.as_ref());
         let intermediates: Vec<CertificateDer<'_>> =
             intermediates.iter().map(|der| CertificateDer::from(der.as_ref())).collect();
-        let end = EndEntityCert::try_from(&first).map_err(|_| CertificateError::Malformed)?;
+        let end_entity =
+            EndEntityCert::try_from(&first).map_err(|_| CertificateError::Malformed)?;
+
         let time = UnixTime::since_unix_epoch(Duration::from_millis(now.as_millis()));
-        let path = end.verify_for_usage(
+        let path = end_entity.verify_for_usage(
             &[webpki::aws_lc_rs::ECDSA_P256_SHA256],
             &self.anchors,
             &intermediates,
@@ -293,18 +305,22 @@ impl Authority {
             None,
         );
         let path = path.map_err(|error| self.explain(error))?;
+
         let key = &path.anchor().subject_public_key_info;
         let anchor_index =
             self.anchors.iter().rposition(|anchor| anchor.subject_public_key_info == *key);
+
         let mut leaf = Leaf::read(&first)?;
         if !is_low_s(&parse(&first)?.signature_value.data) {
             return Err(CertificateError::SignatureForm);
         }
+
         let mut length = 1;
         for issuer in path.intermediate_certificates() {
-            leaf.not_after = leaf.not_after.min(validity(&parse(&issuer.der())?).1);
+            leaf.not_after = leaf.not_after.min(validity(&parse(&issuer.der())?).not_after);
             length += 1;
         }
+
         // The anchor came from `self.anchors`, so the search cannot fail.
         Ok(VerifiedPath { leaf, anchor_index: anchor_index.unwrap_or_default(), length })
     }
@@ -363,18 +379,23 @@ fn read_pem(
     path: &Path,
     allowed_labels: &[&str],
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-    let file = |what: String| CertificateError::File { path: path.to_owned(), what };
+    let file_error =
+        |problem: String| CertificateError::File { path: path.to_owned(), what: problem };
+
     // The buffer is zeroised afterwards, because it may contain a private key.
     let bytes = File::open(path).and_then(|file| read_secret(file, MAX_PEM_BYTES));
-    let bytes = bytes.map_err(|error| file(error.to_string()))?;
+    let bytes = bytes.map_err(|error| file_error(error.to_string()))?;
+
     let certificates: Vec<CertificateDer<'static>> =
-        pem::read(&bytes, allowed_labels).map_err(|fault| file(fault.to_string()))?;
+        pem::read(&bytes, allowed_labels).map_err(|fault| file_error(fault.to_string()))?;
     if certificates.is_empty() {
-        return Err(file("holds no certificate (a line BEGIN CERTIFICATE)".to_owned()));
+        return Err(file_error("holds no certificate (a line BEGIN CERTIFICATE)".to_owned()));
     }
+
     for (number, der) in (1..).zip(&certificates) {
-        parse(der).map_err(|error| file(format!("certificate {number}: {error}")))?;
+        parse(der).map_err(|error| file_error(format!("certificate {number}: {error}")))?;
     }
+
     Ok(certificates)
 }
 
@@ -385,12 +406,22 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, CertificateError> {
     }
 }
 
-fn validity(certificate: &X509Certificate<'_>) -> (Timestamp, Timestamp) {
+/// The validity period of a certificate.
+struct Validity {
+    not_before: Timestamp,
+    not_after: Timestamp,
+}
+
+fn validity(certificate: &X509Certificate<'_>) -> Validity {
     let millis = |seconds: i64| {
         Timestamp::from_millis(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
     };
+
     let validity = certificate.validity();
-    (millis(validity.not_before.timestamp()), millis(validity.not_after.timestamp()))
+    Validity {
+        not_before: millis(validity.not_before.timestamp()),
+        not_after: millis(validity.not_after.timestamp()),
+    }
 }
 
 #[cfg(test)]

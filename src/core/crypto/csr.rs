@@ -55,6 +55,7 @@ pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
     if !(1..=limits::MAX_CSR_BYTES).contains(&der.len()) {
         return Err(CsrError::Size);
     }
+
     let Ok(([], request)) = X509CertificationRequest::from_der(der) else {
         return Err(CsrError::Malformed);
     };
@@ -62,12 +63,14 @@ pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
     if info.version != X509Version::V1 {
         return Err(CsrError::Malformed);
     }
+
     let public_key = certified_key(&info.subject_pki)
         .filter(|_| is_ecdsa_sha256(&request.signature_algorithm))
         .ok_or(CsrError::KeyType)?;
     UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key)
         .verify(info.raw, request.signature_value.data.as_ref())
         .map_err(|_| CsrError::Signature)?;
+
     check_extensions(&request, uri)?;
     Ok(public_key)
 }
@@ -75,15 +78,17 @@ pub fn read_csr(der: &[u8], uri: &str) -> Result<CertificateKey, CsrError> {
 /// Checks that the CSR has at most one extension request, with at most one extension: the subject
 /// alternative name.
 fn check_extensions(request: &X509CertificationRequest<'_>, uri: &str) -> Result<(), CsrError> {
-    let mut lists = request.certification_request_info.iter_attributes();
-    let Some(first) = lists.next() else { return Ok(()) };
+    let mut attributes = request.certification_request_info.iter_attributes();
+    let Some(first) = attributes.next() else { return Ok(()) };
     let ParsedCriAttribute::ExtensionRequest(requested) = first.parsed_attribute() else {
         return Err(CsrError::Extension);
     };
+
     let mut requested = requested.extensions.iter();
-    if lists.next().is_some() {
+    if attributes.next().is_some() {
         return Err(CsrError::Extension);
     }
+
     let Some(extension) = requested.next() else { return Ok(()) };
     let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() else {
         return Err(CsrError::Extension);
@@ -91,6 +96,7 @@ fn check_extensions(request: &X509CertificationRequest<'_>, uri: &str) -> Result
     if requested.next().is_some() {
         return Err(CsrError::Extension);
     }
+
     match names.general_names.as_slice() {
         [GeneralName::URI(requested_uri)] if *requested_uri == uri => Ok(()),
         _ => Err(CsrError::ForeignName),

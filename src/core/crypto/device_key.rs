@@ -45,13 +45,15 @@ impl DeviceKey {
     /// Creates a CSR signed by this key. It requests `uri`, or leaves the name to the cluster if
     /// `uri` is `None`.
     pub fn csr(&self, uri: Option<&str>) -> Result<Vec<u8>, CryptoError> {
-        let refused = |_: rcgen::Error| CryptoError::Library("PKCS #10");
+        let library_error = |_: rcgen::Error| CryptoError::Library("PKCS #10");
+
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         if let Some(uri) = uri {
-            params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(refused)?)];
+            params.subject_alt_names = vec![SanType::URI(uri.try_into().map_err(library_error)?)];
         }
-        let request = params.serialize_request(&key_pair(&self.pkcs8)?).map_err(refused)?;
+
+        let request = params.serialize_request(&key_pair(&self.pkcs8)?).map_err(library_error)?;
         Ok(request.der().to_vec())
     }
 
@@ -82,14 +84,17 @@ mod tests {
     #[test]
     fn key_round_trips_through_pem_and_its_csr_is_accepted() {
         let key = DeviceKey::generate().unwrap();
-        let read = DeviceKey::from_pem(key.expose_pem().as_bytes()).unwrap();
-        assert_eq!(read.public_key(), key.public_key());
+        let parsed = DeviceKey::from_pem(key.expose_pem().as_bytes()).unwrap();
+        assert_eq!(parsed.public_key(), key.public_key());
+
         let uri = "spiffe://c/agent/d";
         for requested_uri in [None, Some(uri)] {
-            assert_eq!(read_csr(&read.csr(requested_uri).unwrap(), uri), Ok(*key.public_key()));
+            assert_eq!(read_csr(&parsed.csr(requested_uri).unwrap(), uri), Ok(*key.public_key()));
         }
-        let foreign = read.csr(Some("spiffe://c/operator/root")).unwrap();
+
+        let foreign = parsed.csr(Some("spiffe://c/operator/root")).unwrap();
         assert_eq!(read_csr(&foreign, uri), Err(CsrError::ForeignName));
+
         assert_eq!(format!("{key:?}"), "DeviceKey([redacted])");
         assert!(DeviceKey::from_pem(b"").is_err());
     }

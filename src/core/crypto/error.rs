@@ -45,7 +45,8 @@ pub enum CryptoError {
     },
     /// The root key is not the cluster's current one.
     #[error(
-        "it is not this cluster's current root key: it belongs to another cluster, or was replaced by `holdfast root-key rekey`"
+        "it is not this cluster's current root key: it belongs to another cluster, or was \
+         replaced by `holdfast root-key rekey`"
     )]
     WrongRootKey,
     /// The root key cannot be split with this share count or threshold.
@@ -134,7 +135,8 @@ pub enum CertificateError {
     /// The signature is valid but in high-S form, which would give the certificate a second
     /// fingerprint.
     #[error(
-        "the CA's signature is not in low-S form (its s is above half of the curve's order), which could bypass the deny-list: reissue the certificate with holdfast cert"
+        "the CA's signature is not in low-S form (its s is above half of the curve's order), \
+         which could bypass the deny-list: reissue the certificate with holdfast cert"
     )]
     SignatureForm,
 }

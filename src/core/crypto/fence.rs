@@ -63,7 +63,7 @@ impl FenceOrder {
 
     /// Parses an order without verifying it.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, FieldError> {
-        let parsed = Some(bytes).filter(|bytes| bytes.len() <= MAX_ORDER_BYTES).and_then(parse);
+        let parsed = if bytes.len() <= MAX_ORDER_BYTES { parse(bytes) } else { None };
         parsed
             .ok_or_else(|| FieldError::new("order", "must be a fence order of at most 8192 bytes"))
     }
@@ -103,6 +103,7 @@ fn statement(fields: &FenceFields, chain: &[Bytes]) -> Vec<u8> {
         fields.backup_time.as_millis(),
         fields.signed_at.as_millis(),
     ];
+
     let mut bytes =
         [LABEL, ids.as_flattened(), numbers.map(u64::to_be_bytes).as_flattened()].concat();
     for certificate in chain {
@@ -116,9 +117,11 @@ fn parse(bytes: &[u8]) -> Option<FenceOrder> {
     fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
         rest.split_off(..N)?.try_into().ok()
     }
+
     let (bytes, user_signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
     let (bytes, root_signature) = bytes.split_last_chunk::<SIGNATURE_BYTES>()?;
     let rest = &mut bytes.strip_prefix(LABEL)?;
+
     let number = |rest: &mut &[u8]| take(rest).map(u64::from_be_bytes);
     let fields = FenceFields {
         id: RequestId::from_bytes(take(rest)?),
@@ -131,11 +134,13 @@ fn parse(bytes: &[u8]) -> Option<FenceOrder> {
         backup_time: Timestamp::from_millis(number(rest)?),
         signed_at: Timestamp::from_millis(number(rest)?),
     };
+
     let mut chain = Vec::new();
     while !rest.is_empty() {
         let length = usize::try_from(number(rest)?).ok()?;
         chain.push(Bytes::copy_from_slice(rest.split_off(..length)?));
     }
+
     let [root_signature, user_signature] =
         [root_signature, user_signature].map(|signature| Bytes::copy_from_slice(signature));
     Some(FenceOrder { fields, chain, root_signature, user_signature })

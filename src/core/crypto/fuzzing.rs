@@ -46,16 +46,20 @@ fn sealed_key_of(suite: CipherSuite, bytes: &[u8]) -> bool {
     let (Ok(sealed), Ok(key)) = (sealed, PrivateKey::from_slice(suite, &PRIVATE_KEY)) else {
         return false;
     };
+
     let opened = [Part::Key, Part::Package].map(|part| open(&key, &binding(), part, &sealed));
+
     let moved = Binding { version: KeyVersion::new(2), ..binding() };
     let moved = open(&key, &moved, Part::Key, &sealed);
     assert!(matches!(moved, Err(CryptoError::DecryptionFailed)), "another version's key opens");
+
     let ([Ok(secret), _] | [_, Ok(secret)]) = &opened else { return false };
     // Only a seed or an equivalent input decrypts, because the fuzzer cannot forge a tag.
     assert!(secret.expose_secret().len() <= KEY_PLAINTEXT_BYTES.max(ciphertext.len()));
     if let Ok(text) = std::str::from_utf8(secret.expose_secret()) {
-        typed(text);
+        check_typed_key(text);
     }
+
     true
 }
 
@@ -63,8 +67,10 @@ fn sealed_key_of(suite: CipherSuite, bytes: &[u8]) -> bool {
 pub(crate) fn wrapped_key(bytes: &[u8]) -> bool {
     let root = RootKey::from_bytes([0x24; 32]);
     let purposes = [WrapPurpose::Signer, WrapPurpose::Epoch(Epoch::new(1), CipherSuite::X25519)];
+
     let unwrapped = purposes.map(|purpose| root.unwrap(purpose, CLUSTER, bytes));
     assert!(unwrapped.iter().all(Result::is_ok), "the library refuses");
+
     let opened = unwrapped.into_iter().flatten().flatten();
     let keys: Vec<_> = opened
         .map(|secret| PrivateKey::from_slice(CipherSuite::X25519, secret.expose_secret()))
@@ -76,16 +82,18 @@ pub(crate) fn wrapped_key(bytes: &[u8]) -> bool {
 /// Parses a recovery key of each kind, strictly and leniently. A parsed key must have one canonical
 /// form.
 pub fn recovery_key(bytes: &[u8]) -> bool {
-    std::str::from_utf8(bytes).is_ok_and(typed)
+    std::str::from_utf8(bytes).is_ok_and(check_typed_key)
 }
 
-fn typed(text: &str) -> bool {
-    let read = ProtectorKind::ALL.map(|kind| {
+fn check_typed_key(text: &str) -> bool {
+    let parsed = ProtectorKind::ALL.map(|kind| {
         let strict = RecoveryKey::parse(kind, text);
         let lenient = RecoveryKey::parse_lenient(kind, text);
+
         if let Ok(strict) = &strict {
             assert!(lenient.as_ref() == Ok(strict), "read leniently it is another key");
         }
+
         lenient.is_ok_and(|key| {
             assert!(RecoveryKey::parse(kind, key.expose_secret()).as_ref() == Ok(&key));
             assert_eq!(
@@ -95,7 +103,8 @@ fn typed(text: &str) -> bool {
             true
         })
     });
-    read.contains(&true)
+
+    parsed.contains(&true)
 }
 
 /// Parses the input as a CSR, and again as CSR content signed with a known test key, because only
@@ -103,12 +112,14 @@ fn typed(text: &str) -> bool {
 /// signed it.
 pub fn csr(bytes: &[u8]) -> bool {
     let unmodified = read_csr(bytes, &uri());
+
     let Some((signed, key)) = sign_with_test_key(bytes) else { return unmodified.is_ok() };
-    let ours = read_csr(&signed, &uri());
-    if let Ok(found) = &ours {
-        assert_eq!(found, &key, "another key than the one that signed");
+    let resigned = read_csr(&signed, &uri());
+    if let Ok(accepted_key) = &resigned {
+        assert_eq!(accepted_key, &key, "another key than the one that signed");
     }
-    unmodified.is_ok() || ours.is_ok()
+
+    unmodified.is_ok() || resigned.is_ok()
 }
 
 fn uri() -> String {
@@ -124,12 +135,15 @@ const ECDSA: &[u8] = &[0x30, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];
 /// public key.
 fn sign_with_test_key(info: &[u8]) -> Option<(Vec<u8>, CertificateKey)> {
     use rcgen::{PublicKeyData as _, SigningKey as _};
+
     let pair = IssuerKey::from_pkcs8(&known_pkcs8(CSR_KEY)).ok()?;
     let key = CertificateKey::try_from(pair.der_bytes()).ok()?;
     let signature = pair.sign(info).ok()?;
+
     // A BIT STRING with no unused bits.
-    let begin = [3, u8::try_from(signature.len() + 1).ok()?, 0];
-    let body = [info, ECDSA, &begin, &signature].concat();
+    let bit_string_header = [3, u8::try_from(signature.len() + 1).ok()?, 0];
+    let body = [info, ECDSA, &bit_string_header, &signature].concat();
+
     let [high, low] = u16::try_from(body.len()).ok()?.to_be_bytes();
     // A SEQUENCE with a minimally encoded length.
     let header = match (high, low) {
@@ -145,9 +159,9 @@ pub(crate) fn enrolment_token(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     match text.parse::<EnrolmentToken>() {
         Ok(token) => {
-            let again = token.expose_text().parse::<EnrolmentToken>();
-            let again = again.map(|again| (again.id(), again.digest()));
-            assert_eq!(again, Ok((token.id(), token.digest())));
+            let reparsed = token.expose_text().parse::<EnrolmentToken>();
+            let reparsed = reparsed.map(|reparsed| (reparsed.id(), reparsed.digest()));
+            assert_eq!(reparsed, Ok((token.id(), token.digest())));
             true
         }
         Err(error) => {
@@ -166,12 +180,14 @@ pub fn share(bytes: &[u8]) -> bool {
 /// Checks that a parsed share round-trips, and that it yields no key alone or when given twice.
 fn check_share(text: &[u8]) -> bool {
     let Ok(share) = Share::parse(text) else { return false };
+
     let text = share.expose_text();
-    let again = Share::parse(text.as_bytes());
-    assert!(again.as_ref().is_ok_and(|again| again.label() == share.label()), "{share:?}");
+    let reparsed = Share::parse(text.as_bytes());
+    assert!(reparsed.as_ref().is_ok_and(|reparsed| reparsed.label() == share.label()), "{share:?}");
+
     assert!(Share::combine(&[&share]).is_err(), "{share:?}");
-    if let Ok(again) = &again {
-        assert!(Share::combine(&[&share, again]).is_err(), "given twice it counts twice");
+    if let Ok(reparsed) = &reparsed {
+        assert!(Share::combine(&[&share, reparsed]).is_err(), "given twice it counts twice");
     }
     true
 }
@@ -183,12 +199,15 @@ pub(crate) fn tang_request(bytes: &[u8]) -> bool {
     let Ok(request) = ExchangeRequest::parse(&String::from_utf8_lossy(path), body) else {
         return false;
     };
-    let again = ExchangeRequest::parse(&request.path(), request.point.to_jwk().as_bytes());
-    assert_eq!(again, Ok(request));
+
+    let reparsed = ExchangeRequest::parse(&request.path(), request.point.to_jwk().as_bytes());
+    assert_eq!(reparsed, Ok(request));
+
     let Ok(epoch) = PrivateKey::from_slice(CipherSuite::X25519, &PRIVATE_KEY) else { return false };
     let Ok(key) = ExchangeKey::derive(&epoch, (request.device, binding().volume), &[4; 16]) else {
         return false;
     };
+
     let answer = key.exchange(&request.point);
     assert_eq!(Point::from_jwk(answer.to_jwk().as_bytes()), Ok(answer));
     true
@@ -200,6 +219,7 @@ pub fn seeds() -> Vec<crate::fuzzing::Seed> {
 
     const TEXT: &str = "471207-278498-422125-177177-561902-537405-468006-693451";
     const LUKS2: &str = "hbrclucn-fjvbnnkt-ihrlfjed-kvjdinel-dgbfcjer-lgkbfnev-kntkhrhl-ddjvjhrg";
+
     let mut seeds = Vec::new();
     let secrets = [
         ("key", CipherSuite::X25519, Part::Key, TEXT.as_bytes()),
@@ -214,6 +234,7 @@ pub fn seeds() -> Vec<crate::fuzzing::Seed> {
         let bytes = [&sealed.encapsulated_key[..], &sealed.ciphertext].concat();
         seeds.push(("sealed_key", name.to_owned(), bytes));
     }
+
     let root = RootKey::from_bytes([0x24; 32]);
     for (name, purpose) in [
         ("signer", WrapPurpose::Signer),
@@ -222,6 +243,7 @@ pub fn seeds() -> Vec<crate::fuzzing::Seed> {
         let wrapped = root.wrap(purpose, CLUSTER, &PRIVATE_KEY, &mut rng()).unwrap();
         seeds.push(("wrapped_key", name.to_owned(), wrapped.to_vec()));
     }
+
     let typed = format!("  {}\n", TEXT.replace('-', " \u{2013} "));
     for (name, text) in [
         ("bitlocker", TEXT),
@@ -231,10 +253,13 @@ pub fn seeds() -> Vec<crate::fuzzing::Seed> {
     ] {
         seeds.push(("recovery_key", name.to_owned(), text.as_bytes().to_vec()));
     }
+
     seeds.extend(credential_seeds());
+
     let path = format!("/{}/rec/{}", binding().device, "A".repeat(43));
     let request = crate::fuzzing::join([path.as_str(), super::testing::TANG_GENERATOR]);
     seeds.push(("tang_request", "clevis".to_owned(), request));
+
     seeds
 }
 
@@ -255,27 +280,33 @@ fn credential_seeds() -> Vec<crate::fuzzing::Seed> {
         let mut params = CertificateParams::default();
         params.subject_alt_names = names;
         let request = params.serialize_request(&key).unwrap().der().to_vec();
+
         // The signed part alone, so that fuzzers can mutate it.
-        let (_, read) = X509CertificationRequest::from_der(&request).unwrap();
-        let info = read.certification_request_info.raw.to_vec();
+        let (_, parsed) = X509CertificationRequest::from_der(&request).unwrap();
+        let info = parsed.certification_request_info.raw.to_vec();
         seeds.push(("csr", format!("{name}-info"), info));
         seeds.push(("csr", name.to_owned(), request));
     }
+
     let token = EnrolmentToken::generate(&mut rng());
     seeds.push(("enrolment_token", "token".to_owned(), token.expose_text().as_bytes().to_vec()));
+
     let root = RootKey::from_bytes([0x24; 32]);
     for (name, splitting) in [("share", (5, 3)), ("share-alone", (2, 2))] {
         let shares = Share::split(&root, CLUSTER, splitting, &mut rng()).unwrap();
         let text = shares[0].expose_text();
         seeds.push(("share", name.to_owned(), text.as_bytes().to_vec()));
+
         let digits = text.trim_start_matches(super::SHARE_PREFIX).replace('-', "");
         let mut content = hex::decode(digits).unwrap();
         content.truncate(content.len() - 5);
         seeds.push(("share", format!("{name}-content"), content));
+
         let typed = text.to_uppercase().replace("HOLDFAST-SHARE-V1:", "holdfast-share-v1:");
         let typed = typed.replace('-', " ").replace("holdfast share v1:", " holdfast-share-v1: ");
         seeds.push(("share", format!("{name}-typed"), typed.into_bytes()));
     }
+
     seeds
 }
 

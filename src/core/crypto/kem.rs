@@ -37,6 +37,7 @@ impl PrivateKey {
     pub fn generate(suite: CipherSuite, rng: &mut (impl CryptoRng + ?Sized)) -> Self {
         let mut seed = Zeroizing::new([0; PRIVATE_KEY_BYTES]);
         rng.fill_bytes(seed.as_mut());
+
         Self(match suite {
             CipherSuite::X25519 => SuiteKey::X25519(X25519::derive_keypair(seed.as_ref()).0),
             CipherSuite::XWing => SuiteKey::XWing(Box::new(XWing::derive_keypair(seed.as_ref()).0)),
@@ -85,7 +86,9 @@ impl PrivateKey {
         {
             return decrypt(self, encapsulated_key, info, &[], sealed).is_ok();
         }
-        let (encapsulated, key) = (encapsulated_key.to_vec(), self.expose_secret().to_vec());
+
+        let encapsulated = encapsulated_key.to_vec();
+        let key = self.expose_secret().to_vec();
         let opened = SUITE.open(&EncapsulatedSecret(encapsulated), info, &[], sealed, &key.into());
         opened.map(Zeroizing::new).is_ok()
     }
@@ -139,6 +142,7 @@ fn encrypt_with<K: Kem>(
             aad,
             &mut rng,
         )?;
+
     buffer.extend_from_slice(&tag.to_bytes());
     Ok(Bytes::copy_from_slice(&encapsulated.to_bytes()))
 }
@@ -167,6 +171,7 @@ fn decrypt_with<K: Kem>(
 ) -> Result<Zeroizing<Vec<u8>>, HpkeError> {
     let (ciphertext, tag) = sealed.split_last_chunk::<TAG_BYTES>().ok_or(HpkeError::OpenError)?;
     let mut buffer = Zeroizing::new(ciphertext.to_vec());
+
     hpke::single_shot_open_inout_detached::<AesGcm256, HkdfSha256, K>(
         &OpModeR::Base,
         private_key,

@@ -93,8 +93,9 @@ pub(super) fn key_pair(pkcs8: &Secret) -> Result<KeyPair, CryptoError> {
 pub(super) fn certified_key(info: &SubjectPublicKeyInfo<'_>) -> Option<CertificateKey> {
     let curve = info.algorithm.parameters.as_ref()?.as_oid().ok()?;
     let key = CertificateKey::try_from(info.subject_public_key.data.as_ref()).ok()?;
-    let known = info.algorithm.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == OID_EC_P256;
-    Some(key).filter(|key| known && key.first() == Some(&UNCOMPRESSED))
+
+    let is_p256 = info.algorithm.algorithm == OID_KEY_TYPE_EC_PUBLIC_KEY && curve == OID_EC_P256;
+    Some(key).filter(|key| is_p256 && key.first() == Some(&UNCOMPRESSED))
 }
 
 /// Returns true if the signature algorithm is ECDSA with SHA-256.
@@ -123,8 +124,9 @@ pub(super) fn is_low_s(signature: &[u8]) -> bool {
     let Ok(([], EcdsaSigValue { s, .. })) = EcdsaSigValue::from_der(signature) else {
         return false;
     };
+
     let digits = s.as_ref();
-    let digits = digits.iter().position(|digit| *digit != 0).and_then(|at| digits.get(at..));
+    let digits = digits.iter().position(|digit| *digit != 0).and_then(|start| digits.get(start..));
     digits.is_some_and(|digits| {
         digits.len() < HALF_ORDER.len()
             || (digits.len() == HALF_ORDER.len() && *digits <= HALF_ORDER[..])
@@ -145,6 +147,7 @@ impl IssuerKey {
         let pkcs8 = self.0.serialized_der();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pkcs8);
         let pair = pair.map_err(|_| CryptoError::BadPrivateKey)?;
+
         let scalar = AsBigEndian::<EcPrivateKeyBin<'_>>::as_be_bytes(&pair.private_key());
         Ok(Secret::new(scalar.map_err(|_| CryptoError::BadPrivateKey)?.as_ref().to_vec()))
     }
@@ -186,6 +189,7 @@ impl SigningKey for IssuerKey {
                 return Ok(signature);
             }
         }
+
         Err(rcgen::Error::RingUnspecified)
     }
 }

@@ -95,6 +95,7 @@ impl KeyringParts {
         let key = signer.private_key.expose_secret();
         let pair = Signer::new(&signer.chain, key)?;
         pair.expect_uri(&escrow_signer_uri(cluster))?;
+
         let parts = SignerParts {
             chain: signer.chain.clone(),
             private_key: root.wrap(WrapPurpose::Signer, cluster, key, rng)?,
@@ -115,14 +116,17 @@ impl KeyringParts {
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<EpochParts, CryptoError> {
         root.check(cluster, &self.root_check)?;
+
         let last = self.epochs.last().ok_or(CryptoError::BadEpochs)?;
         let suite = suite.unwrap_or(last.public_key.suite());
         let last = last.epoch.max(above);
         let next = last.get().checked_add(1).map(Epoch::new);
         let next = next.ok_or(CryptoError::EpochsExhausted(last))?;
+
         let key = root.unwrap(WrapPurpose::Signer, cluster, &self.signer.private_key)?;
         let key = key.ok_or(CryptoError::DamagedKeyring("the signer's private key"))?;
         let signer = Signer::new(&self.signer.chain, key.expose_secret())?;
+
         generate_epoch(root, cluster, &signer, next, suite, rng)
     }
 
@@ -135,24 +139,29 @@ impl KeyringParts {
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<Self, CryptoError> {
         root.check(cluster, &self.root_check)?;
-        let mut rewrap_key = |purpose, wrapped: &Bytes, what| {
+
+        let mut rewrap_key = |purpose, wrapped: &Bytes, description| {
             let secret = root.unwrap(purpose, cluster, wrapped)?;
-            let secret = secret.ok_or(CryptoError::DamagedKeyring(what))?;
+            let secret = secret.ok_or(CryptoError::DamagedKeyring(description))?;
             new.wrap(purpose, cluster, secret.expose_secret(), rng)
         };
+
         let mut rewrapped = self.clone();
         rewrapped.root_check = new.check_value(cluster)?;
         rewrapped.signer.private_key =
             rewrap_key(WrapPurpose::Signer, &self.signer.private_key, "the signer's private key")?;
+
         for part in &mut rewrapped.epochs {
             let purpose = WrapPurpose::Epoch(part.epoch, part.public_key.suite());
             part.private_key = rewrap_key(purpose, &part.private_key, "an epoch's private key")?;
         }
+
         for ca in &mut rewrapped.agent_cas {
             let purpose = WrapPurpose::AgentCa(ca.number);
             ca.private_key =
                 rewrap_key(purpose, &ca.private_key, "the private key of an agent CA")?;
         }
+
         Ok(rewrapped)
     }
 
@@ -175,6 +184,7 @@ fn generate_epoch(
     let public_key = key.public_key();
     let wrapped =
         root.wrap(WrapPurpose::Epoch(epoch, suite), cluster, key.expose_secret().as_ref(), rng)?;
+
     let statement =
         escrow_key_statement(&EscrowPublicKey { cluster, epoch, key: public_key.clone() });
     Ok(EpochParts { epoch, public_key, private_key: wrapped, signature: signer.sign(&statement)? })
@@ -199,12 +209,14 @@ impl UnlockedKeyring {
         rng: &mut (impl CryptoRng + ?Sized),
     ) -> Result<Self, CryptoError> {
         root.check(cluster, &parts.root_check)?;
-        let mut epochs = BTreeMap::new();
-        let is_first = |epoch: &EpochParts| epoch.epoch.get() == 1;
-        let ascend = parts.epochs.is_sorted_by(|one, next| one.epoch < next.epoch);
-        if !(parts.epochs.first().is_some_and(is_first) && ascend) {
+
+        let starts_at_one = parts.epochs.first().is_some_and(|first| first.epoch.get() == 1);
+        let ascends = parts.epochs.is_sorted_by(|previous, next| previous.epoch < next.epoch);
+        if !(starts_at_one && ascends) {
             return Err(CryptoError::BadEpochs);
         }
+
+        let mut epochs = BTreeMap::new();
         for part in &parts.epochs {
             let wrapped = root.unwrap(
                 WrapPurpose::Epoch(part.epoch, part.public_key.suite()),
@@ -214,11 +226,13 @@ impl UnlockedKeyring {
             let key = wrapped.ok_or(CryptoError::DamagedKeyring("an epoch's private key"))?;
             let key = PrivateKey::from_slice(part.public_key.suite(), key.expose_secret())
                 .map_err(|_| CryptoError::DamagedKeyring("an epoch's private key"))?;
+
             let public =
                 EscrowPublicKey { cluster, epoch: part.epoch, key: part.public_key.clone() };
             self_test(&public, &key, rng)?;
             epochs.insert(part.epoch, key);
         }
+
         let agent_ca = parts.agent_cas.last();
         let agent_ca = agent_ca.map(|ca| AgentCaSigner::unlock(root, cluster, ca));
         Ok(Self { cluster, epochs, agent_ca })
@@ -234,8 +248,9 @@ impl UnlockedKeyring {
         if binding.cluster != self.cluster {
             return Err(CryptoError::ForeignCluster);
         }
-        let key = self.epochs.get(&sealed.epoch);
-        seal::open(key.ok_or(CryptoError::UnknownEpoch(sealed.epoch))?, binding, part, sealed)
+
+        let key = self.epochs.get(&sealed.epoch).ok_or(CryptoError::UnknownEpoch(sealed.epoch))?;
+        seal::open(key, binding, part, sealed)
     }
 
     /// Returns true if [`UnlockedKeyring::open`] would succeed, in about half its time. Shared
@@ -271,11 +286,8 @@ impl UnlockedKeyring {
         owner: (DeviceId, VolumeId),
         nonce: &[u8; 16],
     ) -> Result<ExchangeKey, CryptoError> {
-        ExchangeKey::derive(
-            self.epochs.get(&epoch).ok_or(CryptoError::UnknownEpoch(epoch))?,
-            owner,
-            nonce,
-        )
+        let key = self.epochs.get(&epoch).ok_or(CryptoError::UnknownEpoch(epoch))?;
+        ExchangeKey::derive(key, owner, nonce)
     }
 
     /// Returns true if the keyring has the private key of `epoch`.
@@ -298,9 +310,10 @@ impl UnlockedKeyring {
     ) -> Result<Sealed, CryptoError> {
         let secret = self.open(binding, part, sealed)?;
         let resealed = seal::seal(to, binding, part, secret.expose_secret(), rng)?;
+
         // Verify the new ciphertext: one that cannot be decrypted must not replace one that can.
-        let again = self.open(binding, part, &resealed)?;
-        if again.expose_secret() == secret.expose_secret() {
+        let reopened = self.open(binding, part, &resealed)?;
+        if reopened.expose_secret() == secret.expose_secret() {
             Ok(resealed)
         } else {
             Err(CryptoError::SelfTest(to.epoch))
@@ -350,6 +363,7 @@ fn self_test(
         protector_kind: ProtectorKind::Luks2RecoveryKey,
         version: KeyVersion::NONE,
     };
+
     let sealed = seal::seal(public, &binding, Part::Key, CANARY, rng)?;
     match seal::open(key, &binding, Part::Key, &sealed) {
         Ok(opened) if opened.expose_secret() == CANARY => Ok(()),

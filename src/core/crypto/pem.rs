@@ -34,7 +34,8 @@ pub enum PemFault {
     NotText(#[from] NotText),
     /// A line resembles a BEGIN or END line but is malformed.
     #[error(
-        "line {0} is damaged: the begin and the end of a block are lines of their own, with five dashes on each side"
+        "line {0} is damaged: the begin and the end of a block are lines of their own, with five \
+         dashes on each side"
     )]
     Marker(usize),
     /// A PEM block has no END line, or one with another label.
@@ -78,9 +79,11 @@ pub(crate) fn read_any_private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static
     let other_forms = ["EC PRIVATE KEY", "RSA PRIVATE KEY", "EC PARAMETERS"];
     let forms = [KEY_FILE_LABELS.as_slice(), &other_forms].concat();
     let mut keys = read::<PrivateKeyDer<'_>>(bytes, &forms)?;
-    match (keys.pop(), keys.len()) {
-        (Some(key), 0) => Ok(key),
-        (key, others) => Err(PemFault::Keys(others.saturating_add(key.iter().count()))),
+
+    let count = keys.len();
+    match keys.pop() {
+        Some(key) if count == 1 => Ok(key),
+        _ => Err(PemFault::Keys(count)),
     }
 }
 
@@ -94,13 +97,14 @@ pub(crate) fn read<T: PemObject>(
     allowed_labels: &[&str],
 ) -> Result<Vec<T>, PemFault> {
     let text = decode_text(bytes)?;
-    let begins = blocks(&text, allowed_labels)?;
+    let blocks = blocks(&text, allowed_labels)?;
+
     // Parse each block separately, so that an error can name the corrupt one.
-    begins
+    blocks
         .into_iter()
         .filter_map(|(line, block)| {
-            let mut found = T::pem_slice_iter(block.as_bytes());
-            Some(found.next()?.map_err(|_| PemFault::Content(line)))
+            let mut objects = T::pem_slice_iter(block.as_bytes());
+            Some(objects.next()?.map_err(|_| PemFault::Content(line)))
         })
         .collect()
 }
@@ -118,6 +122,7 @@ pub(super) fn read_key_file_block<T>(
     let Some((line, block)) = blocks.find(|(_, block)| block.starts_with(&begin)) else {
         return Ok(None);
     };
+
     let mut digits = Zeroizing::new(String::with_capacity(block.len()));
     digits.extend(block.lines().filter(|line| !line.starts_with('-')).map(str::trim));
     let content = STANDARD.decode(digits.as_bytes()).ok().map(Zeroizing::new);
@@ -127,13 +132,15 @@ pub(super) fn read_key_file_block<T>(
 /// Encodes `content` as one block.
 pub(super) fn write(label: &str, content: &[u8]) -> Zeroizing<String> {
     let digits = Zeroizing::new(STANDARD.encode(content));
+
     // Allocate the full capacity up front: a reallocation would leave copies of the secret in
     // memory.
     let lines = digits.len().div_ceil(LINE_LEN);
     let mut text = String::with_capacity(digits.len() + lines + 2 * label.len() + 64);
+
     text.push_str(&format!("-----BEGIN {label}-----\n"));
-    for (n, digit) in digits.chars().enumerate() {
-        if n > 0 && n.is_multiple_of(LINE_LEN) {
+    for (index, digit) in digits.chars().enumerate() {
+        if index > 0 && index.is_multiple_of(LINE_LEN) {
             text.push('\n');
         }
         text.push(digit);
@@ -158,37 +165,52 @@ fn decode_text(bytes: &[u8]) -> Result<Zeroizing<String>, PemFault> {
 /// Splits PEM text into blocks, and returns each with the number of its first line, starting at 1.
 fn blocks<'a>(text: &'a str, allowed_labels: &[&str]) -> Result<Vec<(usize, &'a str)>, PemFault> {
     let mut blocks = Vec::new();
-    // Line number, byte offset and label of the currently open block.
-    let mut open: Option<(usize, usize, &str)> = None;
+    let mut open: Option<OpenBlock<'a>> = None;
     let mut offset = 0_usize;
-    for (number, whole) in (1..).zip(text.split_inclusive('\n')) {
-        let line = whole.trim_end();
+
+    for (number, raw_line) in (1..).zip(text.split_inclusive('\n')) {
+        let line = raw_line.trim_end();
         let end = offset.saturating_add(line.len());
+
         match (marker(line), open) {
             (Some(Marker::Begin(name)), None) => {
                 if !allowed_labels.contains(&name) {
-                    let (found, wanted) = (name.to_owned(), allowed_labels.join(" or "));
+                    let found = name.to_owned();
+                    let wanted = allowed_labels.join(" or ");
                     return Err(PemFault::Kind { line: number, found, wanted });
                 }
-                open = Some((number, offset, name));
+
+                open = Some(OpenBlock { line: number, offset, label: name });
             }
-            (Some(Marker::End(name)), Some((line, begin, begun))) if name == begun => {
-                blocks.push((line, text.get(begin..end).unwrap_or_default()));
+            (Some(Marker::End(name)), Some(block)) if name == block.label => {
+                blocks.push((block.line, text.get(block.offset..end).unwrap_or_default()));
                 open = None;
             }
-            (Some(Marker::Begin(_) | Marker::End(_)), Some((line, ..))) => {
-                return Err(PemFault::NoEnd(line));
+            (Some(Marker::Begin(_) | Marker::End(_)), Some(block)) => {
+                return Err(PemFault::NoEnd(block.line));
             }
             (Some(Marker::End(_)), None) => return Err(PemFault::NoBegin(number)),
             (Some(Marker::Damaged), _) => return Err(PemFault::Marker(number)),
             (None, _) => {}
         }
-        offset = offset.saturating_add(whole.len());
+
+        offset = offset.saturating_add(raw_line.len());
     }
+
     match open {
-        Some((line, ..)) => Err(PemFault::NoEnd(line)),
+        Some(block) => Err(PemFault::NoEnd(block.line)),
         None => Ok(blocks),
     }
+}
+
+/// A block whose END line has not been reached yet.
+#[derive(Clone, Copy)]
+struct OpenBlock<'a> {
+    /// Number of the BEGIN line, starting at 1.
+    line: usize,
+    /// Byte offset of the BEGIN line.
+    offset: usize,
+    label: &'a str,
 }
 
 enum Marker<'a> {
@@ -202,16 +224,18 @@ fn marker(line: &str) -> Option<Marker<'_>> {
         let name = line.strip_prefix(begin)?.strip_suffix("-----")?;
         (!name.contains('-')).then_some(name)
     };
+
     if let Some(name) = name("-----BEGIN ") {
         return Some(Marker::Begin(name));
     }
     if let Some(name) = name("-----END ") {
         return Some(Marker::End(name));
     }
+
     // Detect markers that are indented, joined to the previous line, or have missing or typographic
     // dashes.
-    let like = ["--BEGIN ", "--END ", "BEGIN CERTIFICATE", "END CERTIFICATE"];
-    like.iter().any(|like| line.contains(like)).then_some(Marker::Damaged)
+    let fragments = ["--BEGIN ", "--END ", "BEGIN CERTIFICATE", "END CERTIFICATE"];
+    fragments.iter().any(|fragment| line.contains(fragment)).then_some(Marker::Damaged)
 }
 
 #[cfg(test)]
@@ -224,21 +248,25 @@ mod tests {
     const TWO: &str = "-----BEGIN CERTIFICATE-----\nMAUCAwEAAg==\n-----END CERTIFICATE-----\n";
 
     fn certificates(bytes: impl AsRef<[u8]>) -> Result<usize, PemFault> {
-        read::<CertificateDer<'_>>(bytes.as_ref(), &[CERTIFICATE]).map(|found| found.len())
+        read::<CertificateDer<'_>>(bytes.as_ref(), &[CERTIFICATE])
+            .map(|certificates| certificates.len())
     }
 
     #[test]
     fn all_blocks_are_read_regardless_of_surrounding_text_and_encoding() {
         let both = format!("The old one:\n{ONE}\nsubject=CN = The END - new\n{TWO}");
         assert_eq!(certificates(&both), Ok(2));
+
         let windows = both.replace('\n', "\r\n");
         assert_eq!(certificates(format!("\u{feff}{windows}")), Ok(2));
         assert_eq!(certificates(format!("\u{feff}{ONE}\u{feff}{TWO}")), Ok(2));
-        let wide = std::iter::once(0xfeff).chain(windows.encode_utf16());
-        assert_eq!(certificates(wide.flat_map(u16::to_le_bytes).collect::<Vec<_>>()), Ok(2));
+        let utf16 = std::iter::once(0xfeff).chain(windows.encode_utf16());
+        assert_eq!(certificates(utf16.flat_map(u16::to_le_bytes).collect::<Vec<_>>()), Ok(2));
+
         let named = [b"friendlyName: Z\xfcrich\n", ONE.as_bytes()].concat();
         assert_eq!(certificates(named), Ok(1), "as openssl pkcs12 -nokeys writes it");
         assert_eq!(certificates("no block"), Ok(0));
+
         let key = "-----BEGIN PRIVATE KEY-----\nMAUCAwEAAQ==\n-----END PRIVATE KEY-----\n";
         let pair = format!("{key}{ONE}");
         assert_eq!(read_private_key(pair.as_bytes()).unwrap().expose_secret().len(), 7);
@@ -247,6 +275,7 @@ mod tests {
             read_private_key([key, key].concat().as_bytes()).unwrap_err(),
             PemFault::Keys(2)
         );
+
         let kind = PemFault::Kind {
             line: 1,
             found: PRIVATE_KEY.to_owned(),
@@ -287,8 +316,10 @@ mod tests {
         ] {
             assert_eq!(certificates(&text), Err(fault), "{text}");
         }
-        let kind = certificates(format!("{ONE}{trusted}")).unwrap_err().to_string();
-        assert!(kind.contains("line 5 is a TRUSTED CERTIFICATE"), "{kind}");
+
+        let message = certificates(format!("{ONE}{trusted}")).unwrap_err().to_string();
+        assert!(message.contains("line 5 is a TRUSTED CERTIFICATE"), "{message}");
+
         let added: Vec<u8> = TWO.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let added = certificates([ONE.as_bytes(), &added].concat());
         assert_eq!(added, Err(PemFault::NotText(NotText::Zeros)), "as PowerShell's >> does");

@@ -37,11 +37,13 @@ mod tests {
     fn renewal_proof_binds_the_key_the_certificate_and_the_request() {
         let spec = CertificateSpec::actor(&Actor::Agent(DEVICE)).expired();
         let issued = TestCa::new("agent").issue(&spec);
-        let (key, der) =
-            (DeviceKey::from_pem(issued.pem().as_bytes()).unwrap(), &issued.certificate);
+        let key = DeviceKey::from_pem(issued.pem().as_bytes()).unwrap();
+        let der = &issued.certificate;
+
         let signature = key.sign_renewal(Fingerprint::of(der), b"csr").unwrap();
         assert!(verify_renewal(der, b"csr", &signature).is_some());
         assert!(verify_renewal(der, b"another csr", &signature).is_none());
+
         let other_certificate = key.sign_renewal(Fingerprint::of(b"other"), b"csr").unwrap();
         let other_key = DeviceKey::generate().unwrap().sign_renewal(Fingerprint::of(der), b"csr");
         for bad in [other_certificate, other_key.unwrap(), Vec::new()] {

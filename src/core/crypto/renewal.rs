@@ -142,12 +142,13 @@ pub struct ServerSecrets {
 impl ServerSecrets {
     /// Derives the secrets for the server `node` from those of the node CA and the operator CA.
     pub fn new(node: NodeId, node_ca: &RenewalSecret, operator_ca: RenewalSecret) -> Self {
-        let (mut on_path, mut siblings) =
-            (node_ca.clone(), Vec::with_capacity(TREE_DEPTH as usize));
+        let mut on_path = node_ca.clone();
+        let mut siblings = Vec::with_capacity(TREE_DEPTH as usize);
         for depth in 0..TREE_DEPTH {
             siblings.push(on_path.child(!bit(node, depth)));
             on_path = on_path.child(bit(node, depth));
         }
+
         Self { node, operators: operator_ca, siblings }
     }
 
@@ -166,6 +167,7 @@ impl ServerSecrets {
     fn encode(&self) -> Zeroizing<Vec<u8>> {
         let length = size_of::<u64>() + (1 + self.siblings.len()) * SECRET_BYTES;
         let mut bytes = Zeroizing::new(Vec::with_capacity(length));
+
         bytes.extend_from_slice(&self.node.get().to_be_bytes());
         for secret in std::iter::once(&self.operators).chain(&self.siblings) {
             bytes.extend_from_slice(secret.0.as_ref());
@@ -176,8 +178,12 @@ impl ServerSecrets {
     fn decode(bytes: &[u8]) -> Option<Self> {
         let (node, secrets) = bytes.split_first_chunk()?;
         let ([operators, siblings @ ..], []) = secrets.as_chunks() else { return None };
+        if siblings.len() != TREE_DEPTH as usize {
+            return None;
+        }
+
         let secret = |bytes: &[u8; SECRET_BYTES]| RenewalSecret(Zeroizing::new(*bytes));
-        (siblings.len() == TREE_DEPTH as usize).then(|| Self {
+        Some(Self {
             node: NodeId::new(u64::from_be_bytes(*node)),
             operators: secret(operators),
             siblings: siblings.iter().map(secret).collect(),
@@ -204,10 +210,12 @@ impl Renewals {
     /// Encrypts and adds the certificate (DER) for the period of `key`.
     pub fn add(&mut self, key: &RenewalKey, certificate: &[u8]) -> Result<(), CryptoError> {
         let not_after = super::not_after(certificate)?;
-        let ((cipher, nonce), mut ciphertext) = (key.cipher()?, certificate.to_vec());
+        let (cipher, nonce) = key.cipher()?;
+        let mut ciphertext = certificate.to_vec();
         cipher
             .seal_in_place_append_tag(nonce, Aad::empty(), &mut ciphertext)
             .map_err(|_| CryptoError::Library("AES-256-GCM"))?;
+
         self.certificates.insert(key.period, EncryptedCertificate { not_after, ciphertext });
         Ok(())
     }
@@ -227,7 +235,8 @@ impl Renewals {
     pub fn decrypt(&self, key: &RenewalKey) -> Option<CertificateDer<'static>> {
         let mut buffer = self.certificates.get(&key.period)?.ciphertext.clone();
         let (cipher, nonce) = key.cipher().ok()?;
-        Some(cipher.open_in_place(nonce, Aad::empty(), &mut buffer).ok()?.to_vec().into())
+        let certificate = cipher.open_in_place(nonce, Aad::empty(), &mut buffer).ok()?;
+        Some(certificate.to_vec().into())
     }
 
     /// Returns the PEM blocks that follow the private key in its file.
@@ -239,9 +248,11 @@ impl Renewals {
             bytes.extend_from_slice(&(ciphertext.len() as u64).to_be_bytes());
             bytes.extend_from_slice(ciphertext);
         }
+
         let certificates = (!bytes.is_empty()).then(|| pem::write(pem::RENEWALS, &bytes));
         let secrets = self.secrets.as_ref();
         let secrets = secrets.map(|secrets| pem::write(pem::RENEWAL_SECRETS, &secrets.encode()));
+
         let blocks = secrets.iter().chain(&certificates).map(|block| block.as_str());
         Zeroizing::new(blocks.collect::<Vec<_>>().concat())
     }
@@ -268,11 +279,13 @@ fn decode_certificates(mut bytes: &[u8]) -> Option<BTreeMap<RenewalPeriod, Encry
         let (length, rest) = rest.split_first_chunk()?;
         let length = usize::try_from(u64::from_be_bytes(*length)).ok()?;
         let (ciphertext, rest) = rest.split_at_checked(length)?;
+
         let not_after = Timestamp::from_millis(u64::from_be_bytes(*not_after));
         let certificate = EncryptedCertificate { not_after, ciphertext: ciphertext.to_vec() };
         certificates.insert(RenewalPeriod(u32::from_be_bytes(*period)), certificate);
         bytes = rest;
     }
+
     Some(certificates)
 }
 

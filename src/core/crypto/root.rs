@@ -56,12 +56,13 @@ impl RootKey {
 
     /// Creates a root key from a slice, or returns `None` if the length is wrong.
     pub fn from_slice(bytes: &[u8]) -> Option<Self> {
-        let mut own = Zeroizing::new([0; ROOT_KEY_BYTES]);
-        if bytes.len() != own.len() {
+        let mut key = Zeroizing::new([0; ROOT_KEY_BYTES]);
+        if bytes.len() != key.len() {
             return None;
         }
-        own.copy_from_slice(bytes);
-        Some(Self(own))
+
+        key.copy_from_slice(bytes);
+        Some(Self(key))
     }
 
     pub(super) fn bytes(&self) -> &[u8; ROOT_KEY_BYTES] {
@@ -102,8 +103,8 @@ impl RootKey {
     /// # Errors
     /// Returns [`CryptoError::WrongRootKey`] if this is not the cluster's root key.
     pub fn check(&self, cluster: ClusterId, recorded: &[u8; 32]) -> Result<(), CryptoError> {
-        let right = self.check_value(cluster)?.ct_eq(recorded);
-        if bool::from(right) { Ok(()) } else { Err(CryptoError::WrongRootKey) }
+        let is_equal = self.check_value(cluster)?.ct_eq(recorded);
+        if bool::from(is_equal) { Ok(()) } else { Err(CryptoError::WrongRootKey) }
     }
 
     /// Wraps a secret for `purpose`, using AES-256-GCM with a random nonce.
@@ -116,6 +117,7 @@ impl RootKey {
     ) -> Result<Bytes, CryptoError> {
         let mut nonce = [0; NONCE_LEN];
         rng.fill_bytes(&mut nonce);
+
         let mut buffer = Zeroizing::new(Vec::with_capacity(secret.len().saturating_add(TAG_BYTES)));
         buffer.extend_from_slice(secret);
         self.wrapping_key(cluster)?
@@ -125,6 +127,7 @@ impl RootKey {
                 &mut *buffer,
             )
             .map_err(|_| CryptoError::Library("AES-256-GCM"))?;
+
         let mut wrapped = Vec::with_capacity(buffer.len().saturating_add(1 + NONCE_LEN));
         wrapped.push(WRAP_VERSION);
         wrapped.extend_from_slice(&nonce);
@@ -144,6 +147,7 @@ impl RootKey {
         let Some((nonce, ciphertext)) = rest.split_first_chunk::<NONCE_LEN>() else {
             return Ok(None);
         };
+
         let mut secret = Zeroizing::new(ciphertext.to_vec());
         let opened = self.wrapping_key(cluster)?.open_in_place(
             Nonce::assume_unique_for_key(*nonce),
@@ -151,6 +155,7 @@ impl RootKey {
             secret.as_mut_slice(),
         );
         let Ok(length) = opened.map(|plain| plain.len()) else { return Ok(None) };
+
         let mut secret = Secret::new(std::mem::take(&mut *secret));
         secret.truncate(length);
         Ok(Some(secret))
@@ -191,6 +196,7 @@ fn wrap_associated_data(purpose: WrapPurpose, cluster: ClusterId) -> Vec<u8> {
         WrapPurpose::AgentCa(number) => (3, number),
         WrapPurpose::SettingSecrets => (4, 0),
     };
+
     let mut bytes = Vec::with_capacity(WRAP_LABEL.len().saturating_add(23));
     bytes.extend_from_slice(WRAP_LABEL);
     bytes.push(tag);

@@ -51,6 +51,7 @@ impl RootKeyTransfer {
         let capacity = ROOT_KEY_BYTES.saturating_add(TAG_BYTES);
         let mut buffer = Zeroizing::new(Vec::with_capacity(capacity));
         buffer.extend_from_slice(root.bytes());
+
         let encapsulated_key =
             encrypt(public_key, &mut buffer, INFO, &self.associated_data(), rng)?;
         Ok(SealedRootKey { encapsulated_key, ciphertext: Bytes::copy_from_slice(&buffer) })
@@ -92,6 +93,7 @@ mod tests {
         let root = RootKey::generate(&mut rng());
         let requester = PrivateKey::generate(RootKeyTransfer::SUITE, &mut rng());
         let sealed = TRANSFER.seal(&root, &requester.public_key(), &mut rng()).unwrap();
+
         let opened = TRANSFER.open(&requester, &sealed).unwrap();
         assert_eq!(opened.expose_secret(), root.expose_secret());
         let shown = format!("{sealed:?}");
@@ -103,18 +105,20 @@ mod tests {
             PrivateKey::generate(RootKeyTransfer::SUITE, &mut seed),
         ];
         assert!(matches!(TRANSFER.open(&other[1], &sealed), Err(CryptoError::DecryptionFailed)));
+
         for wrong in [
             RootKeyTransfer { cluster: ClusterId::from_bytes([7; 16]), ..TRANSFER },
             RootKeyTransfer { from: NodeId::new(3), ..TRANSFER },
             RootKeyTransfer { to: NodeId::new(3), ..TRANSFER },
             RootKeyTransfer { seals: 4, ..TRANSFER },
         ] {
-            let refused = wrong.open(&requester, &sealed);
-            assert!(matches!(refused, Err(CryptoError::DecryptionFailed)), "{wrong:?}");
+            let result = wrong.open(&requester, &sealed);
+            assert!(matches!(result, Err(CryptoError::DecryptionFailed)), "{wrong:?}");
         }
-        for at in 0..sealed.ciphertext.len() {
+
+        for offset in 0..sealed.ciphertext.len() {
             let mut changed = sealed.ciphertext.to_vec();
-            changed[at] ^= 1;
+            changed[offset] ^= 1;
             let changed = SealedRootKey { ciphertext: changed.into(), ..sealed.clone() };
             assert!(TRANSFER.open(&requester, &changed).is_err());
         }
@@ -124,7 +128,7 @@ mod tests {
     fn encryption_to_a_small_order_key_is_rejected() {
         let root = RootKey::generate(&mut rng());
         let small_order = KemPublicKey::filled(CipherSuite::X25519, 0);
-        let refused = TRANSFER.seal(&root, &small_order, &mut rng());
-        assert!(matches!(refused, Err(CryptoError::BadPublicKey)));
+        let result = TRANSFER.seal(&root, &small_order, &mut rng());
+        assert!(matches!(result, Err(CryptoError::BadPublicKey)));
     }
 }

@@ -74,6 +74,7 @@ pub fn seal(
     rng: &mut (impl CryptoRng + ?Sized),
 ) -> Result<Sealed, CryptoError> {
     let mut buffer = plaintext(escrow_key, binding, part, secret)?;
+
     let info = hpke_info(binding, escrow_key.epoch, part);
     let encapsulated_key = encrypt(&escrow_key.key, &mut buffer, &info, &[], rng)?;
     let ciphertext = Bytes::copy_from_slice(&buffer);
@@ -96,11 +97,14 @@ pub fn seal_imported(
     if escrow_key.key.suite() != CipherSuite::X25519 {
         return seal(escrow_key, binding, part, secret, &mut system_rng());
     }
+
     let plaintext = plaintext(escrow_key, binding, part, secret)?;
     let info = hpke_info(binding, escrow_key.epoch, part);
+
     let sealed =
         SUITE.seal(&info, &[], &plaintext, &HpkePublicKey(escrow_key.key.bytes().to_vec()));
     let (encapsulated, ciphertext) = sealed.map_err(|_| CryptoError::BadPublicKey)?;
+
     let encapsulated_key = encapsulated.0.into();
     Ok(Sealed { epoch: escrow_key.epoch, encapsulated_key, ciphertext: ciphertext.into() })
 }
@@ -128,12 +132,13 @@ fn plaintext(
         return Err(CryptoError::ForeignCluster);
     }
     check_plaintext(part, secret)?;
-    let padded = if part == Part::Key { KEY_PLAINTEXT_BYTES } else { secret.len() };
+
+    let padded_length = if part == Part::Key { KEY_PLAINTEXT_BYTES } else { secret.len() };
     // Reserve capacity for the tag up front: a reallocation would leave a copy of the secret in
     // memory.
-    let mut buffer = Zeroizing::new(Vec::with_capacity(padded.saturating_add(TAG_BYTES)));
+    let mut buffer = Zeroizing::new(Vec::with_capacity(padded_length.saturating_add(TAG_BYTES)));
     buffer.extend_from_slice(secret);
-    buffer.resize(padded, 0);
+    buffer.resize(padded_length, 0);
     Ok(buffer)
 }
 
@@ -153,10 +158,12 @@ pub fn open(
     let mut buffer =
         decrypt(private_key, &sealed.encapsulated_key, &info, &[], &sealed.ciphertext)?;
     let mut secret = Secret::new(std::mem::take(&mut *buffer));
+
     if part == Part::Key {
-        let kept = secret.expose_secret().iter().rposition(|byte| *byte != 0);
-        secret.truncate(kept.map_or(0, |last| last.saturating_add(1)));
+        let last_nonzero = secret.expose_secret().iter().rposition(|byte| *byte != 0);
+        secret.truncate(last_nonzero.map_or(0, |last| last.saturating_add(1)));
     }
+
     Ok(secret)
 }
 
@@ -165,12 +172,14 @@ fn check_plaintext(part: Part, secret: &[u8]) -> Result<(), CryptoError> {
         Part::Key => ("a recovery key", KEY_PLAINTEXT_BYTES, "1 to 128"),
         Part::Package => ("a key package", MAX_PACKAGE_BYTES, "1 to 65520"),
     };
+
     if secret.is_empty() || secret.len() > max {
         return Err(CryptoError::PlaintextLength { what, bytes: secret.len(), allowed });
     }
     if part == Part::Key && secret.last() == Some(&0) {
         return Err(CryptoError::TrailingZeroByte);
     }
+
     Ok(())
 }
 
@@ -185,6 +194,7 @@ pub(super) fn hpke_info(binding: &Binding, epoch: Epoch, part: Part) -> Vec<u8> 
         Part::Key => 1,
         Part::Package => 2,
     };
+
     let mut bytes = Vec::with_capacity(INFO_BYTES);
     bytes.extend_from_slice(INFO_LABEL);
     bytes.extend_from_slice(binding.cluster.as_bytes());

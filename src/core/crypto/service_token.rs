@@ -30,6 +30,8 @@ pub fn digest(token: &str) -> [u8; 32] {
 /// Returns the public id of a token: the first half of its digest.
 pub fn id(digest: &[u8; 32]) -> TokenId {
     let mut id = [0; 16];
-    id.iter_mut().zip(digest).for_each(|(to, from)| *to = *from);
+    for (to, from) in id.iter_mut().zip(digest) {
+        *to = *from;
+    }
     TokenId::from_bytes(id)
 }

@@ -1,8 +1,8 @@
 //! Encryption of the secrets among the replicated settings, such as the password for SMTP.
 //!
 //! In the replicated state, a secret is encrypted to an epoch of the escrow key, so it is restored
-//! with a backup and needs no attention when the root key is replaced. Each server also keeps a copy
-//! under a key that it derives from its own private key, for the times when it is sealed.
+//! with a backup and needs no attention when the root key is replaced. Each server also keeps a
+//! copy under a key that it derives from its own private key, for the times when it is sealed.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -36,11 +36,19 @@ pub fn seal_setting(
 ) -> Result<String, CryptoError> {
     let mut buffer = Zeroizing::new(Vec::with_capacity(secret.len().saturating_add(TAG_BYTES)));
     buffer.extend_from_slice(secret.as_bytes());
-    let key = encrypt(&to.key, &mut buffer, INFO, &associated_data(to.cluster, name), rng)?;
-    Ok(format!("{}.{}.{}", to.epoch.get(), STANDARD.encode(key), STANDARD.encode(&*buffer)))
+
+    let encapsulated_key =
+        encrypt(&to.key, &mut buffer, INFO, &associated_data(to.cluster, name), rng)?;
+    Ok(format!(
+        "{}.{}.{}",
+        to.epoch.get(),
+        STANDARD.encode(encapsulated_key),
+        STANDARD.encode(&*buffer)
+    ))
 }
 
-/// Decrypts the output of [`seal_setting`] with the private key that `key_of` returns for its epoch.
+/// Decrypts the output of [`seal_setting`] with the private key that `key_of` returns for its
+/// epoch.
 pub(super) fn open<'a>(
     key_of: impl FnOnce(Epoch) -> Option<&'a PrivateKey>,
     cluster: ClusterId,
@@ -49,13 +57,20 @@ pub(super) fn open<'a>(
 ) -> Result<Zeroizing<String>, CryptoError> {
     let parse = || {
         let (epoch, rest) = sealed.split_once('.')?;
-        let (key, ciphertext) = rest.split_once('.')?;
+        let (encapsulated_key, ciphertext) = rest.split_once('.')?;
         let epoch = Epoch::new(epoch.parse().ok()?);
-        Some((epoch, STANDARD.decode(key).ok()?, STANDARD.decode(ciphertext).ok()?))
+        Some((epoch, STANDARD.decode(encapsulated_key).ok()?, STANDARD.decode(ciphertext).ok()?))
     };
-    let (epoch, key, ciphertext) = parse().ok_or(CryptoError::DecryptionFailed)?;
+    let (epoch, encapsulated_key, ciphertext) = parse().ok_or(CryptoError::DecryptionFailed)?;
+
     let private_key = key_of(epoch).ok_or(CryptoError::UnknownEpoch(epoch))?;
-    let opened = decrypt(private_key, &key, INFO, &associated_data(cluster, name), &ciphertext)?;
+    let opened = decrypt(
+        private_key,
+        &encapsulated_key,
+        INFO,
+        &associated_data(cluster, name),
+        &ciphertext,
+    )?;
     let text = std::str::from_utf8(&opened).map_err(|_| CryptoError::DecryptionFailed)?;
     Ok(Zeroizing::new(text.to_owned()))
 }
@@ -68,8 +83,8 @@ pub struct SecretCopyKey {
 }
 
 impl SecretCopyKey {
-    /// Derives the key from the private key of the server's certificate, which is stored outside the
-    /// data directory and stays the same when the certificate is renewed.
+    /// Derives the key from the private key of the server's certificate, which is stored outside
+    /// the data directory and stays the same when the certificate is renewed.
     pub fn derive(cluster: ClusterId, private_key: &Secret) -> Self {
         let digest =
             Sha256::new_with_prefix(COPY_KEY_LABEL).chain_update(private_key.expose_secret());
@@ -108,8 +123,10 @@ mod tests {
             let to =
                 EscrowPublicKey { cluster: CLUSTER, epoch: Epoch::new(3), key: key.public_key() };
             let secret = "s".repeat(limits::MAX_SETTING_SECRET_BYTES);
+
             let sealed = seal_setting(&to, "mail.password", &secret, &mut rng()).unwrap();
             SettingEdit::new("mail.password", &sealed).unwrap();
+
             let key_of = |epoch| (epoch == to.epoch).then_some(&key);
             assert_eq!(*open(key_of, CLUSTER, "mail.password", &sealed).unwrap(), secret);
             assert!(open(key_of, CLUSTER, "directory.password", &sealed).is_err());

@@ -82,6 +82,7 @@ impl Share {
         rng.fill_bytes(&mut id);
         let set = ShareSet::new(ShareSetId::from_bytes(id), shares, threshold)
             .map_err(CryptoError::InvalidShareParameters)?;
+
         let dealer = Sharks(threshold).dealer_rng(root.bytes(), &mut rng);
         dealer
             .zip(1..=shares)
@@ -95,13 +96,15 @@ impl Share {
         set: ShareSet,
         number: u8,
     ) -> Result<Self, CryptoError> {
-        let library = || CryptoError::Library("secret sharing");
+        let library_error = || CryptoError::Library("secret sharing");
         let bytes = Zeroizing::new(Vec::from(dealt));
-        let (x, y) = bytes.split_first().ok_or_else(library)?;
+        let (x, y) = bytes.split_first().ok_or_else(library_error)?;
+
         let mut value = Zeroizing::new([0; ROOT_KEY_BYTES]);
         if *x != number || y.len() != value.len() {
-            return Err(library());
+            return Err(library_error());
         }
+
         value.copy_from_slice(y);
         Ok(Self { label: ShareLabel { cluster, set, number }, value })
     }
@@ -116,14 +119,16 @@ impl Share {
         let mut numbers: Vec<_> = shares.iter().map(|share| share.label.number).collect();
         numbers.sort_unstable();
         numbers.dedup();
-        let one =
+
+        let is_same_set =
             |share: &&Self| share.label.cluster == first.cluster && share.label.set == first.set;
         if numbers.len() != shares.len()
             || numbers.len() < usize::from(first.set.threshold())
-            || !shares.iter().all(one)
+            || !shares.iter().all(is_same_set)
         {
             return Err(CryptoError::IncompatibleShares);
         }
+
         let dealt = shares.iter().map(|share| {
             let mut bytes = Zeroizing::new([0; ROOT_KEY_BYTES + 1]);
             let [x, y @ ..] = &mut *bytes;
@@ -131,10 +136,11 @@ impl Share {
             y.copy_from_slice(&*share.value);
             blahaj::Share::try_from(bytes.as_slice())
         });
-        let library = |_| CryptoError::Library("secret sharing");
-        let dealt = dealt.collect::<Result<Vec<_>, _>>().map_err(library)?;
+        let library_error = |_| CryptoError::Library("secret sharing");
+        let dealt = dealt.collect::<Result<Vec<_>, _>>().map_err(library_error)?;
+
         let sharks = Sharks(first.set.threshold());
-        let secret = Zeroizing::new(sharks.recover(&dealt).map_err(library)?);
+        let secret = Zeroizing::new(sharks.recover(&dealt).map_err(library_error)?);
         RootKey::from_slice(&secret).ok_or(CryptoError::Library("secret sharing"))
     }
 
@@ -153,14 +159,16 @@ impl Share {
         if digits.len() > MAX_TEXT_BYTES {
             return Err(ShareFault::Length(digits.len()));
         }
-        let mut plain: Zeroizing<Vec<u8>> = Zeroizing::new(Vec::with_capacity(digits.len()));
-        plain.extend(digits.iter().filter(|c| !c.is_ascii_whitespace() && **c != b'-'));
-        if plain.iter().any(|c| !c.is_ascii_hexdigit()) {
+
+        let mut bare_digits: Zeroizing<Vec<u8>> = Zeroizing::new(Vec::with_capacity(digits.len()));
+        bare_digits.extend(digits.iter().filter(|c| !c.is_ascii_whitespace() && **c != b'-'));
+        if bare_digits.iter().any(|c| !c.is_ascii_hexdigit()) {
             return Err(ShareFault::NotHexadecimal);
         }
+
         let mut bytes = Zeroizing::new([0; SHARE_BYTES]);
-        hex::decode_to_slice(plain.as_slice(), bytes.as_mut())
-            .map_err(|_| ShareFault::Length(plain.len()))?;
+        hex::decode_to_slice(bare_digits.as_slice(), bytes.as_mut())
+            .map_err(|_| ShareFault::Length(bare_digits.len()))?;
         Self::from_bytes(&bytes)
     }
 
@@ -169,20 +177,23 @@ impl Share {
         if checksum != checksum_of(content) {
             return Err(ShareFault::Checksum);
         }
+
         let (cluster, rest) = content.split_at(16);
         let (set, rest) = rest.split_at(8);
         let [number, shares, threshold, value @ ..] = rest else {
             return Err(ShareFault::Numbers);
         };
+
         let cluster = ClusterId::from_slice(cluster).map_err(|_| ShareFault::Numbers)?;
         let set = ShareSetId::from_slice(set).map_err(|_| ShareFault::Numbers)?;
         let set = ShareSet::new(set, *shares, *threshold).map_err(|_| ShareFault::Numbers)?;
         if *number == 0 || *number > *shares {
             return Err(ShareFault::Numbers);
         }
-        let mut own = Zeroizing::new([0; ROOT_KEY_BYTES]);
-        own.copy_from_slice(value);
-        Ok(Self { label: ShareLabel { cluster, set, number: *number }, value: own })
+
+        let mut secret = Zeroizing::new([0; ROOT_KEY_BYTES]);
+        secret.copy_from_slice(value);
+        Ok(Self { label: ShareLabel { cluster, set, number: *number }, value: secret })
     }
 
     /// Returns the share's text, without a newline.
@@ -192,19 +203,22 @@ impl Share {
         bytes.extend_from_slice(self.label.set.id().as_bytes());
         bytes.extend([self.label.number, self.label.set.shares(), self.label.set.threshold()]);
         bytes.extend_from_slice(&*self.value);
+
         let checksum = checksum_of(&bytes);
         bytes.extend_from_slice(&checksum);
+
         let mut digits = Zeroizing::new([0; 2 * SHARE_BYTES]);
         let mut text = Zeroizing::new(String::with_capacity(SHARE_PREFIX.len() + 3 * SHARE_BYTES));
         text.push_str(SHARE_PREFIX);
         if hex::encode_to_slice(bytes.as_slice(), digits.as_mut()).is_ok() {
-            for (n, group) in digits.chunks(GROUP_DIGITS).enumerate() {
-                if n > 0 {
+            for (index, group) in digits.chunks(GROUP_DIGITS).enumerate() {
+                if index > 0 {
                     text.push('-');
                 }
                 text.extend(group.iter().copied().map(char::from));
             }
         }
+
         text
     }
 }

@@ -67,8 +67,8 @@ impl Signer {
 fn pair_of(leaf: &Leaf, private_key: &[u8]) -> Result<EcdsaKeyPair, CryptoError> {
     let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, private_key)
         .map_err(|_| CryptoError::BadPrivateKey)?;
-    let fits = pair.public_key().as_ref() == leaf.public_key;
-    if fits { Ok(pair) } else { Err(CryptoError::KeyMismatch) }
+    let keys_match = pair.public_key().as_ref() == leaf.public_key;
+    if keys_match { Ok(pair) } else { Err(CryptoError::KeyMismatch) }
 }
 
 /// Checks that a private key (PKCS #8, DER) matches a certificate.
@@ -122,19 +122,22 @@ impl NodeSigner {
     pub fn sign_receipts(&self, receipts: &[ReceiptFields]) -> Result<Vec<Bytes>, CryptoError> {
         let mut signatures = Vec::with_capacity(receipts.len());
         for batch in receipts.chunks(SIGNING_BATCH_SIZE) {
-            if let [alone] = batch {
-                signatures.push(self.sign_receipt(alone)?);
+            if let [receipt] = batch {
+                signatures.push(self.sign_receipt(receipt)?);
                 continue;
             }
+
             let hash = |fields| sha256(&receipt_statement(self.cluster, fields, self.node));
             let hashes: Vec<[u8; 32]> = batch.iter().map(hash).collect();
             let shared = self.signer.sign(&receipt_batch_statement(&hashes))?;
-            signatures.extend((0..hashes.len()).map(|own| {
-                let (before, rest) = hashes.split_at(own);
+
+            signatures.extend((0..hashes.len()).map(|index| {
+                let (before, rest) = hashes.split_at(index);
                 let after = rest.get(1..).unwrap_or_default();
                 Bytes::from([&shared, before.as_flattened(), after.as_flattened()].concat())
             }));
         }
+
         Ok(signatures)
     }
 
@@ -191,6 +194,7 @@ impl StatementVerifier {
         if key.cluster != self.cluster {
             return Err(CryptoError::ForeignCluster);
         }
+
         let leaf = self.leaf(chain, Purpose::EscrowSigner, now)?;
         expect_uri(&leaf, &escrow_signer_uri(self.cluster))?;
         verify(&leaf, &escrow_key_statement(key), signature)
@@ -211,6 +215,7 @@ impl StatementVerifier {
     ) -> Result<(), CryptoError> {
         let leaf = self.leaf(chain, Purpose::Server, now)?;
         expect_uri(&leaf, &Actor::Node(node).spiffe_uri(self.cluster))?;
+
         let statement = receipt_statement(self.cluster, fields, node);
         let (shared, others) = signature.split_at_checked(64).ok_or(CryptoError::BadSignature)?;
         match others.as_chunks() {
@@ -268,12 +273,14 @@ impl StatementVerifier {
         {
             return Ok(leaf.clone());
         }
+
         let leaf = self.node_ca.verify(chain, purpose, now)?;
-        let mut chains = self.chains.lock();
-        if chains.len() >= MAX_CACHED_CHAINS {
-            chains.clear();
+
+        let mut cache = self.chains.lock();
+        if cache.len() >= MAX_CACHED_CHAINS {
+            cache.clear();
         }
-        chains.insert(digest, leaf.clone());
+        cache.insert(digest, leaf.clone());
         Ok(leaf)
     }
 }

@@ -69,11 +69,14 @@ impl Point {
     pub fn from_jwk(json: &[u8]) -> Result<Self, TangError> {
         let jwk = serde_json::from_slice::<Jwk>(json).ok();
         let jwk = jwk.filter(|jwk| jwk.kty == "EC" && jwk.crv == "P-256").ok_or(TangError::Jwk)?;
+
         let mut sec1 = vec![UNCOMPRESSED];
         for coordinate in [jwk.x, jwk.y] {
             let bytes = URL_SAFE_NO_PAD.decode(coordinate).ok();
-            sec1.extend(bytes.filter(|it| it.len() == COORDINATE_BYTES).ok_or(TangError::Jwk)?);
+            let bytes = bytes.filter(|bytes| bytes.len() == COORDINATE_BYTES);
+            sec1.extend(bytes.ok_or(TangError::Jwk)?);
         }
+
         Self::from_sec1(&sec1)
     }
 
@@ -91,7 +94,9 @@ impl Point {
     /// Returns x and y in base64url.
     fn coordinates(&self) -> [String; 2] {
         let point = self.0.to_sec1_point(false);
-        [point.x(), point.y()].map(|it| it.map(|it| URL_SAFE_NO_PAD.encode(it)).unwrap_or_default())
+        [point.x(), point.y()].map(|coordinate| {
+            coordinate.map(|bytes| URL_SAFE_NO_PAD.encode(bytes)).unwrap_or_default()
+        })
     }
 }
 
@@ -107,12 +112,12 @@ pub struct ExchangeRequest {
 impl ExchangeRequest {
     /// Parses the path and the body of a POST request.
     pub fn parse(path: &str, body: &[u8]) -> Result<Self, TangError> {
-        let ids = || {
+        let parse_ids = || {
             let (device, kid) = path.strip_prefix('/')?.split_once("/rec/")?;
             let binding = BindingId::from_slice(&URL_SAFE_NO_PAD.decode(kid).ok()?).ok()?;
             Some((device.parse().ok()?, binding))
         };
-        let (device, binding) = ids().ok_or(TangError::Path)?;
+        let (device, binding) = parse_ids().ok_or(TangError::Path)?;
         Ok(Self { device, binding, point: Point::from_jwk(body)? })
     }
 
@@ -139,6 +144,7 @@ impl ExchangeKey {
             .expand(&[device.as_bytes(), volume.as_bytes(), nonce], HKDF_SHA256)
             .and_then(|okm| okm.fill(scalar.as_mut()))
             .map_err(|_| CryptoError::Library("HKDF"))?;
+
         // One nonce in 2^32 gives no valid scalar. Such a binding is never created.
         SecretKey::from_slice(scalar.as_ref()).map(Self).map_err(|_| CryptoError::BadPrivateKey)
     }

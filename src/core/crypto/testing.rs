@@ -226,6 +226,7 @@ impl TestCa {
         params.not_before -= Duration::from_secs(2 * 86_400);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+
         let certificate = params.self_signed(&key).unwrap().into();
         Self { name, certificate, issuer: Issuer::new(params, key) }
     }
@@ -257,6 +258,7 @@ impl TestCa {
         params.subject_alt_names.push(SanType::IpAddress([127, 0, 0, 1].into()));
         params.extended_key_usages = spec.usages.clone();
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+
         params.signed_by(key, &self.issuer).unwrap().into()
     }
 }
@@ -271,6 +273,7 @@ fn params(name: &str, from: Timestamp, to: Timestamp) -> CertificateParams {
     let moment = |time: Timestamp| {
         rcgen::date_time_ymd(1970, 1, 1) + Duration::from_millis(time.as_millis())
     };
+
     let mut params = CertificateParams::default();
     params.not_before = moment(from);
     params.not_after = moment(to);

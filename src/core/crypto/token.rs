@@ -28,7 +28,9 @@ impl EnrolmentToken {
     /// Replaces the token's id, and keeps its secret. The cluster issues each id only once.
     #[must_use]
     pub fn with_id(mut self, id: TokenId) -> Self {
-        self.0.iter_mut().zip(id.as_bytes()).for_each(|(to, from)| *to = *from);
+        for (to, from) in self.0.iter_mut().zip(id.as_bytes()) {
+            *to = *from;
+        }
         self
     }
 
@@ -62,11 +64,12 @@ impl FromStr for EnrolmentToken {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let bad =
+        let malformed =
             || FieldError::new("token", "must be holdfast-enrol-v1: and 96 hexadecimal digits");
-        let digits = text.strip_prefix(TOKEN_PREFIX).ok_or_else(bad)?;
+
+        let digits = text.strip_prefix(TOKEN_PREFIX).ok_or_else(malformed)?;
         let mut bytes = Zeroizing::new([0; TOKEN_BYTES]);
-        hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| bad())?;
+        hex::decode_to_slice(digits, bytes.as_mut()).map_err(|_| malformed())?;
         Ok(Self(bytes))
     }
 }
@@ -86,8 +89,9 @@ mod tests {
     fn token_parses_only_in_its_printed_form() {
         let token = EnrolmentToken::generate(&mut system_rng());
         let text = token.expose_text();
-        let read: EnrolmentToken = text.parse().unwrap();
-        assert_eq!((read.id(), read.digest()), (token.id(), token.digest()));
+        let parsed: EnrolmentToken = text.parse().unwrap();
+        assert_eq!((parsed.id(), parsed.digest()), (token.id(), token.digest()));
+
         for bad in ["", "holdfast-enrol-v1:", &text[1..], &text[..text.len() - 2]] {
             assert_eq!(bad.parse::<EnrolmentToken>().unwrap_err().field, "token", "{bad}");
         }
@@ -99,6 +103,7 @@ mod tests {
         let token = EnrolmentToken(Zeroizing::new([7; TOKEN_BYTES]));
         let shown = format!("{token:?}");
         assert_eq!(shown, "EnrolmentToken(07070707-0707-0707-0707-070707070707, [redacted])");
+
         let digest = Sha256::digest([LABEL, &[7; TOKEN_BYTES]].concat());
         assert_eq!(token.digest(), <[u8; 32]>::from(digest));
         let page = include_str!("../../../docs/reference/formats-sealing.md");

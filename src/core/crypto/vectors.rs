@@ -95,9 +95,11 @@ fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) ->
         protector_kind: kind,
         version: KeyVersion::new(7),
     };
+
     let sealed = seal(&public_key, &binding, part, plaintext, &mut FixedRng(seed)).unwrap();
     let opened = open(&private_key, &binding, part, &sealed).unwrap();
     assert_eq!(opened.expose_secret(), plaintext);
+
     let mut block = String::new();
     let mut line = |name: &str, value: &str| writeln!(block, "{name:<17} {value}").unwrap();
     match part {
@@ -108,12 +110,14 @@ fn sealed_vector(kind: ProtectorKind, part: Part, plaintext: &[u8], seed: u8) ->
     line("info", &hex::encode(hpke_info(&binding, epoch, part)));
     line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
     line("ciphertext", &hex::encode(&sealed.ciphertext));
+
     (sealed, block)
 }
 
 #[test]
 fn documented_keys_of_the_encryption_vectors_match_the_code() {
     let private_key = PrivateKey::from_slice(CipherSuite::X25519, &[0x42; 32]).unwrap();
+
     let mut block = String::new();
     writeln!(block, "private key       {}", hex::encode(private_key.expose_secret())).unwrap();
     writeln!(block, "public key        {}", hex::encode(private_key.public_key().bytes())).unwrap();
@@ -121,6 +125,7 @@ fn documented_keys_of_the_encryption_vectors_match_the_code() {
     writeln!(block, "device            {DEVICE}").unwrap();
     writeln!(block, "volume            {VOLUME}").unwrap();
     writeln!(block, "key id            {PROTECTOR}").unwrap();
+
     check(&block);
 }
 
@@ -133,11 +138,13 @@ fn documented_encryption_vectors_match_the_code() {
         "236808-089419-192665-495704-618299-073414-538373-542366",
     ];
     let kind = ProtectorKind::BitLockerRecoveryPassword;
+
     for (text, seed) in published.into_iter().zip(1..) {
         let key = RecoveryKey::parse(kind, text).unwrap();
         check(&seal_vector(kind, Part::Key, key.expose_secret().as_bytes(), seed));
     }
     check(&seal_vector(kind, Part::Package, &[0, 1, 2, 3, 0], 5));
+
     let kind = ProtectorKind::Luks2RecoveryKey;
     let text = "cbdefghi-jklnrtuv-cbdefghi-jklnrtuv-vutrnlkj-ihgfedbc-vutrnlkj-ihgfedbc";
     let key = RecoveryKey::parse(kind, text).unwrap();
@@ -157,9 +164,11 @@ fn documented_x_wing_vectors_match_the_code() {
         protector_kind: ProtectorKind::BitLockerRecoveryPassword,
         version: KeyVersion::new(7),
     };
+
     let text = "471207-278498-422125-177177-561902-537405-468006-693451";
     let sealed = seal(&key, &binding, Part::Key, text.as_bytes(), &mut CountingBytes(0)).unwrap();
     let signature = KnownKey::new(0x51).sign_statement(&escrow_key_statement(&key));
+
     let mut block = String::new();
     let mut line = |name: &str, value: &str| writeln!(block, "{name:<17} {value}").unwrap();
     line("private seed", &hex::encode(private_key.expose_secret()));
@@ -171,6 +180,7 @@ fn documented_x_wing_vectors_match_the_code() {
     line("encapsulated key", &hex::encode(&sealed.encapsulated_key));
     line("ciphertext", &hex::encode(&sealed.ciphertext));
     line("digest", &hex::encode(sealed_digest(&sealed, None)));
+
     check(&block);
 }
 
@@ -180,10 +190,12 @@ fn documented_digests_match_the_code() {
     let text = b"471207-278498-422125-177177-561902-537405-468006-693451";
     let (key, _) = sealed_vector(kind, Part::Key, text, 1);
     let (package, _) = sealed_vector(kind, Part::Package, &[0, 1, 2, 3, 0], 5);
+
     let mut block = String::new();
     writeln!(block, "key alone         {}", hex::encode(sealed_digest(&key, None))).unwrap();
     let both = sealed_digest(&key, Some(&package));
     writeln!(block, "key and package   {}", hex::encode(both)).unwrap();
+
     check(&block);
 }
 
@@ -207,8 +219,10 @@ fn documented_statements_match_the_code() {
         audit_hash: [0xa1; 32],
         escrowed_at: Timestamp::from_millis(1_795_392_000_123),
     };
+
     let escrow = escrow_key_statement(&key);
     let receipt = receipt_statement(CLUSTER, &fields, NodeId::new(2));
+
     let mut block = String::new();
     writeln!(block, "signer's key      {}", hex::encode([0x51; 32])).unwrap();
     writeln!(block, "signer's point    {}", hex::encode(pair.public_key())).unwrap();
@@ -216,10 +230,12 @@ fn documented_statements_match_the_code() {
     writeln!(block, "signature         {}", hex::encode(pair.sign_statement(&escrow))).unwrap();
     writeln!(block, "receipt statement {}", hex::encode(&receipt)).unwrap();
     writeln!(block, "signature         {}", hex::encode(pair.sign_statement(&receipt))).unwrap();
+
     let batch = receipt_batch_statement(&[[0xff; 32], [0; 32], Sha256::digest(&receipt).into()]);
     writeln!(block, "batch statement   {}", hex::encode(&batch)).unwrap();
     let signature = [&pair.sign_statement(&batch)[..], &[0xff; 32], &[0; 32]].concat();
     writeln!(block, "signature         {}", hex::encode(signature)).unwrap();
+
     check(&block);
 }
 
@@ -233,9 +249,11 @@ fn documented_checkpoint_statement_matches_the_code() {
         time: Timestamp::from_millis(1_795_392_000_123),
     };
     let statement = checkpoint_statement(CLUSTER, &fields, NodeId::new(2));
+
     let mut block = String::new();
     writeln!(block, "statement         {}", hex::encode(&statement)).unwrap();
     writeln!(block, "signature         {}", hex::encode(pair.sign_statement(&statement))).unwrap();
+
     let document = include_str!("../../../docs/reference/formats-evidence.md");
     assert!(document.contains(&block), "not in docs/reference/formats-evidence.md:\n{block}");
 }
@@ -269,6 +287,7 @@ fn documented_shares_match_the_code_and_reconstruct_the_root_key() {
     let root = RootKey::from_bytes([0x4b; 32]);
     let shares = Share::split(&root, CLUSTER, (5, 3), &mut CountingRng(0)).unwrap();
     let shown = [&shares[0], &shares[1], &shares[4]];
+
     let mut block = String::new();
     writeln!(block, "shared root key   {}", hex::encode([0x4b; 32])).unwrap();
     for share in shown {
@@ -276,6 +295,7 @@ fn documented_shares_match_the_code_and_reconstruct_the_root_key() {
         writeln!(block, "share {number}           {}", share.expose_text().as_str()).unwrap();
     }
     check(&block);
+
     let combined = Share::combine(&shown).unwrap();
     combined.check(CLUSTER, &root.check_value(CLUSTER).unwrap()).unwrap();
 }
@@ -285,11 +305,13 @@ fn documented_root_key_vectors_match_the_code() {
     let root = RootKey::from_bytes([0x4b; 32]);
     let purpose = WrapPurpose::Epoch(Epoch::new(1), CipherSuite::X25519);
     let wrapped = root.wrap(purpose, CLUSTER, &[0x42; 32], &mut FixedRng(9)).unwrap();
+
     let mut block = String::new();
     writeln!(block, "root key          {}", hex::encode([0x4b; 32])).unwrap();
     writeln!(block, "check value       {}", hex::encode(root.check_value(CLUSTER).unwrap()))
         .unwrap();
     writeln!(block, "secret            {}", hex::encode([0x42; 32])).unwrap();
     writeln!(block, "wrapped           {}", hex::encode(&wrapped)).unwrap();
+
     check(&block);
 }

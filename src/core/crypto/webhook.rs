@@ -35,16 +35,17 @@ impl WebhookKey {
         if !SECRET_BYTES.contains(&secret.len()) {
             return Err(fault());
         }
+
         Ok(Self(hmac::Key::new(hmac::HMAC_SHA256, &secret)))
     }
 
     /// Returns the `webhook-signature` header value for a message sent at `time`. The timestamp is
     /// signed in seconds, as the headers carry it.
     pub fn sign(&self, id: &str, time: Timestamp, body: &[u8]) -> String {
-        let mut signed = hmac::Context::with_key(&self.0);
-        signed.update(format!("{id}.{}.", time.as_millis() / 1000).as_bytes());
-        signed.update(body);
-        format!("v1,{}", STANDARD.encode(signed.sign()))
+        let mut mac = hmac::Context::with_key(&self.0);
+        mac.update(format!("{id}.{}.", time.as_millis() / 1000).as_bytes());
+        mac.update(body);
+        format!("v1,{}", STANDARD.encode(mac.sign()))
     }
 }
 
@@ -56,8 +57,9 @@ mod tests {
     fn signature_matches_the_standard_webhooks_example() {
         let key = WebhookKey::parse(b"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\n").unwrap();
         let time = Timestamp::from_millis(1_614_265_330_999);
-        let signed = key.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", time, br#"{"test": 2432232314}"#);
-        assert_eq!(signed, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
+
+        let signature = key.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", time, br#"{"test": 2432232314}"#);
+        assert_eq!(signature, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
     }
 
     #[test]

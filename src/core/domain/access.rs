@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn administrator_can_read_neither_keys_nor_the_audit_log() {
-        let own = [
+        let expected = [
             Right::ReadEvidence,
             Right::ReadGrants,
             Right::ReadDevices,
@@ -243,7 +243,7 @@ mod tests {
             Right::ReadConfiguration,
             Right::ReadPolicy,
         ];
-        assert_eq!(rights(Role::Administrator), own);
+        assert_eq!(rights(Role::Administrator), expected);
     }
 
     #[test]

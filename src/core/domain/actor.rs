@@ -61,8 +61,12 @@ impl Actor {
 
     /// Parses a URI SAN strictly: accepts exactly the form that [`Actor::spiffe_uri`] writes.
     pub fn from_spiffe_uri(uri: &str, cluster: ClusterId) -> Result<Self, SpiffeError> {
-        let (named, actor) = Self::parse_spiffe_uri(uri)?;
-        if named == cluster { Ok(actor) } else { Err(SpiffeError::ForeignCluster(named)) }
+        let (uri_cluster, actor) = Self::parse_spiffe_uri(uri)?;
+        if uri_cluster == cluster {
+            Ok(actor)
+        } else {
+            Err(SpiffeError::ForeignCluster(uri_cluster))
+        }
     }
 
     /// Parses a URI SAN strictly and also returns the cluster id, for callers that do not know it
@@ -70,13 +74,16 @@ impl Actor {
     pub fn parse_spiffe_uri(uri: &str) -> Result<(ClusterId, Self), SpiffeError> {
         let rest = uri.strip_prefix("spiffe://").ok_or(SpiffeError::Malformed)?;
         let (domain, path) = rest.split_once('/').ok_or(SpiffeError::Malformed)?;
-        let named: ClusterId = domain.parse().map_err(|_| SpiffeError::Malformed)?;
+        let uri_cluster: ClusterId = domain.parse().map_err(|_| SpiffeError::Malformed)?;
         let actor: Self = path.parse().map_err(|_| SpiffeError::Malformed)?;
+
         // A CA can authenticate neither a login nor a service account.
-        if matches!(actor, Self::Oidc(_) | Self::Service(_)) || actor.spiffe_uri(named) != uri {
+        if matches!(actor, Self::Oidc(_) | Self::Service(_)) || actor.spiffe_uri(uri_cluster) != uri
+        {
             return Err(SpiffeError::Malformed);
         }
-        Ok((named, actor))
+
+        Ok((uri_cluster, actor))
     }
 }
 
@@ -97,22 +104,24 @@ impl FromStr for Actor {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let bad = || {
-            let what = "must be node/<id>, agent/<device>, operator/<name>, service/<name>, oidc/<issuer>#<subject> or ad/<SID>";
-            FieldError::new("actor", what)
+        let malformed = || {
+            let problem = "must be node/<id>, agent/<device>, operator/<name>, service/<name>, \
+                           oidc/<issuer>#<subject> or ad/<SID>";
+            FieldError::new("actor", problem)
         };
-        let (kind, name) = text.split_once('/').ok_or_else(bad)?;
+
+        let (kind, name) = text.split_once('/').ok_or_else(malformed)?;
         match kind {
             "node" => {
-                let id: u64 = name.parse().map_err(|_| bad())?;
-                if id == 0 { Err(bad()) } else { Ok(Self::Node(NodeId::new(id))) }
+                let id: u64 = name.parse().map_err(|_| malformed())?;
+                if id == 0 { Err(malformed()) } else { Ok(Self::Node(NodeId::new(id))) }
             }
-            "agent" => name.parse().map(Self::Agent).map_err(|_| bad()),
-            "operator" => name.parse().map(Self::Operator).map_err(|_| bad()),
-            "service" => name.parse().map(Self::Service).map_err(|_| bad()),
-            "oidc" => name.parse().map(Self::Oidc).map_err(|_| bad()),
-            "ad" => OidcSubject::of_directory(name).map(Self::Oidc).map_err(|_| bad()),
-            _ => Err(bad()),
+            "agent" => name.parse().map(Self::Agent).map_err(|_| malformed()),
+            "operator" => name.parse().map(Self::Operator).map_err(|_| malformed()),
+            "service" => name.parse().map(Self::Service).map_err(|_| malformed()),
+            "oidc" => name.parse().map(Self::Oidc).map_err(|_| malformed()),
+            "ad" => OidcSubject::of_directory(name).map(Self::Oidc).map_err(|_| malformed()),
+            _ => Err(malformed()),
         }
     }
 }

@@ -108,6 +108,7 @@ impl AuditRecord {
             Some(Actor::Oidc(person)) => person.subject(),
             Some(Actor::Node(_) | Actor::Agent(_)) | None => return false,
         };
+
         identifier.eq_ignore_ascii_case(text)
             || self.actor_name.as_str().to_lowercase().contains(&text.to_lowercase())
     }
@@ -118,20 +119,27 @@ impl AuditRecord {
     pub fn canonical(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(320);
         out.extend_from_slice(AUDIT_LABEL);
+
         let numbers =
             [self.sequence, self.time.as_millis(), self.log_term, self.log_index, self.count];
         for number in numbers {
             out.extend_from_slice(&number.to_be_bytes());
         }
         out.extend_from_slice(&self.version.get().to_be_bytes());
+
         let [callers, subjects] = PersonalPart::ALL.map(|part| {
-            self.erased.of(part).iter().flat_map(|one| one.to_be_bytes()).collect::<Vec<u8>>()
+            self.erased
+                .of(part)
+                .iter()
+                .flat_map(|sequence| sequence.to_be_bytes())
+                .collect::<Vec<u8>>()
         });
         let details: Vec<u8> = self
             .details
             .hashed(false)
             .flat_map(|text| length_prefix(text).into_iter().chain(text.iter().copied()))
             .collect();
+
         let fields: [&[u8]; 11] = [
             self.caller_kind.as_str().as_bytes(),
             self.action.as_str().as_bytes(),
@@ -149,9 +157,11 @@ impl AuditRecord {
             out.extend_from_slice(&length_prefix(field));
             out.extend_from_slice(field);
         }
+
         for part in PersonalPart::ALL {
             out.extend_from_slice(&self.digest(part));
         }
+
         out
     }
 
@@ -169,12 +179,16 @@ impl AuditRecord {
         let erased = Commitment::Erased { digest: self.digest(part), by };
         match part {
             PersonalPart::Caller => {
-                (self.caller, self.actor, self.address) = (erased, None, None);
+                self.caller = erased;
+                self.actor = None;
+                self.address = None;
                 self.actor_name = Text::default();
             }
             PersonalPart::Subject => {
-                (self.subject, self.user) = (erased, None);
-                (self.host_name, self.ticket) = Default::default();
+                self.subject = erased;
+                self.user = None;
+                self.host_name = Text::default();
+                self.ticket = Text::default();
                 self.details.erase_personal();
                 self.reason = self.reason.as_ref().map(Reason::without_text);
             }
@@ -207,6 +221,7 @@ impl AuditRecord {
                 input.extend_from_slice(field);
             }
         });
+
         sha256(&input)
     }
 

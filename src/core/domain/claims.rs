@@ -68,16 +68,19 @@ pub fn display_name(full_name: &str, account: &str) -> Text {
             matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}')
                 || matches!(c, '\u{2060}'..='\u{2069}' | '\u{feff}')
         };
+
         let mut text: String =
             text.trim().chars().filter(|c| !c.is_control() && !is_invisible(*c)).collect();
         text.truncate(text.floor_char_boundary((limits::MAX_NAME_BYTES - " ()".len()) / 2));
         text
     };
+
     let name = match (clean(full_name), clean(account)) {
         (name, account) if account.is_empty() || name == account => name,
         (name, account) if name.is_empty() => account,
         (name, account) => format!("{name} ({account})"),
     };
+
     // The name is short enough and has no control characters, so it is always valid.
     Text::name("display_name", name).unwrap_or_default()
 }
@@ -92,6 +95,7 @@ mod tests {
         assert_eq!(display_name("", "hugo").as_str(), "hugo");
         assert_eq!(display_name("Hugo", "").as_str(), "Hugo");
         assert_eq!(display_name("A\u{202e}d\na", "eve").as_str(), "Ada (eve)");
+
         let long = display_name(&"ü".repeat(500), "eve");
         assert!(long.as_str().ends_with("ü (eve)"), "{long}");
         assert!(!display_name(&"ü".repeat(500), &"x".repeat(500)).is_empty());

@@ -154,6 +154,7 @@ impl VolumeFailure {
             }
             kept.push(letter);
         }
+
         Self { code, text: Text::name("failure", kept.trim()).unwrap_or_default() }
     }
 
@@ -166,9 +167,11 @@ impl VolumeFailure {
 impl std::fmt::Display for VolumeFailure {
     /// Writes the description, and the code unless the description contains it.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.code_text() {
-            code if self.text.as_str().contains(&code) => write!(f, "{}", self.text),
-            code => write!(f, "{} ({code})", self.text),
+        let code = self.code_text();
+        if self.text.as_str().contains(&code) {
+            write!(f, "{}", self.text)
+        } else {
+            write!(f, "{} ({code})", self.text)
         }
     }
 }
@@ -232,6 +235,7 @@ mod tests {
     fn failure_text_is_bounded_and_sanitised() {
         let hostile = VolumeFailure::lossy(0x8031_00A5, "\ta\u{202e}b\r\nc\u{200b}ä\u{1b}[0m");
         assert_eq!(hostile.to_string(), "a b  c ä [0m (0x803100A5)");
+
         let long = VolumeFailure::lossy(0, &"ä".repeat(limits::MAX_NAME_BYTES));
         assert_eq!(long.to_string().len(), limits::MAX_NAME_BYTES);
     }
@@ -239,7 +243,7 @@ mod tests {
     #[test]
     fn cipher_meets_requirements_with_no_more_bits_and_no_stronger_mode() {
         use CipherStrength::{Aes128, Aes256, Other, XtsAes128, XtsAes256};
-        for (has, meets) in [
+        for (cipher, meets) in [
             (Other, &[][..]),
             (Aes128, &[Aes128]),
             (Aes256, &[Aes128, Aes256]),
@@ -247,9 +251,14 @@ mod tests {
             (XtsAes256, &[Aes128, Aes256, XtsAes128, XtsAes256]),
         ] {
             for expected in [Aes128, Aes256, XtsAes128, XtsAes256] {
-                assert_eq!(has.meets(expected), meets.contains(&expected), "{has:?}, {expected:?}");
+                assert_eq!(
+                    cipher.meets(expected),
+                    meets.contains(&expected),
+                    "{cipher:?}, {expected:?}"
+                );
             }
         }
+
         assert_eq!(Aes256.combine(XtsAes128), XtsAes256);
     }
 }

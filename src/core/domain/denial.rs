@@ -90,7 +90,8 @@ pub fn denied_message(actor: &Actor) -> String {
 /// Returns the error message for a device whose CA was withdrawn.
 pub fn ca_withdrawn_message(agent_ca: u32) -> String {
     format!(
-        "agent CA {agent_ca}, which signed the certificate, was withdrawn by an administrator: enrol the device again with a token"
+        "agent CA {agent_ca}, which signed the certificate, was withdrawn by an administrator: \
+         enrol the device again with a token"
     )
 }
 
@@ -122,21 +123,30 @@ impl FromStr for DenialSubject {
     /// Parses a deny-list subject in exactly its displayed form, except that a fingerprint may have
     /// colons between its bytes and upper-case digits, as other tools print it.
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let bad = || {
-            let what = "must be node/<id>, agent/<device>, operator/<name>, service/<name>, oidc/<issuer>#<subject>, ad/<SID>, agent-ca/<number> or sha256:<64 hex digits>";
-            FieldError::new("subject", what)
+        let malformed = || {
+            let problem = "must be node/<id>, agent/<device>, operator/<name>, service/<name>, \
+                           oidc/<issuer>#<subject>, ad/<SID>, agent-ca/<number> or \
+                           sha256:<64 hex digits>";
+            FieldError::new("subject", problem)
         };
+
         if let Some(number) = text.strip_prefix(AGENT_CA_PREFIX) {
-            let read = number.parse().ok().filter(|read: &u32| read.to_string() == number);
-            return read.map(Self::AgentCa).ok_or_else(bad);
+            let parsed = number.parse().ok().filter(|parsed: &u32| parsed.to_string() == number);
+            return parsed.map(Self::AgentCa).ok_or_else(malformed);
         }
+
         if !text.starts_with(FINGERPRINT_PREFIX) {
-            let actor: Actor = text.parse().map_err(|_| bad())?;
+            let actor: Actor = text.parse().map_err(|_| malformed())?;
             // Accept only the canonical spelling: an entry that can never match would give a false
             // sense of security.
-            return if actor.to_string() == text { Ok(Self::Identity(actor)) } else { Err(bad()) };
+            return if actor.to_string() == text {
+                Ok(Self::Identity(actor))
+            } else {
+                Err(malformed())
+            };
         }
-        text.parse().map(Self::Certificate).map_err(|_| bad())
+
+        text.parse().map(Self::Certificate).map_err(|_| malformed())
     }
 }
 
@@ -166,6 +176,7 @@ mod tests {
         let pairs = hex::encode_upper(Fingerprint::of(b"").as_bytes());
         let pairs: Vec<_> =
             pairs.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).unwrap()).collect();
+
         assert_eq!(format!("sha256:{}", pairs.join(":")).parse(), Ok(plain));
     }
 
@@ -187,6 +198,7 @@ mod tests {
         ] {
             assert_eq!(bad.parse::<DenialSubject>().unwrap_err().field, "subject", "{bad}");
         }
+
         let upper = "agent/ABABABAB-0101-0101-0101-010101010101";
         assert_eq!(upper.parse::<DenialSubject>().unwrap_err().field, "subject");
     }

@@ -114,6 +114,7 @@ impl DisclosurePolicy {
     pub fn new(parts: PolicyParts) -> Result<Self, FieldError> {
         let PolicyParts { requester_hour, requester_day, cluster_hour, approval_ms, dual_control } =
             parts;
+
         for (field, number, max) in [
             ("requester_per_hour", requester_hour, limits::MAX_REQUESTER_PER_HOUR),
             ("requester_per_day", requester_day, limits::MAX_REQUESTER_PER_DAY),
@@ -123,13 +124,15 @@ impl DisclosurePolicy {
                 return Err(FieldError::new(field, format!("must be 1 to {max}")));
             }
         }
+
         if !limits::APPROVAL_TTL_MS.contains(&approval_ms) {
             return Err(FieldError::new("approval_ms", "must be from a minute to 24 hours"));
         }
         if dual_control.len() > limits::MAX_DUAL_CONTROL_GROUPS {
-            let what = format!("are more than {}", limits::MAX_DUAL_CONTROL_GROUPS);
-            return Err(FieldError::new("dual_control_groups", what));
+            let problem = format!("are more than {}", limits::MAX_DUAL_CONTROL_GROUPS);
+            return Err(FieldError::new("dual_control_groups", problem));
         }
+
         Ok(Self { requester_hour, requester_day, cluster_hour, approval_ms, dual_control })
     }
 
@@ -190,6 +193,7 @@ impl fmt::Display for DisclosurePolicy {
             self.cluster_hour,
             self.approval_ms / 60_000
         )?;
+
         let groups: Vec<_> = self.dual_control.iter().map(GroupName::as_str).collect();
         if groups.is_empty() {
             f.write_str("; dual control for no group")
@@ -219,18 +223,23 @@ mod tests {
     #[test]
     fn policy_field_out_of_range_is_rejected_by_name() {
         assert!(with(|_| {}).is_ok());
+
         let faults: [(Change, &str); 7] = [
-            (|p| p.requester_hour = 0, "requester_per_hour"),
-            (|p| p.requester_hour = limits::MAX_REQUESTER_PER_HOUR + 1, "requester_per_hour"),
-            (|p| p.requester_day = limits::MAX_REQUESTER_PER_DAY + 1, "requester_per_day"),
-            (|p| p.cluster_hour = limits::MAX_CLUSTER_PER_HOUR + 1, "cluster_per_hour"),
-            (|p| p.approval_ms = 59_999, "approval_ms"),
-            (|p| p.approval_ms = 24 * 3_600_000 + 1, "approval_ms"),
+            (|parts| parts.requester_hour = 0, "requester_per_hour"),
             (
-                |p| p.dual_control = groups(limits::MAX_DUAL_CONTROL_GROUPS + 1),
+                |parts| parts.requester_hour = limits::MAX_REQUESTER_PER_HOUR + 1,
+                "requester_per_hour",
+            ),
+            (|parts| parts.requester_day = limits::MAX_REQUESTER_PER_DAY + 1, "requester_per_day"),
+            (|parts| parts.cluster_hour = limits::MAX_CLUSTER_PER_HOUR + 1, "cluster_per_hour"),
+            (|parts| parts.approval_ms = 59_999, "approval_ms"),
+            (|parts| parts.approval_ms = 24 * 3_600_000 + 1, "approval_ms"),
+            (
+                |parts| parts.dual_control = groups(limits::MAX_DUAL_CONTROL_GROUPS + 1),
                 "dual_control_groups",
             ),
         ];
+
         for (change, field) in faults {
             assert_eq!(with(change).unwrap_err().field, field);
         }
@@ -238,12 +247,13 @@ mod tests {
 
     #[test]
     fn the_longest_policy_fits_an_audit_record() {
-        let policy = with(|p| {
-            p.requester_hour = limits::MAX_REQUESTER_PER_HOUR;
-            p.requester_day = limits::MAX_REQUESTER_PER_DAY;
-            p.cluster_hour = limits::MAX_CLUSTER_PER_HOUR;
-            p.dual_control = groups(limits::MAX_DUAL_CONTROL_GROUPS);
+        let policy = with(|parts| {
+            parts.requester_hour = limits::MAX_REQUESTER_PER_HOUR;
+            parts.requester_day = limits::MAX_REQUESTER_PER_DAY;
+            parts.cluster_hour = limits::MAX_CLUSTER_PER_HOUR;
+            parts.dual_control = groups(limits::MAX_DUAL_CONTROL_GROUPS);
         });
+
         let groups = policy.unwrap().parts().dual_control;
         assert!(
             !AuditDetails::default().with_all(Detail::DualControl, groups).has(Detail::Omitted)

@@ -24,8 +24,8 @@ impl FromStr for ProviderGroup {
         if (1..=limits::MAX_NAME_BYTES).contains(&text.len()) && !text.chars().any(is_invisible) {
             Ok(Self(text.to_owned()))
         } else {
-            let what = "must be 1 to 256 bytes without control or invisible characters";
-            Err(FieldError::new("group", what))
+            let problem = "must be 1 to 256 bytes without control or invisible characters";
+            Err(FieldError::new("group", problem))
         }
     }
 }
@@ -91,12 +91,13 @@ impl FromStr for Grantee {
         if let Some(group) = text.strip_prefix(Self::GROUP_PREFIX) {
             return group.parse().map(Self::Group);
         }
+
         let credential = text.parse().ok().and_then(|actor| Self::of(&actor));
         credential.or_else(|| text.parse().ok().map(Self::Operator)).ok_or_else(|| {
-            let what = "must be operator/NAME, oidc/ISSUER#SUBJECT, ad/SID, group/NAME or \
-                        service/NAME; the name of a certificate or a service account has \
-                        1 to 256 ASCII letters, digits or any of . - _ @ +";
-            FieldError::new("grantee", what)
+            let problem = "must be operator/NAME, oidc/ISSUER#SUBJECT, ad/SID, group/NAME or \
+                           service/NAME; the name of a certificate or a service account has \
+                           1 to 256 ASCII letters, digits or any of . - _ @ +";
+            FieldError::new("grantee", problem)
         })
     }
 }
@@ -122,8 +123,10 @@ mod tests {
         for text in texts {
             assert_eq!(text.parse::<Grantee>().unwrap().to_string(), text);
         }
+
         assert_eq!("operator/alice".parse::<Grantee>(), "alice".parse());
         assert_eq!("group/operator/alice".parse::<Grantee>().unwrap().credential(), None);
+
         let long = format!("group/{}", "g".repeat(257));
         for bad in ["", "a b", "node/1", "group/", "group/a\u{202e}", "group/a\0", &long] {
             assert!(bad.parse::<Grantee>().is_err(), "{bad:?}");

@@ -28,8 +28,9 @@ impl FromStr for GroupName {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let fits = |b: u8| b.is_ascii_alphanumeric() || b".-_".contains(&b);
-        if (1..=limits::MAX_GROUP_NAME_BYTES).contains(&text.len()) && text.bytes().all(fits) {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+        if (1..=limits::MAX_GROUP_NAME_BYTES).contains(&text.len()) && text.bytes().all(is_allowed)
+        {
             Ok(Self(text.to_owned()))
         } else {
             Err(FieldError::new("group", "must be 1 to 64 letters, digits and any of . - _"))
@@ -57,9 +58,10 @@ impl DeviceScope {
         let groups: BTreeSet<_> = groups.into_iter().collect();
         let max = limits::MAX_GRANT_GROUPS;
         if groups.len() > max {
-            let what = format!("are {}, at most {max} are allowed", groups.len());
-            return Err(FieldError::new("groups", what));
+            let problem = format!("are {}, at most {max} are allowed", groups.len());
+            return Err(FieldError::new("groups", problem));
         }
+
         Ok(Self((!groups.is_empty()).then_some(groups)))
     }
 
@@ -75,12 +77,12 @@ impl DeviceScope {
 
     /// Returns true if the scope includes a device that is in `groups`.
     pub fn covers(&self, groups: &BTreeSet<GroupName>) -> bool {
-        self.0.as_ref().is_none_or(|own| !own.is_disjoint(groups))
+        self.0.as_ref().is_none_or(|scope| !scope.is_disjoint(groups))
     }
 
     /// Returns true if the scope includes all devices of `group`.
     pub fn includes(&self, group: &GroupName) -> bool {
-        self.0.as_ref().is_none_or(|own| own.contains(group))
+        self.0.as_ref().is_none_or(|scope| scope.contains(group))
     }
 
     /// Returns whether this scope includes every device that `other` includes.
@@ -90,9 +92,9 @@ impl DeviceScope {
 
     /// Returns the union of both scopes.
     pub fn union(self, other: &Self) -> Self {
-        let (Some(mut own), Some(others)) = (self.0, &other.0) else { return Self::ALL };
-        own.extend(others.iter().cloned());
-        Self(Some(own))
+        let (Some(mut groups), Some(others)) = (self.0, &other.0) else { return Self::ALL };
+        groups.extend(others.iter().cloned());
+        Self(Some(groups))
     }
 
     /// Checks that a grant of `role` may have this scope. Some roles apply to the cluster, not to
@@ -102,11 +104,12 @@ impl DeviceScope {
     /// Fails if the scope is limited and the role cannot be.
     pub fn check(&self, role: Role) -> Result<(), FieldError> {
         if self.is_limited() && !role.may_be_limited() {
-            let what = format!(
+            let problem = format!(
                 "the role {role} does not apply to devices and cannot be limited to groups"
             );
-            return Err(FieldError::new("groups", what));
+            return Err(FieldError::new("groups", problem));
         }
+
         Ok(())
     }
 }
@@ -116,6 +119,7 @@ impl fmt::Display for DeviceScope {
         if !self.is_limited() {
             return f.write_str("all devices");
         }
+
         let names: Vec<_> = self.groups().map(GroupName::as_str).collect();
         write!(f, "devices of {}", names.join(", "))
     }
@@ -148,10 +152,9 @@ impl Grants {
     /// Returns the union of the scopes of all granted roles that hold `right`, or `None` if there
     /// is no such role.
     pub fn scope(&self, right: Right) -> Option<DeviceScope> {
-        let scopes = right.roles().iter().filter_map(|role| self.scope_of(*role));
-        scopes.fold(None, |all, scope| {
-            Some(all.map_or_else(|| scope.clone(), |all: DeviceScope| all.union(scope)))
-        })
+        let mut scopes = right.roles().iter().filter_map(|role| self.scope_of(*role));
+        let first = scopes.next()?.clone();
+        Some(scopes.fold(first, DeviceScope::union))
     }
 }
 
@@ -165,26 +168,27 @@ impl From<Role> for Grants {
 /// Lists the roles, such as `help-desk (devices of berlin), auditor`.
 impl fmt::Display for Grants {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = self.iter().map(|(role, scope)| match scope.is_limited() {
+        let descriptions = self.iter().map(|(role, scope)| match scope.is_limited() {
             true => format!("{role} ({scope})"),
             false => role.to_string(),
         });
-        f.write_str(&named.collect::<Vec<_>>().join(", "))
+        f.write_str(&descriptions.collect::<Vec<_>>().join(", "))
     }
 }
 
 /// Collects grants. A role that occurs several times gets the union of its scopes.
 impl FromIterator<(Role, DeviceScope)> for Grants {
     fn from_iter<I: IntoIterator<Item = (Role, DeviceScope)>>(grants: I) -> Self {
-        let mut all: BTreeMap<Role, DeviceScope> = BTreeMap::new();
+        let mut scopes: BTreeMap<Role, DeviceScope> = BTreeMap::new();
         for (role, scope) in grants {
-            let scope = match all.remove(&role) {
+            let scope = match scopes.remove(&role) {
                 Some(earlier) => earlier.union(&scope),
                 None => scope,
             };
-            all.insert(role, scope);
+            scopes.insert(role, scope);
         }
-        Self(all)
+
+        Self(scopes)
     }
 }
 
@@ -237,6 +241,7 @@ mod tests {
         let both = scope(&["berlin"]).union(&scope(&["munich"]));
         assert!(both.covers(&set(&["berlin"])) && both.covers(&set(&["munich"])));
         assert!(!both.covers(&set(&["paris"])));
+
         assert_eq!(scope(&["berlin"]).union(&DeviceScope::ALL), DeviceScope::ALL);
         assert_eq!(DeviceScope::ALL.union(&scope(&["berlin"])), DeviceScope::ALL);
     }
@@ -250,6 +255,7 @@ mod tests {
         ]
         .into_iter()
         .collect();
+
         assert_eq!(grants.scope(Right::DiscloseKeys), Some(scope(&["berlin", "munich"])));
         assert_eq!(grants.scope(Right::ReadDevices), Some(DeviceScope::ALL));
         assert_eq!(grants.scope(Right::ReadAudit), None);
@@ -257,10 +263,12 @@ mod tests {
 
     #[test]
     fn cluster_wide_roles_cannot_be_limited_to_groups() {
-        let limited = Role::ALL.into_iter().filter(|role| scope(&["berlin"]).check(*role).is_ok());
         use Role::{AdvancedHelpDesk, DataMigration, HelpDesk, ReportReader};
+
+        let limited = Role::ALL.into_iter().filter(|role| scope(&["berlin"]).check(*role).is_ok());
         let roles = [HelpDesk, AdvancedHelpDesk, ReportReader, DataMigration];
         assert_eq!(limited.collect::<Vec<_>>(), roles);
+
         for role in Role::ALL {
             assert_eq!(DeviceScope::ALL.check(role), Ok(()));
         }

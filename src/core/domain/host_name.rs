@@ -28,17 +28,20 @@ impl Text {
             (1..=limits::MAX_HOST_LABEL_BYTES).contains(&label.len())
                 && label.chars().all(is_allowed)
         };
+
         if text.is_empty()
             || text.len() <= limits::MAX_HOST_NAME_BYTES && text.split('.').all(is_label)
         {
             return Self::name(field, text);
         }
-        let what = format!(
-            "must be a host name: letters, digits, - and _, in labels of 1 to {} bytes joined by dots, at most {} bytes in all",
+
+        let problem = format!(
+            "must be a host name: letters, digits, - and _, in labels of 1 to {} bytes joined by \
+             dots, at most {} bytes in all",
             limits::MAX_HOST_LABEL_BYTES,
             limits::MAX_HOST_NAME_BYTES
         );
-        Err(FieldError::new(field, what))
+        Err(FieldError::new(field, problem))
     }
 
     /// Returns the nearest name that [`Text::host_name`] accepts: other characters become `-`,
@@ -48,10 +51,12 @@ impl Text {
             text.truncate(text.floor_char_boundary(bytes));
             text
         };
+
         let labels = text.split('.').filter(|label| !label.is_empty()).map(|label| {
             let label = label.chars().map(|c| if is_allowed(c) { c } else { '-' });
             cut(label.collect(), limits::MAX_HOST_LABEL_BYTES)
         });
+
         let name = cut(labels.collect::<Vec<_>>().join("."), limits::MAX_HOST_NAME_BYTES);
         Self::host_name("host_name", name.trim_end_matches('.')).unwrap_or_default()
     }
@@ -65,7 +70,8 @@ mod tests {
 
     #[test]
     fn names_of_real_machines_are_accepted_unchanged() {
-        let (label, longest) = ("x".repeat(63), "x.".repeat(126) + "x");
+        let label = "x".repeat(63);
+        let longest = "x.".repeat(126) + "x";
         for name in ["", "PC_0042", "BÜRO-PC.corp.example", "経理-01", "7", &label, &longest] {
             assert_eq!(Text::host_name("host_name", name).unwrap().as_str(), name);
             assert_eq!(Text::host_name_lossy(name).as_str(), name);

@@ -28,7 +28,9 @@ macro_rules! uuid_id {
 
             /// Creates an id from a slice.
             pub fn from_slice(bytes: &[u8]) -> Result<Self, FieldError> {
-                Uuid::from_slice(bytes).map(Self).map_err(|_| FieldError::new($field, "must have 16 bytes"))
+                Uuid::from_slice(bytes)
+                    .map(Self)
+                    .map_err(|_| FieldError::new($field, "must have 16 bytes"))
             }
 
             /// Returns the id's 16 bytes in printed order.
@@ -59,10 +61,12 @@ macro_rules! uuid_id {
             /// Parses a UUID. Accepts only 32 hexadecimal digits of either case, bare or with
             /// dashes in the usual positions.
             fn from_str(text: &str) -> Result<Self, FieldError> {
-                let shape = matches!(text.len(), 32 | 36)
-                    && text.bytes().all(|b| b.is_ascii_hexdigit() || b == b'-');
-                let uuid = shape.then(|| Uuid::try_parse(text).ok()).flatten();
-                uuid.map(Self).ok_or_else(|| FieldError::new($field, "must be a UUID of 32 hexadecimal digits"))
+                let has_shape = matches!(text.len(), 32 | 36)
+                    && text.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-');
+                let uuid = if has_shape { Uuid::try_parse(text).ok() } else { None };
+                uuid.map(Self).ok_or_else(|| {
+                    FieldError::new($field, "must be a UUID of 32 hexadecimal digits")
+                })
             }
         }
     };
@@ -122,7 +126,8 @@ impl FirmwareUuid {
     /// Returns the UUID unless it is a known placeholder, in either byte order.
     pub fn unless_placeholder(self) -> Option<Self> {
         let orders = [self.0, Uuid::from_bytes_le(*self.as_bytes())];
-        (!orders.iter().any(|uuid| Self::PLACEHOLDERS.contains(uuid))).then_some(self)
+        let is_placeholder = orders.iter().any(|uuid| Self::PLACEHOLDERS.contains(uuid));
+        if is_placeholder { None } else { Some(self) }
     }
 
     /// Returns the UUID as the id of a built-in volume, as which it passes on restrictions.
@@ -157,7 +162,10 @@ impl DeviceId {
     fn reserved(hash: Sha256, suffix: [u8; 4]) -> Self {
         let mut bytes = [0; 16];
         let source = hash.finalize().into_iter().take(12).chain(suffix);
-        bytes.iter_mut().zip(source).for_each(|(byte, from)| *byte = from);
+        for (to, from) in bytes.iter_mut().zip(source) {
+            *to = from;
+        }
+
         Self(uuid::Builder::from_custom_bytes(bytes).into_uuid())
     }
 
@@ -204,12 +212,13 @@ impl KeyIdPrefix {
     /// differ by one similar-sounding digit.
     pub fn misheard(self) -> Vec<Self> {
         let digits = self.to_string();
-        let others = digits.char_indices().flat_map(|(position, digit)| {
+        let substitutions = digits.char_indices().flat_map(|(position, digit)| {
             let alike = SOUND_ALIKE.into_iter().filter(move |alike| alike.contains(digit));
-            let others = alike.flat_map(str::chars).filter(move |other| *other != digit);
-            others.map(move |other| (position, other))
+            let similar = alike.flat_map(str::chars).filter(move |other| *other != digit);
+            similar.map(move |other| (position, other))
         });
-        let replaced = others.filter_map(|(position, other)| {
+
+        let replaced = substitutions.filter_map(|(position, other)| {
             let (before, rest) = digits.split_at_checked(position)?;
             format!("{before}{other}{}", rest.get(1..)?).parse().ok()
         });
@@ -244,7 +253,10 @@ impl FromStr for KeyIdPrefix {
 macro_rules! number_id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+        #[derive(
+            Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize,
+            Deserialize,
+        )]
         #[serde(transparent)]
         pub struct $name($inner);
 
@@ -301,7 +313,8 @@ impl Timestamp {
         Self(self.0.saturating_add(days as u64 * DAY_MS))
     }
 
-    /// Returns the date in UTC, such as `2026-09-03`. Any time after the year 9999 has its last day.
+    /// Returns the date in UTC, such as `2026-09-03`. Any time after the year 9999 has its last
+    /// day.
     pub fn date(self) -> String {
         let time =
             jiff::Timestamp::from_millisecond(self.as_millis().try_into().unwrap_or(i64::MAX));
@@ -325,8 +338,8 @@ impl KeyVersion {
     pub const FOREIGN: std::ops::Range<u32> = 3_000_000_000..4_000_000_000;
 
     /// Returns the expected version for the escrow of a recovery password that another tool has
-    /// added. The id of such a key is known in advance and may be on several devices, so the version
-    /// is `random`, and no other device can occupy it first.
+    /// added. The id of such a key is known in advance and may be on several devices, so the
+    /// version is `random`, and no other device can occupy it first.
     pub fn before_foreign(random: u64) -> Self {
         let offset = random % u64::from(Self::FOREIGN.end - Self::FOREIGN.start);
         Self(Self::FOREIGN.start - 1 + u32::try_from(offset).unwrap_or_default())
@@ -352,6 +365,7 @@ mod tests {
         let id: DeviceId = "8C9D0E1F-2A3B-4C5D-6E7F-8091A2B3C4D5".parse().unwrap();
         assert_eq!(id.to_string(), "8c9d0e1f-2a3b-4c5d-6e7f-8091a2b3c4d5");
         assert_eq!("8c9d0e1f2a3b4c5d6e7f8091a2b3c4d5".parse::<DeviceId>().unwrap(), id);
+
         for bad in [
             "",
             "8c9d",
@@ -376,6 +390,7 @@ mod tests {
         let id: ProtectorId = "1854c11f-6b44-08b0-91db-121a2fbf9ac0".parse().unwrap();
         assert_eq!(id.prefix().to_string(), "1854c11f");
         assert_eq!("1854C11F".parse::<KeyIdPrefix>().unwrap(), id.prefix());
+
         for bad in ["", "1854c11", "1854c11f6", "1854c11g", "1854-c11", "１854c11f"] {
             assert!(bad.parse::<KeyIdPrefix>().is_err(), "{bad}");
         }

@@ -94,16 +94,17 @@ impl Sealed {
     ) -> Result<Self, FieldError> {
         let lengths = CipherSuite::ALL.map(CipherSuite::encapsulated_key_bytes);
         if !lengths.contains(&encapsulated_key.len()) {
-            let what = "must have 32 bytes for x25519, or 1120 for x-wing";
-            return Err(FieldError::new(format!("{field}.encapsulated_key"), what));
+            let problem = "must have 32 bytes for x25519, or 1120 for x-wing";
+            return Err(FieldError::new(format!("{field}.encapsulated_key"), problem));
         }
         if epoch.get() == 0 {
             return Err(FieldError::new(format!("{field}.epoch"), "must be 1 or more"));
         }
         if ciphertext.len() <= 16 || ciphertext.len() > max_bytes {
-            let what = format!("has {} bytes, 17 to {max_bytes} are allowed", ciphertext.len());
-            return Err(FieldError::new(format!("{field}.ciphertext"), what));
+            let problem = format!("has {} bytes, 17 to {max_bytes} are allowed", ciphertext.len());
+            return Err(FieldError::new(format!("{field}.ciphertext"), problem));
         }
+
         Ok(Self { epoch, encapsulated_key, ciphertext })
     }
 
@@ -132,6 +133,7 @@ pub fn sealed_digest(key: &Sealed, package: Option<&Sealed>) -> [u8; 32] {
             input.push(0);
             continue;
         };
+
         input.push(1);
         input.extend(sealed.epoch.get().to_be_bytes());
         for bytes in [&sealed.encapsulated_key, &sealed.ciphertext] {
@@ -139,6 +141,7 @@ pub fn sealed_digest(key: &Sealed, package: Option<&Sealed>) -> [u8; 32] {
             input.extend_from_slice(bytes);
         }
     }
+
     sha256(&input)
 }
 
@@ -159,6 +162,7 @@ mod tests {
                 MAX_SEALED_KEY_BYTES,
             )
         };
+
         assert!(make(1024).is_ok());
         assert_eq!(make(1025).unwrap_err().field, "sealed_key.ciphertext");
         assert_eq!(make(16).unwrap_err().field, "sealed_key.ciphertext");

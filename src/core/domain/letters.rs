@@ -66,12 +66,14 @@ pub fn is_letter_or_digit(character: char) -> bool {
 pub fn lower_case(text: &str) -> String {
     let is_other = |character: char| !is_in(CASED, character);
     let mut lower = String::with_capacity(text.len());
+
     // Words are converted as a whole, because a Greek sigma has another form at their end.
     for part in text.split_inclusive(is_other) {
         let (word, other) = part.split_at(part.trim_end_matches(is_other).len());
         lower.push_str(&word.to_lowercase());
         lower.push_str(other);
     }
+
     lower
 }
 
@@ -89,12 +91,14 @@ mod tests {
 
     #[test]
     fn letters_and_their_case_are_the_same_with_every_compiler() {
-        let letters = ('\0'..='\u{ffff}').filter(|one| is_in(CASED, *one));
-        let all: String = letters.flat_map(|one| [one, ' ']).collect();
+        let letters = ('\0'..='\u{ffff}').filter(|letter| is_in(CASED, *letter));
+        let text: String = letters.flat_map(|letter| [letter, ' ']).collect();
+
         assert_eq!(
-            hex::encode(Sha256::digest(lower_case(&all))),
+            hex::encode(Sha256::digest(lower_case(&text))),
             "6fb67734a1b208f1c503c96a38d66befdea5d5d2fa7dad5ccb4987adaf237bd3"
         );
+
         // Unicode 16 added the last letter, together with its lower case.
         assert_eq!(lower_case("BÜRO-ΟΔΟΣ..ПК\u{1c89}"), "büro-οδος..пк\u{1c89}");
     }

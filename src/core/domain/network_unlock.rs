@@ -19,8 +19,8 @@ impl BindingId {
 
     /// Creates an id from exactly 32 bytes.
     pub fn from_slice(bytes: &[u8]) -> Result<Self, FieldError> {
-        let what = "must have 32 bytes, written as 64 hexadecimal digits";
-        bytes.try_into().map(Self).map_err(|_| FieldError::new("binding_id", what))
+        let problem = "must have 32 bytes, written as 64 hexadecimal digits";
+        bytes.try_into().map(Self).map_err(|_| FieldError::new("binding_id", problem))
     }
 
     pub const fn as_bytes(&self) -> &[u8; 32] {
@@ -98,15 +98,18 @@ impl FromStr for IpNetwork {
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let parse = || {
             let (address, prefix) = text.split_once('/')?;
-            let (address, prefix) = (address.parse::<IpAddr>().ok()?, prefix.parse().ok()?);
+            let address = address.parse::<IpAddr>().ok()?;
+            let prefix = prefix.parse().ok()?;
+
             let host = Self::of_host(address);
             let is_valid = host.is_v4 == address.is_ipv4()
                 && (128 - host.bits.trailing_zeros()..=host.prefix).contains(&prefix);
             is_valid.then_some(Self { prefix, ..host })
         };
-        let what = "must list networks by their first address and prefix length, such as \
-                    192.0.2.0/24,2001:db8::/32";
-        parse().ok_or(FieldError::new(NetworkUnlockScope::NETWORKS, what))
+
+        let problem = "must list networks by their first address and prefix length, such as \
+                       192.0.2.0/24,2001:db8::/32";
+        parse().ok_or(FieldError::new(NetworkUnlockScope::NETWORKS, problem))
     }
 }
 
@@ -134,19 +137,25 @@ impl NetworkUnlockScope {
 
     /// Checks that each item is valid, and that both settings are set or neither is.
     pub fn check(settings: &Settings) -> Result<(), FieldError> {
-        let (groups, networks) = (settings.list(Self::GROUPS), settings.list(Self::NETWORKS));
+        let groups = settings.list(Self::GROUPS);
+        let networks = settings.list(Self::NETWORKS);
+
         for group in &groups {
             group
                 .parse::<GroupName>()
                 .map_err(|error| FieldError::new(Self::GROUPS, error.what))?;
         }
-        networks.iter().try_for_each(|network| network.parse::<IpNetwork>().map(drop))?;
+        for network in &networks {
+            network.parse::<IpNetwork>()?;
+        }
+
         if groups.is_empty() == networks.is_empty() {
             return Ok(());
         }
+
         let missing = if groups.is_empty() { Self::GROUPS } else { Self::NETWORKS };
-        let what = "is required: set both the groups and the networks, or unset network_unlock";
-        Err(FieldError::new(missing, what))
+        let problem = "is required: set both the groups and the networks, or unset network_unlock";
+        Err(FieldError::new(missing, problem))
     }
 
     /// Returns true if any group may use network unlock.
@@ -184,8 +193,8 @@ mod tests {
             ("2001:db8::/33", "2001:db8:7fff::1", "2001:db8:8000::"),
         ] {
             let network: IpNetwork = network.parse().unwrap();
-            let has = |host: &str| network.includes(IpNetwork::of_host(host.parse().unwrap()));
-            assert!(has(inside) && !has(outside), "{network:?}");
+            let contains = |host: &str| network.includes(IpNetwork::of_host(host.parse().unwrap()));
+            assert!(contains(inside) && !contains(outside), "{network:?}");
         }
     }
 

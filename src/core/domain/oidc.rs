@@ -30,13 +30,14 @@ impl FromStr for Issuer {
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let host = text.strip_prefix(SCHEME).and_then(|rest| rest.split('/').next());
-        let fits =
-            host.is_some_and(|host| !host.is_empty()) && text.len() <= limits::MAX_NAME_BYTES;
-        if fits && is_visible_ascii(text) && !text.contains(['?', '#']) {
+        let has_host = host.is_some_and(|host| !host.is_empty());
+        let fits = text.len() <= limits::MAX_NAME_BYTES;
+
+        if has_host && fits && is_visible_ascii(text) && !text.contains(['?', '#']) {
             Ok(Self(text.to_owned()))
         } else {
-            let what = "must be an https:// URL without query and fragment, at most 256 bytes";
-            Err(FieldError::new("issuer", what))
+            let problem = "must be an https:// URL without query and fragment, at most 256 bytes";
+            Err(FieldError::new("issuer", problem))
         }
     }
 }
@@ -78,8 +79,10 @@ impl OidcSubject {
     /// # Errors
     /// Fails unless `sid` is a SID in its canonical text form, such as `S-1-5-21-1-2-3-1104`.
     pub fn of_directory(sid: &str) -> Result<Self, FieldError> {
-        let is_number = |part: &str| part.parse::<u32>().is_ok_and(|n| n.to_string() == part);
+        let is_number =
+            |part: &str| part.parse::<u32>().is_ok_and(|number| number.to_string() == part);
         let is_sid = sid.strip_prefix("S-1-").is_some_and(|rest| rest.split('-').all(is_number));
+
         if is_sid && sid.len() <= limits::MAX_OIDC_SUBJECT_BYTES {
             Ok(Self { issuer: None, subject: sid.to_owned() })
         } else {
@@ -102,8 +105,8 @@ impl FromStr for OidcSubject {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let bad = || FieldError::new("subject", "must be <issuer>#<subject>");
-        let (issuer, subject) = text.split_once('#').ok_or_else(bad)?;
+        let malformed = || FieldError::new("subject", "must be <issuer>#<subject>");
+        let (issuer, subject) = text.split_once('#').ok_or_else(malformed)?;
         Self::new(issuer.parse()?, subject)
     }
 }
@@ -124,18 +127,20 @@ mod tests {
     #[test]
     fn subject_round_trips_even_if_it_contains_a_number_sign() {
         for text in ["https://idp.example#alice", "https://idp.example:8443/realms/a#auth0|1#2"] {
-            let read: OidcSubject = text.parse().unwrap();
-            assert_eq!(read.to_string(), text);
+            let parsed: OidcSubject = text.parse().unwrap();
+            assert_eq!(parsed.to_string(), text);
         }
-        let read: OidcSubject = "https://idp.example#a#b".parse().unwrap();
-        assert_eq!(read.issuer().unwrap().as_str(), "https://idp.example");
-        assert_eq!(read.subject(), "a#b");
+
+        let parsed: OidcSubject = "https://idp.example#a#b".parse().unwrap();
+        assert_eq!(parsed.issuer().unwrap().as_str(), "https://idp.example");
+        assert_eq!(parsed.subject(), "a#b");
     }
 
     #[test]
     fn directory_account_has_exactly_one_spelling() {
         let actor: crate::domain::Actor = "ad/S-1-5-21-1-2-3-1104".parse().unwrap();
         assert_eq!(actor.to_string(), "ad/S-1-5-21-1-2-3-1104");
+
         for bad in ["", "S-1-", "s-1-5", "S-1-5-021", "S-1-5-+1", "S-1-5-", "alice"] {
             assert!(OidcSubject::of_directory(bad).is_err(), "{bad}");
         }
@@ -158,6 +163,7 @@ mod tests {
         ] {
             assert_eq!(bad.parse::<Issuer>().unwrap_err().field, "issuer", "{bad}");
         }
+
         assert!(long[..256].parse::<Issuer>().is_ok());
     }
 
@@ -167,6 +173,7 @@ mod tests {
         for bad in ["", "a b", "a\nb", "\u{e4}", &"x".repeat(256)] {
             assert_eq!(OidcSubject::new(issuer.clone(), bad).unwrap_err().field, "subject");
         }
+
         assert!(OidcSubject::new(issuer, "x".repeat(255)).is_ok());
     }
 }

@@ -31,6 +31,7 @@ impl Text {
         if text.chars().any(char::is_control) {
             return Err(FieldError::new(field, "must not contain control characters"));
         }
+
         Ok(Self(text))
     }
 
@@ -65,8 +66,9 @@ impl FromStr for OperatorName {
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let fits = (1..=limits::MAX_NAME_BYTES).contains(&text.len());
-        let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_@+".contains(&b));
-        if fits && plain {
+        let is_plain =
+            text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_@+".contains(&byte));
+        if fits && is_plain {
             Ok(Self(text.to_owned()))
         } else {
             Err(FieldError::new(
@@ -113,6 +115,7 @@ impl User {
         if user.name.is_empty() {
             return Err(FieldError::new("user.name", "must not be empty"));
         }
+
         Ok(user)
     }
 
@@ -150,12 +153,14 @@ impl FromStr for User {
             (Some((domain, name)), _) | (None, Some((name, domain))) => (domain, name),
             (None, None) => return Self::new("", text),
         };
+
         if domain.is_empty() {
             return Err(FieldError::new("user.domain", "must not be empty next to @ or \\"));
         }
         if name.starts_with('@') || name.ends_with('@') {
             return Err(FieldError::new("user.name", "must not begin or end with @"));
         }
+
         Self::new(domain, name)
     }
 }
@@ -233,6 +238,7 @@ mod tests {
         for text in ["x@", "x@@", "x@@corp", "@corp", "\\x", "CORP\\"] {
             assert!(text.parse::<User>().is_err(), "{text}");
         }
+
         for text in ["a b@CORP", "CORP\\a b"] {
             assert_eq!(text.parse::<User>().unwrap(), User::new("CORP", "a b").unwrap());
         }

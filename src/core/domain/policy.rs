@@ -98,13 +98,14 @@ impl PolicyText {
     /// Wraps the text of a compliance policy, without parsing it.
     pub fn new(text: String) -> Result<Self, FieldError> {
         if text.len() > limits::MAX_POLICY_BYTES {
-            let what = format!(
+            let problem = format!(
                 "has {} bytes, at most {} are allowed",
                 text.len(),
                 limits::MAX_POLICY_BYTES
             );
-            return Err(FieldError::new("policy", what));
+            return Err(FieldError::new("policy", problem));
         }
+
         Ok(Self(text))
     }
 
@@ -125,16 +126,18 @@ pub struct CompliancePolicy {
 impl CompliancePolicy {
     /// Parses a compliance policy from TOML.
     pub fn parse(text: &str) -> Result<Self, FieldError> {
-        let fault = |what: String| FieldError::new("policy", what);
+        let fault = |problem: String| FieldError::new("policy", problem);
         let policy: Self = toml::from_str(text).map_err(|error| {
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
             let line = before.matches('\n').count() + 1;
             let written = text.lines().nth(line - 1).unwrap_or_default().trim();
             fault(format!("line {line} ({written}): {}", error.message().replace('\n', ", ")))
         })?;
+
         for (section, rules) in policy.sections() {
             rules.check().map_err(|error| fault(format!("{section}.{error}")))?;
         }
+
         Ok(policy)
     }
 
@@ -157,7 +160,11 @@ impl CompliancePolicy {
     /// Returns the rules in the section of a group, or with `None` those for all devices. A group
     /// without a section has no rules.
     pub fn section(&self, group: Option<&GroupName>) -> Rules {
-        group.map_or(Some(&self.all), |group| self.groups.get(group)).cloned().unwrap_or_default()
+        let rules = match group {
+            Some(group) => self.groups.get(group),
+            None => Some(&self.all),
+        };
+        rules.cloned().unwrap_or_default()
     }
 
     /// Returns the policy without the sections of groups outside `scope`.
@@ -174,12 +181,14 @@ impl CompliancePolicy {
 
     /// Returns the effective policy of a device that is in `groups`.
     pub fn for_groups(&self, groups: &BTreeSet<GroupName>) -> DevicePolicy {
-        let own = groups.iter().filter_map(|group| self.groups.get(group));
-        let first = DevicePolicy { rules: self.all.clone(), conflict: false };
-        own.fold(first, |policy, rules| {
-            let (rules, conflict) = policy.rules.merge(rules);
-            DevicePolicy { rules, conflict: conflict || policy.conflict }
-        })
+        let mut policy = DevicePolicy { rules: self.all.clone(), conflict: false };
+        for group_rules in groups.iter().filter_map(|group| self.groups.get(group)) {
+            let (rules, conflict) = policy.rules.merge(group_rules);
+            policy.rules = rules;
+            policy.conflict |= conflict;
+        }
+
+        policy
     }
 }
 
@@ -192,10 +201,12 @@ impl fmt::Display for CompliancePolicy {
                 Some(group) => writeln!(f, "[groups.\"{group}\"]")?,
                 None => writeln!(f, "[{section}]")?,
             }
+
             for (key, value) in rules.entries() {
                 writeln!(f, "{key} = {value}")?;
             }
         }
+
         Ok(())
     }
 }
@@ -207,6 +218,7 @@ impl Rules {
         let word = |value: &serde_json::Value| {
             (!value.is_null()).then(|| value.as_str().unwrap_or_default().to_owned())
         };
+
         let rules = serde_json::json!(self);
         let rules = rules.as_object().into_iter().flatten();
         rules.map(|(name, value)| (name.clone(), word(value))).collect()
@@ -253,14 +265,17 @@ impl Rules {
             }
             _ => Ok(()),
         };
+
         let is_valid = |name: &String| {
             matches!(name.split_once(':'), Some(("token" | "keyscript", rest)) if !rest.is_empty())
                 && !name.contains(char::is_whitespace)
         };
         if !self.accept_unexamined.iter().flatten().all(is_valid) {
-            let what = "each name must be token:TYPE or keyscript:PATH, as the finding states it";
-            return Err(FieldError::new("accept_unexamined", what));
+            let problem =
+                "each name must be token:TYPE or keyscript:PATH, as the finding states it";
+            return Err(FieldError::new("accept_unexamined", problem));
         }
+
         within("grace_days", self.grace_days, 0, limits::MAX_GRACE_DAYS)?;
         within("disclosed_key_hours", self.disclosed_key_hours, 0, MAX_DISCLOSED_KEY_HOURS)?;
         within("report_minutes", self.report_minutes, 5, 1440)
@@ -269,10 +284,11 @@ impl Rules {
     /// Returns the stricter combination of both rule sets, and whether they conflict.
     fn merge(&self, other: &Self) -> (Self, bool) {
         let mut conflict = false;
-        let mut demand = |one: Option<Requirement>, other: Option<Requirement>| {
-            conflict |= one.zip(other).is_some_and(|(one, other)| one != other);
-            one.or(other)
+        let mut demand = |ours: Option<Requirement>, theirs: Option<Requirement>| {
+            conflict |= ours.zip(theirs).is_some_and(|(ours, theirs)| ours != theirs);
+            ours.or(theirs)
         };
+
         let rules = Self {
             encrypt_operating_system: demand(
                 self.encrypt_operating_system,
@@ -295,7 +311,7 @@ impl Rules {
                 .into_iter()
                 .flatten()
                 .cloned()
-                .reduce(|one, other| &one | &other),
+                .reduce(|ours, theirs| &ours | &theirs),
             grace_days: stricter(self.grace_days, other.grace_days, u16::min),
             disclosed_key_hours: stricter(
                 self.disclosed_key_hours,
@@ -305,14 +321,15 @@ impl Rules {
             report_minutes: stricter(self.report_minutes, other.report_minutes, u16::min),
             escrow_key_packages: self.escrow_key_packages.max(other.escrow_key_packages),
         };
+
         (rules, conflict)
     }
 }
 
-fn stricter<T>(one: Option<T>, other: Option<T>, of: impl FnOnce(T, T) -> T) -> Option<T> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(of(one, other)),
-        (one, other) => one.or(other),
+fn stricter<T>(ours: Option<T>, theirs: Option<T>, combine: impl FnOnce(T, T) -> T) -> Option<T> {
+    match (ours, theirs) {
+        (Some(ours), Some(theirs)) => Some(combine(ours, theirs)),
+        (ours, theirs) => ours.or(theirs),
     }
 }
 
@@ -345,6 +362,7 @@ encrypt_operating_system = "forbidden"
         let policy = CompliancePolicy::parse(TEXT).unwrap();
         let office = policy.for_groups(&groups(&["berlin"]));
         assert_eq!(office.rules.cipher, Some(CipherStrength::Aes256));
+
         let laptop = policy.for_groups(&groups(&["berlin", "laptops"]));
         assert_eq!(laptop.rules.cipher, Some(CipherStrength::XtsAes256));
         assert_eq!(
@@ -352,13 +370,14 @@ encrypt_operating_system = "forbidden"
             (Some(TpmRequirement::WithPin), Some(3))
         );
         assert!(!laptop.conflict && policy.for_groups(&groups(&["lab"])).conflict);
+
         let written = ("cipher".to_owned(), "\"aes-256\"".to_owned());
         assert!(office.rules.entries().contains(&written), "{:?}", office.rules.entries());
     }
 
     #[test]
     fn parse_error_names_the_line_or_key() {
-        for (text, named) in [
+        for (text, expected) in [
             ("[all]\ncipher = \"rot13\"", "line 2 (cipher = \"rot13\")"),
             ("[all]\nciphers = \"aes-128\"", "unknown field `ciphers`"),
             ("[all]\ncipher = \"other\"", "line 2"),
@@ -370,10 +389,12 @@ encrypt_operating_system = "forbidden"
             ("nonsense", "line 1"),
         ] {
             let error = CompliancePolicy::parse(text).unwrap_err();
-            assert!(error.what.contains(named), "{text}: {error}");
+            assert!(error.what.contains(expected), "{text}: {error}");
         }
-        let usual = CompliancePolicy::built_in();
-        assert_eq!(CompliancePolicy::parse(&usual.to_string()), Ok(usual));
+
+        let built_in = CompliancePolicy::built_in();
+        assert_eq!(CompliancePolicy::parse(&built_in.to_string()), Ok(built_in));
+
         let long = "#".repeat(limits::MAX_POLICY_BYTES);
         assert!(PolicyText::new(long.clone()).is_ok());
         assert!(PolicyText::new(long + "#").is_err());

@@ -49,9 +49,11 @@ impl Reason {
         if known.text_required && text.as_str().trim().is_empty() {
             return Err(FieldError::new(
                 "reason",
-                "a reason is required: give a code or free text; the code OTHER also requires free text",
+                "a reason is required: give a code or free text; the code OTHER also requires \
+                 free text",
             ));
         }
+
         Ok(Self { code: known.code, text })
     }
 
@@ -62,6 +64,7 @@ impl Reason {
         if code.is_empty() && text.is_empty() {
             return Ok(None);
         }
+
         Ok(Some(Self { code: known_reason(code)?.code, text }))
     }
 

@@ -41,7 +41,8 @@ pub enum GroupFault {
     /// The last BitLocker group has 5 digits. More than one digit would fit, so the missing one
     /// cannot be restored.
     #[error(
-        "lacks a digit; where ldapsearch wrote the key, it is on the next line (-o ldif-wrap=no keeps lines whole)"
+        "lacks a digit; where ldapsearch wrote the key, it is on the next line (-o ldif-wrap=no \
+         keeps lines whole)"
     )]
     Truncated,
     /// A character of the group is not an ASCII digit (BitLocker, snapd) or not one of
@@ -85,8 +86,8 @@ pub struct RecoveryKey {
 impl RecoveryKey {
     /// Parses a key strictly. BitLocker: eight groups of six ASCII digits, separated either all by
     /// dashes or all by single spaces. LUKS2: eight groups of eight lower-case modhex characters,
-    /// separated by dashes. snapd: eight groups of five digits, separated by dashes. Fleet: four groups
-    /// of eight letters and digits, separated by dashes.
+    /// separated by dashes. snapd: eight groups of five digits, separated by dashes. Fleet: four
+    /// groups of eight letters and digits, separated by dashes.
     pub fn parse(kind: ProtectorKind, text: &str) -> Result<Self, FormatError> {
         let separator = match kind {
             ProtectorKind::BitLockerRecoveryPassword if !text.contains('-') => ' ',
@@ -95,10 +96,12 @@ impl RecoveryKey {
         if separator == '-' && text.contains(' ') && text.contains('-') {
             return Err(FormatError::Separators);
         }
+
         let groups = text.split(separator).count();
         if groups != group_count(kind) {
             return Err(FormatError::Groups(groups));
         }
+
         let mut canonical = Zeroizing::new(String::with_capacity(Self::text_bytes(kind)));
         for (index, group) in text.split(separator).enumerate() {
             check_group(kind, group).map_err(|fault| {
@@ -110,6 +113,7 @@ impl RecoveryKey {
             })?;
             push_group(&mut canonical, group);
         }
+
         Ok(Self { kind, text: canonical })
     }
 
@@ -129,11 +133,13 @@ impl RecoveryKey {
         if let (Some(key), None) = (lines.next(), lines.next()) {
             return Ok(key);
         }
+
         if kind == ProtectorKind::BitLockerRecoveryPassword
             && let Some(key) = Self::from_number(text)
         {
             return Ok(key);
         }
+
         let mut plain = Zeroizing::new(String::with_capacity(text.len().saturating_mul(2)));
         if text.trim().contains(is_separator) {
             for group in text.split(is_separator).filter(|group| !group.is_empty()) {
@@ -147,9 +153,11 @@ impl RecoveryKey {
                 plain.push(c);
             }
         }
+
         if kind == ProtectorKind::Luks2RecoveryKey {
             plain.make_ascii_lowercase();
         }
+
         Self::parse(kind, &plain)
     }
 
@@ -158,6 +166,7 @@ impl RecoveryKey {
     fn from_number(text: &str) -> Option<Self> {
         let mut digits = Zeroizing::new(String::with_capacity(text.len()));
         digits.extend(text.chars().filter(|c| !is_separator(*c)));
+
         // Leading zeros can be lost only from the first group. A number that lacks the whole group
         // has lost more than zeros.
         let lost = BITLOCKER_DIGITS
@@ -168,6 +177,7 @@ impl RecoveryKey {
         if lost > 0 && text.trim().contains(is_separator) {
             return None;
         }
+
         let mut plain =
             Zeroizing::new(String::with_capacity(BITLOCKER_DIGITS.saturating_add(GROUPS)));
         for (index, digit) in std::iter::repeat_n('0', lost).chain(digits.chars()).enumerate() {
@@ -176,6 +186,7 @@ impl RecoveryKey {
             }
             plain.push(digit);
         }
+
         Self::parse(ProtectorKind::BitLockerRecoveryPassword, &plain).ok()
     }
 
@@ -186,6 +197,7 @@ impl RecoveryKey {
         for [low, high] in bytes.as_chunks().0 {
             push_group(&mut text, &generated_group(kind, &[*low, *high, 0, 0]));
         }
+
         Self { kind, text }
     }
 
@@ -197,6 +209,7 @@ impl RecoveryKey {
             rng.fill_bytes(random.as_mut());
             push_group(&mut text, &generated_group(kind, &random));
         }
+
         Self { kind, text }
     }
 
@@ -215,11 +228,13 @@ impl RecoveryKey {
         if self.kind != ProtectorKind::BitLockerRecoveryPassword {
             return None;
         }
+
         let mut key = Zeroizing::new([0; 16]);
         for (group, slot) in self.text.split('-').zip(key.chunks_exact_mut(2)) {
             let number: u32 = group.parse().ok()?;
             slot.copy_from_slice(&u16::try_from(number / 11).ok()?.to_le_bytes());
         }
+
         Some(key)
     }
 
@@ -269,17 +284,20 @@ fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
     if !group.bytes().all(belongs) {
         return Err(GroupFault::Character);
     }
+
     if group.len() != group_length(kind) {
         let is_short =
             kind == ProtectorKind::BitLockerRecoveryPassword && group.len() < BITLOCKER_GROUP_LEN;
         return Err(if is_short { GroupFault::Short } else { GroupFault::Length });
     }
+
     if kind == ProtectorKind::BitLockerRecoveryPassword {
         // Only digits remain, so this cannot overflow. A leading sign or space, which strtol would
         // accept, is rejected above.
         let number = group.bytes().fold(0, |sum: u32, digit| {
             sum.saturating_mul(10).saturating_add(u32::from(digit.saturating_sub(b'0')))
         });
+
         if !number.is_multiple_of(11) {
             return Err(GroupFault::Checksum);
         }
@@ -287,9 +305,11 @@ fn check_group(kind: ProtectorKind, group: &str) -> Result<(), GroupFault> {
             return Err(GroupFault::Range);
         }
     }
+
     if kind == ProtectorKind::SnapdRecoveryKey && group.parse::<u16>().is_err() {
         return Err(GroupFault::Range);
     }
+
     Ok(())
 }
 
@@ -300,6 +320,7 @@ fn generated_group(kind: ProtectorKind, random: &[u8; 4]) -> Zeroizing<String> {
             let [low, high, ..] = *random;
             let factor = if kind == ProtectorKind::SnapdRecoveryKey { 1 } else { 11 };
             let mut rest = factor * u32::from(u16::from_le_bytes([low, high]));
+
             let divisors = [1, 10, 100, 1000, 10_000, 100_000].into_iter();
             for divisor in divisors.take(group_length(kind)).rev() {
                 group.push(char::from_digit(rest / divisor, 10).unwrap_or('0'));
@@ -314,6 +335,7 @@ fn generated_group(kind: ProtectorKind, random: &[u8; 4]) -> Zeroizing<String> {
             }
         }
     }
+
     group
 }
 

@@ -40,6 +40,7 @@ impl SearchTerm {
         if text.is_empty() {
             return Err(FieldError::new(field, "must not be empty"));
         }
+
         // The characters are counted, because a key may be mistyped or pasted with other text.
         let lower = lower_case(text.as_str());
         let longest_run = |alphabet: &str| {
@@ -47,9 +48,11 @@ impl SearchTerm {
             runs.map(|run| run.chars().filter(|c| alphabet.contains(*c)).count()).max()
         };
         if KEY_ALPHABETS.into_iter().any(|alphabet| longest_run(alphabet) > Some(UUID_DIGITS)) {
-            let what = "looks like a recovery key, which must stay secret; search for the key's id";
-            return Err(FieldError::new(field, what));
+            let problem =
+                "looks like a recovery key, which must stay secret; search for the key's id";
+            return Err(FieldError::new(field, problem));
         }
+
         Ok(Self(text))
     }
 
@@ -68,6 +71,7 @@ impl SearchTerm {
     pub fn volume_id_bytes(&self) -> Option<Vec<u8>> {
         let text = bare(self.0.as_str());
         let id = text.strip_prefix(LUKS_PREFIX).unwrap_or(&text);
+
         let whole = id.parse::<VolumeId>().ok().map(|id| id.as_bytes().to_vec());
         whole.or_else(|| id.parse::<KeyIdPrefix>().ok().map(|prefix| prefix.as_bytes().to_vec()))
     }
@@ -101,12 +105,15 @@ fn bare(text: &str) -> String {
 
 /// Returns true if two host names can name the same machine. Case is ignored, and so is the domain
 /// if only one of the names has one.
-pub fn host_name_matches(one: &str, other: &str) -> bool {
-    let (one, other) = (lower_case(one), lower_case(other));
+pub fn host_name_matches(name: &str, other: &str) -> bool {
+    let name = lower_case(name);
+    let other = lower_case(other);
+
     let is_short_form = |short: &str, full: &str| {
         !short.is_empty() && full.split_once('.').is_some_and(|(first, _)| first == short)
     };
-    one == other || is_short_form(&one, &other) || is_short_form(&other, &one)
+
+    name == other || is_short_form(&name, &other) || is_short_form(&other, &name)
 }
 
 #[cfg(test)]
@@ -142,6 +149,7 @@ mod tests {
                 "{text}"
             );
         }
+
         for text in ["1854c11", "luks-", "pc-1854c11f"] {
             assert_eq!(term(text).volume_id_bytes(), None, "{text}");
         }
@@ -149,11 +157,11 @@ mod tests {
 
     #[test]
     fn short_and_fully_qualified_names_match_in_either_direction() {
-        for (one, other) in [("BÜRO-1", "büro-1.corp.example"), ("pc.Corp", "PC.corp")] {
-            assert!(host_name_matches(one, other) && host_name_matches(other, one));
+        for (name, other) in [("BÜRO-1", "büro-1.corp.example"), ("pc.Corp", "PC.corp")] {
+            assert!(host_name_matches(name, other) && host_name_matches(other, name));
         }
-        for (one, other) in [("pc.a.example", "pc.b.example"), ("pc", "pc-1"), ("", ".corp")] {
-            assert!(!host_name_matches(one, other) && !host_name_matches(other, one));
+        for (name, other) in [("pc.a.example", "pc.b.example"), ("pc", "pc-1"), ("", ".corp")] {
+            assert!(!host_name_matches(name, other) && !host_name_matches(other, name));
         }
     }
 
@@ -165,6 +173,7 @@ mod tests {
             let error = SearchTerm::new("term", text).unwrap_err().to_string();
             assert!(error.contains("recovery key") && !error.contains("123456"), "{error}");
         }
+
         for text in ["", " ", "a\u{1b}b", &"z".repeat(257)] {
             assert_eq!(SearchTerm::new("term", text).unwrap_err().field, "term");
         }

@@ -33,6 +33,7 @@ const PLACEHOLDERS: [&str; 20] = [
 pub fn is_firmware_placeholder(text: &str) -> bool {
     let kept = text.chars().filter(|c| c.is_alphanumeric());
     let kept: String = kept.map(|c| c.to_ascii_lowercase()).collect();
+
     let is_filler = ['0', 'f', 'x'].into_iter().any(|filler| kept.chars().all(|c| c == filler));
     is_filler || PLACEHOLDERS.contains(&kept.as_str())
 }
@@ -52,17 +53,20 @@ impl Text {
         let text = text.trim_matches(' ');
         let is_plain =
             text.len() <= limits::MAX_SERIAL_NUMBER_BYTES && text.chars().all(is_allowed);
+
         if is_plain && is_firmware_placeholder(text) {
             return Ok(Self::default());
         }
         if is_plain && text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
             return Self::name(field, text);
         }
-        let what = format!(
-            "must start with a letter or digit, and have at most {} ASCII letters, digits, spaces or any of - _ . / : # +; leave it empty if the device has no such serial number",
+
+        let problem = format!(
+            "must start with a letter or digit, and have at most {} ASCII letters, digits, spaces \
+             or any of - _ . / : # +; leave it empty if the device has no such serial number",
             limits::MAX_SERIAL_NUMBER_BYTES
         );
-        Err(FieldError::new(field, what))
+        Err(FieldError::new(field, problem))
     }
 
     /// Returns the nearest serial number that [`Text::serial_number`] accepts: other characters are
@@ -82,6 +86,7 @@ mod tests {
     fn serial_numbers_of_real_machines_are_accepted_unchanged() {
         let vmware = "VMware-56 4d 3a 1f 8c 2e 77 b0-9d 41 5a 6e 0b c2 13 f4";
         let longest = "7".repeat(limits::MAX_SERIAL_NUMBER_BYTES);
+
         for text in ["PF3ABC12", "0000-0012-3456-7890-1234-5678-90", "CN/0X.1", vmware, &longest] {
             assert_eq!(Text::serial_number("serial_number", text).unwrap().as_str(), text);
             assert_eq!(Text::serial_number_lossy(text).as_str(), text);

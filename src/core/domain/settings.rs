@@ -54,7 +54,8 @@ impl SettingEdit {
             _ => "is not the name of a setting: see `holdfast settings show`",
         };
         let definition = SettingDefinition::of(key).ok_or(FieldError::new("key", unknown))?;
-        let invalid = |what: String| FieldError::new(definition.name, what);
+        let invalid = |problem: String| FieldError::new(definition.name, problem);
+
         let entry = definition.entry(key);
         if entry.is_some_and(|entry| entry.len() > limits::MAX_NAME_BYTES) {
             let max = limits::MAX_NAME_BYTES;
@@ -63,6 +64,7 @@ impl SettingEdit {
         if key.chars().chain(value.chars()).any(is_invisible) {
             return Err(invalid("must not contain control or invisible characters".to_owned()));
         }
+
         let value = match value {
             "" => String::new(),
             _ if definition.kind == SettingKind::Table && entry.is_none() => {
@@ -70,15 +72,17 @@ impl SettingEdit {
             }
             _ => canonical(definition.kind, value).map_err(invalid)?,
         };
+
         Ok(Self { definition, key: key.to_owned(), value })
     }
 
-    /// Returns the edits that switch off a section such as `oidc`; none if there is no such section.
-    /// The second factor, the exclusions from self-service and the retention of backups are removed
-    /// only by their own names.
+    /// Returns the edits that switch off a section such as `oidc`; none if there is no such
+    /// section. The second factor, the exclusions from self-service and the retention of backups
+    /// are removed only by their own names.
     pub fn unset_section(section: &str) -> Vec<Self> {
-        let all = SETTINGS.iter().filter(|one| one.section() == section);
-        all.filter(|one| !one.outlasts_section())
+        let in_section = SETTINGS.iter().filter(|definition| definition.section() == section);
+        in_section
+            .filter(|definition| !definition.outlasts_section())
             .map(|definition| Self {
                 definition,
                 key: definition.name.into(),
@@ -114,6 +118,7 @@ fn canonical(kind: SettingKind, value: &str) -> Result<String, String> {
         true => Ok(value.to_owned()),
         false => Err(format!("has {size} bytes, at most {max} are allowed")),
     };
+
     match kind {
         SettingKind::Text | SettingKind::List | SettingKind::Table => {
             within(value.len(), limits::MAX_TEXT_BYTES)
@@ -184,7 +189,7 @@ impl Settings {
     pub fn has_section(&self, section: &str) -> bool {
         self.entries()
             .map(SettingEdit::definition)
-            .any(|one| one.section() == section && !one.outlasts_section())
+            .any(|definition| definition.section() == section && !definition.outlasts_section())
     }
 
     /// Returns the value of a setting or a table entry, or `None` if it is not set.
@@ -210,8 +215,9 @@ impl Settings {
 
     /// Returns the entries of a table, by their names within the table.
     pub fn table(&self, name: &str) -> BTreeMap<String, String> {
-        let own = self.entries().filter(|set| set.definition.name == name);
-        own.filter_map(|set| Some((set.definition.entry(&set.key)?.to_owned(), set.value.clone())))
+        let entries = self.entries().filter(|set| set.definition.name == name);
+        entries
+            .filter_map(|set| Some((set.definition.entry(&set.key)?.to_owned(), set.value.clone())))
             .collect()
     }
 
@@ -223,6 +229,7 @@ impl Settings {
     /// Returns a value as it is shown to people, or else its default, which may be empty.
     pub fn shown(&self, key: &str) -> String {
         let Some(set) = self.0.get(key) else { return self.get_or_default(key).to_owned() };
+
         match set.definition.kind {
             SettingKind::Secret => "(secret)".to_owned(),
             SettingKind::File => {
@@ -247,6 +254,7 @@ impl Settings {
     /// Returns a value as audit records hold it. The two markers are part of the audit format.
     fn audited(&self, key: &str) -> String {
         let Some(set) = self.0.get(key) else { return self.get_or_default(key).to_owned() };
+
         if set.definition.kind == SettingKind::Secret {
             "(secret)".to_owned()
         } else if set.definition.kind == SettingKind::File {
@@ -263,19 +271,24 @@ impl Settings {
                 .with(Detail::OldValue, self.audited(key))
                 .with(Detail::NewValue, new.audited(key))
         };
+
         self.changed_keys(new).map(change).collect()
     }
 
     /// Checks that a group is small enough for the complete list of its changes to fit a response.
     pub fn check_size(&self, group: SettingGroup) -> Result<(), FieldError> {
         let size = |set: &SettingEdit| set.key.len() + self.shown(&set.key).len();
-        let own = self.entries().filter(|set| set.definition.group == group);
-        let total: usize = own.map(|set| size(set) + ENTRY_OVERHEAD_BYTES).sum();
-        let (name, max) = (group.as_str(), limits::MAX_SETTING_GROUP_BYTES);
+        let entries = self.entries().filter(|set| set.definition.group == group);
+        let total: usize = entries.map(|set| size(set) + ENTRY_OVERHEAD_BYTES).sum();
+
+        let name = group.as_str();
+        let max = limits::MAX_SETTING_GROUP_BYTES;
         if total > max {
-            let what = format!("the {name} settings would have {total} bytes, at most {max} fit");
-            return Err(FieldError::new("changes", what));
+            let problem =
+                format!("the {name} settings would have {total} bytes, at most {max} fit");
+            return Err(FieldError::new("changes", problem));
         }
+
         Ok(())
     }
 }

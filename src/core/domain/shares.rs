@@ -47,13 +47,14 @@ impl ShareSet {
     /// [`limits::MIN_KEY_THRESHOLD`] or greater than `shares`.
     pub fn new(id: ShareSetId, shares: u8, threshold: u8) -> Result<Self, FieldError> {
         if shares > limits::MAX_KEY_SHARES {
-            let what = format!("must be at most {}", limits::MAX_KEY_SHARES);
-            return Err(FieldError::new("key_shares", what));
+            let problem = format!("must be at most {}", limits::MAX_KEY_SHARES);
+            return Err(FieldError::new("key_shares", problem));
         }
         if threshold < limits::MIN_KEY_THRESHOLD || threshold > shares {
-            let what = "must be 2 or more, and no more than there are shares";
-            return Err(FieldError::new("key_threshold", what));
+            let problem = "must be 2 or more, and no more than there are shares";
+            return Err(FieldError::new("key_threshold", problem));
         }
+
         Ok(Self { id, shares, threshold })
     }
 
@@ -82,6 +83,7 @@ mod tests {
         for (shares, threshold) in [(2, 2), (5, 3), (32, 32)] {
             assert!(ShareSet::new(id, shares, threshold).is_ok(), "{threshold} of {shares}");
         }
+
         for (shares, threshold, field) in
             [(5, 1, "threshold"), (5, 0, "threshold"), (3, 4, "threshold"), (33, 3, "shares")]
         {

@@ -81,6 +81,7 @@ impl KemPublicKey {
         if bytes.len() != length {
             return Err(FieldError::new(field, format!("must have {length} bytes for {suite}")));
         }
+
         Ok(Self::serialised(suite, bytes))
     }
 

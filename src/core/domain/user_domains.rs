@@ -60,13 +60,14 @@ impl UserDomains {
         if !named.name().eq_ignore_ascii_case(recorded.name()) {
             return false;
         }
+
         match (named.domain(), recorded.domain()) {
             ("", "") => !self.is_bare_name_ambiguous(),
             (domain, "") if self.knows_no_domain() => {
                 domain.contains('.') || !self.has_local_accounts
             }
             (domain, "") | ("", domain) => self.is_domain_of_bare_names(domain),
-            (one, other) => self.is_same_domain(one, other),
+            (named_domain, recorded_domain) => self.is_same_domain(named_domain, recorded_domain),
         }
     }
 
@@ -79,18 +80,18 @@ impl UserDomains {
 
     /// Returns true unless the two names are certainly different people. The result depends only
     /// on the setting, and not on the domains that the cluster has seen.
-    pub fn may_be_same_person(&self, one: &User, other: &User) -> bool {
-        one.name().eq_ignore_ascii_case(other.name())
-            && (one.domain().is_empty()
+    pub fn may_be_same_person(&self, user: &User, other: &User) -> bool {
+        user.name().eq_ignore_ascii_case(other.name())
+            && (user.domain().is_empty()
                 || other.domain().is_empty()
-                || self.is_same_domain(one.domain(), other.domain()))
+                || self.is_same_domain(user.domain(), other.domain()))
     }
 
     /// Returns true if a name without a domain identifies nobody, because the setting lists no
     /// domain and the cluster has seen several.
     pub fn is_bare_name_ambiguous(&self) -> bool {
         let is_one_domain = |seen: &Vec<String>| {
-            seen.iter().all(|one| seen.iter().all(|other| self.is_same_domain(one, other)))
+            seen.iter().all(|domain| seen.iter().all(|other| self.is_same_domain(domain, other)))
         };
         self.domains.is_empty() && !self.observed.as_ref().is_some_and(is_one_domain)
     }
@@ -103,40 +104,45 @@ impl UserDomains {
         if !self.domains.is_empty() {
             return self.position(domain) == Some(0);
         }
+
         let seen = self.observed.as_deref().unwrap_or_default();
         !seen.is_empty()
             && !self.is_bare_name_ambiguous()
-            && seen.iter().all(|one| self.is_same_domain(one, domain))
+            && seen.iter().all(|observed| self.is_same_domain(observed, domain))
     }
 
-    fn is_same_domain(&self, one: &str, other: &str) -> bool {
-        match (self.position(one), self.position(other)) {
-            (None, None) => is_same_domain(one, other),
-            (one, other) => one == other,
+    fn is_same_domain(&self, domain: &str, other: &str) -> bool {
+        match (self.position(domain), self.position(other)) {
+            (None, None) => is_same_domain(domain, other),
+            (position, other_position) => position == other_position,
         }
     }
 
     /// Returns the position of the listed domain that has this name. A domain that is listed
     /// without a NetBIOS name has the first label of its DNS name as one.
     fn position(&self, name: &str) -> Option<usize> {
-        let lists = |names: &Vec<String>| names.iter().any(|one| one.eq_ignore_ascii_case(name));
+        let lists =
+            |names: &Vec<String>| names.iter().any(|listed| listed.eq_ignore_ascii_case(name));
         let implies = |names: &Vec<String>| {
-            names.iter().all(|one| one.contains('.'))
+            names.iter().all(|listed| listed.contains('.'))
                 && names.first().is_some_and(|first| is_first_label(name, first))
         };
+
         self.domains.iter().position(lists).or_else(|| self.domains.iter().position(implies))
     }
 }
 
 /// Returns true if two names denote one domain: they are equal apart from the case of ASCII
 /// letters, or one is the first label of the other, as with `CORP` and `corp.example`.
-fn is_same_domain(one: &str, other: &str) -> bool {
-    one.eq_ignore_ascii_case(other) || is_first_label(one, other) || is_first_label(other, one)
+fn is_same_domain(domain: &str, other: &str) -> bool {
+    domain.eq_ignore_ascii_case(other)
+        || is_first_label(domain, other)
+        || is_first_label(other, domain)
 }
 
 /// Returns true if two names denote one domain, or if one of them is omitted.
-pub fn may_be_same_domain(one: &str, other: &str) -> bool {
-    one.is_empty() || other.is_empty() || is_same_domain(one, other)
+pub fn may_be_same_domain(domain: &str, other: &str) -> bool {
+    domain.is_empty() || other.is_empty() || is_same_domain(domain, other)
 }
 
 fn is_first_label(label: &str, dns_name: &str) -> bool {
@@ -154,16 +160,19 @@ impl FromStr for UserDomains {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let invalid = |what: String| Err(FieldError::new("user.domains", what));
+        let invalid = |problem: String| Err(FieldError::new("user.domains", problem));
         if text.len() > limits::MAX_NAME_BYTES {
-            let (length, max) = (text.len(), limits::MAX_NAME_BYTES);
+            let length = text.len();
+            let max = limits::MAX_NAME_BYTES;
             return invalid(format!("has {length} bytes, at most {max} are allowed"));
         }
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
+
         let names = |domain: &str| domain.split('=').map(|name| name.trim().to_owned()).collect();
         let domains: Vec<Vec<String>> = text.split(',').map(names).collect();
+
         let mut seen = Vec::new();
         for name in domains.iter().flatten() {
             let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
@@ -171,11 +180,13 @@ impl FromStr for UserDomains {
                 let example = "corp.example=CORP,lab.example=RESEARCH";
                 return invalid(format!("{name:?} is not a domain name: write {example}"));
             }
+
             if seen.contains(&name.to_ascii_lowercase()) {
                 return invalid(format!("{name} is listed twice: list each name once"));
             }
             seen.push(name.to_ascii_lowercase());
         }
+
         Ok(Self { domains, ..Self::default() })
     }
 }
@@ -185,10 +196,10 @@ mod tests {
     use super::*;
 
     fn rule(setting: &str, observed: &[&str]) -> impl Fn(&str, &str) -> bool + use<> {
-        let observed = observed.iter().map(|one| (*one).to_owned()).collect();
+        let observed = observed.iter().map(|domain| (*domain).to_owned()).collect();
         let domains = setting.parse::<UserDomains>().unwrap().with_observed(observed, true);
-        move |one: &str, other: &str| {
-            domains.is_same_person(&one.parse().unwrap(), &other.parse().unwrap())
+        move |named: &str, recorded: &str| {
+            domains.is_same_person(&named.parse().unwrap(), &recorded.parse().unwrap())
         }
     }
 
@@ -196,10 +207,10 @@ mod tests {
     fn three_spellings_are_one_person_in_a_company_with_one_domain() {
         let spellings = ["ivan", "Ivan@corp.example", "CORP\\ivan"];
         for same in [rule("", &["corp"]), rule("", &["corp.example"]), rule("corp.example", &[])] {
-            for one in spellings {
-                assert!(spellings.iter().all(|other| same(one, other)), "{one}");
+            for spelling in spellings {
+                assert!(spellings.iter().all(|other| same(spelling, other)), "{spelling}");
                 for other in ["OTHER\\ivan", "LAPTOP-7\\ivan", "CORP\\iva", "CORP\\\u{130}van"] {
-                    assert!(!same(one, other) && !same(other, one), "{one} {other}");
+                    assert!(!same(spelling, other) && !same(other, spelling), "{spelling} {other}");
                 }
             }
         }
@@ -210,6 +221,7 @@ mod tests {
         let same = rule("", &[]);
         assert!(same("ivan@corp.example", "ivan"));
         assert!(!same("ivan", "LAPTOP-7\\ivan") && !same("LAPTOP-7\\ivan", "ivan"));
+
         let without_local_accounts = UserDomains::default().with_observed(Vec::new(), false);
         let [named, recorded] = ["CORP\\ivan", "ivan"].map(|user| user.parse().unwrap());
         assert!(without_local_accounts.is_same_person(&named, &recorded));
@@ -220,6 +232,7 @@ mod tests {
         let same = rule("", &["corp", "other"]);
         assert!(!same("CORP\\ivan", "ivan") && !same("ivan", "CORP\\ivan"));
         assert!(!same("ivan", "ivan") && same("ivan@corp.example", "CORP\\ivan"));
+
         let same = rule("other.example, ad.corp.example=CORP", &["corp", "other"]);
         assert!(same("OTHER\\ivan", "ivan") && !same("CORP\\ivan", "ivan"));
         assert!(same("ivan@ad.corp.example", "CORP\\ivan"));
@@ -231,9 +244,11 @@ mod tests {
         for text in ["", "corp.example=CORP,lab.example", &"a".repeat(256)] {
             assert_eq!(text.parse::<UserDomains>().unwrap().to_string(), text);
         }
+
         for text in ["a,", "a=A", "a b", "a..b", "CORP\\", &"a".repeat(257)] {
             assert_eq!(text.parse::<UserDomains>().unwrap_err().field, "user.domains");
         }
+
         assert_eq!("recent".parse::<SelfServiceUsers>().unwrap(), SelfServiceUsers::Recent);
         assert!("all".parse::<SelfServiceUsers>().is_err());
     }

@@ -138,8 +138,8 @@ impl VolumePosture {
         }
     }
 
-    /// Returns true if the volume is at least partly encrypted, and the servers have no key that may
-    /// be on it.
+    /// Returns true if the volume is at least partly encrypted, and the servers have no key that
+    /// may be on it.
     pub const fn lacks_key(self) -> bool {
         !matches!(self.encryption, EncryptionState::NotEncrypted | EncryptionState::Unknown)
             && matches!(self.key, KeyEvidence::None | KeyEvidence::Lost)
@@ -174,7 +174,8 @@ pub enum Exemption {
 }
 
 impl Exemption {
-    /// Returns the status of a finding that this exemption excuses; `None` if there is no exemption.
+    /// Returns the status of a finding that this exemption excuses; `None` if there is no
+    /// exemption.
     const fn status(self) -> Option<ComplianceStatus> {
         match self {
             Self::None => None,
@@ -238,8 +239,8 @@ impl Verdict {
 
     /// Returns the exemption that reports show for a device with this verdict and this exemption of
     /// the whole device. A device that is exempt through its volumes counts as exempt.
-    pub fn exemption(&self, of_device: Exemption) -> Exemption {
-        of_device.max(match self.status {
+    pub fn exemption(&self, device_exemption: Exemption) -> Exemption {
+        device_exemption.max(match self.status {
             ComplianceStatus::Exempt => Exemption::Granted,
             ComplianceStatus::TemporarilyExempt => Exemption::Temporary,
             _ => Exemption::None,
@@ -257,6 +258,7 @@ impl DevicePosture<'_> {
     /// Evaluates the device against the compliance policy.
     pub fn evaluate(&self, policy: &DevicePolicy, now: Timestamp) -> Verdict {
         let rules = &policy.rules;
+
         let mut codes = self.report_codes(now);
         if self.drives.is_empty() {
             codes.add(ReasonCodes::NO_VOLUME, true);
@@ -265,23 +267,27 @@ impl DevicePosture<'_> {
             codes.add(11, policy.conflict);
             codes.add(12, needs_os_volume && !self.has_os_volume());
         }
-        let own = self.verdict(codes, Exemption::None, rules, now);
-        self.evaluate_volumes(rules, now).fold(own, Verdict::combine)
+
+        let device_verdict = self.verdict(codes, Exemption::None, rules, now);
+        self.evaluate_volumes(rules, now).fold(device_verdict, Verdict::combine)
     }
 
     /// Returns the verdict of each volume, in the order of `drives`.
     pub fn evaluate_volumes(&self, rules: &Rules, now: Timestamp) -> impl Iterator<Item = Verdict> {
-        let of_report = self.report_codes(now);
+        let report_codes = self.report_codes(now);
         self.drives.iter().enumerate().map(move |(index, drive)| {
-            let (drive, of_notes) = self.with_notes(index, *drive, rules);
-            let codes = of_report.union(of_notes).union(evidence_codes(drive, rules, of_notes));
+            let (drive, note_codes) = self.with_notes(index, *drive, rules);
+            let codes =
+                report_codes.union(note_codes).union(evidence_codes(drive, rules, note_codes));
             let codes = codes.union(self.violations(drive, rules));
+
             let exemption = self.volume_exemptions.get(index).copied().unwrap_or_default();
             let covered = self.covered.get(index).copied().unwrap_or_default();
             let uncovered = codes.within(ReasonCodes::FINDINGS).without(covered);
             let not_exempt = Self { exemption: Exemption::None, ..*self };
-            let of_uncovered = not_exempt.verdict(uncovered, Exemption::None, rules, now);
-            self.verdict(codes, exemption, rules, now).combine(of_uncovered)
+            let uncovered_verdict = not_exempt.verdict(uncovered, Exemption::None, rules, now);
+
+            self.verdict(codes, exemption, rules, now).combine(uncovered_verdict)
         })
     }
 
@@ -293,7 +299,7 @@ impl DevicePosture<'_> {
         rules: &Rules,
     ) -> (VolumePosture, ReasonCodes) {
         let mut codes = ReasonCodes::default();
-        for (_, note) in self.notes.iter().filter(|(of, _)| *of == index) {
+        for (_, note) in self.notes.iter().filter(|(volume_index, _)| *volume_index == index) {
             match note {
                 VolumeNote::Acceptable(name, declared) => {
                     let is_accepted = rules.accepts(name.as_str());
@@ -311,32 +317,36 @@ impl DevicePosture<'_> {
                 VolumeNote::Remembered => codes.add(ReasonCodes::REMEMBERED, true),
             }
         }
+
         (drive, codes)
     }
 
-    /// Returns the most severe status that the codes imply. `of_volume` is the exemption of the
-    /// volume to which the codes belong.
+    /// Returns the most severe status that the codes imply. `volume_exemption` is the exemption of
+    /// the volume to which the codes belong.
     fn verdict(
         &self,
         codes: ReasonCodes,
-        of_volume: Exemption,
+        volume_exemption: Exemption,
         rules: &Rules,
         now: Timestamp,
     ) -> Verdict {
         use ComplianceStatus as Status;
         let status = |effect| match effect {
-            Effect::Violation => of_volume.max(self.exemption).status().unwrap_or_else(|| {
-                match rules.grace_remaining_ms(self.first_seen, now) {
-                    0 => Status::NonCompliant,
-                    _ => Status::PolicyNotEnforced,
-                }
-            }),
+            Effect::Violation => {
+                volume_exemption.max(self.exemption).status().unwrap_or_else(|| {
+                    match rules.grace_remaining_ms(self.first_seen, now) {
+                        0 => Status::NonCompliant,
+                        _ => Status::PolicyNotEnforced,
+                    }
+                })
+            }
             Effect::KeyLost => Status::NoRecoveryKey,
-            Effect::NoKey => of_volume.status().unwrap_or(Status::NoRecoveryKey),
-            Effect::VolumeUnknown => of_volume.status().unwrap_or(Status::Unknown),
+            Effect::NoKey => volume_exemption.status().unwrap_or(Status::NoRecoveryKey),
+            Effect::VolumeUnknown => volume_exemption.status().unwrap_or(Status::Unknown),
             Effect::DeviceUnknown => Status::Unknown,
             Effect::Notice => Status::Compliant,
         };
+
         let status = codes.effects().map(status).max_by_key(|status| status.severity());
         Verdict { status: status.unwrap_or(Status::Compliant), codes }
     }
@@ -345,6 +355,7 @@ impl DevicePosture<'_> {
     fn report_codes(&self, now: Timestamp) -> ReasonCodes {
         let silent_ms = now.as_millis().saturating_sub(self.last_report.as_millis());
         let is_silent = silent_ms >= u64::from(MAX_SILENT_DAYS) * DAY_MS;
+
         let mut codes = ReasonCodes::default();
         codes.add(ReasonCodes::SILENT, is_silent && !self.drives.is_empty());
         codes.add(ReasonCodes::LOST, self.is_lost);
@@ -361,8 +372,10 @@ impl DevicePosture<'_> {
         use UnlockMethod::{
             ExternalKey, Network, Password, Tpm, TpmPin, TpmPinStartupKey, TpmStartupKey,
         };
+
         let mut codes = ReasonCodes::default();
         let Some(demand) = rules.encryption(drive.kind) else { return codes };
+
         let plain = drive.encryption == EncryptionState::NotEncrypted;
         if demand == Requirement::Forbidden {
             codes.add(2, !plain && drive.encryption != EncryptionState::Unknown);
@@ -372,10 +385,12 @@ impl DevicePosture<'_> {
             codes.add(1, drive.encryption != EncryptionState::Unknown);
             return codes;
         }
+
         codes.add(13, !drive.protection_on);
         codes.add(ReasonCodes::EXPOSED_KEY, drive.unlocks.has(&[UnlockMethod::ExposedKey]));
         codes.add(ReasonCodes::KNOWN_PASSWORD, drive.unlocks.has(&[UnlockMethod::KnownPassword]));
         codes.add(ReasonCodes::METHOD_UNEXAMINED, drive.unlocks.has(&[UnlockMethod::Other]));
+
         let too_weak = rules.cipher.filter(|required| {
             // A locked volume reports no cipher, which does not count as a violation.
             drive.strength.is_some_and(|strength| !strength.meets(*required))
@@ -386,12 +401,14 @@ impl DevicePosture<'_> {
             Some(_) => codes.add(0, true),
             None => {}
         }
+
         let with_tpm = drive.unlocks.has(&[Tpm, TpmStartupKey, TpmPin, TpmPinStartupKey]);
         // The PIN is not asked for if the TPM also releases the key without it, as a stale
         // enrolment may do once the earlier boot state is restored.
         let with_pin =
             with_tpm && !drive.unlocks.has(&[Tpm, TpmStartupKey, UnlockMethod::StaleTpm]);
         codes.add(6, with_tpm && self.has_tpm == Some(false));
+
         if drive.kind == VolumeKind::OperatingSystem {
             let lacks_tpm = rules.tpm.is_some() && self.has_tpm == Some(false);
             codes.add(5, lacks_tpm);
@@ -399,35 +416,41 @@ impl DevicePosture<'_> {
             codes.add(4, !lacks_tpm && rules.tpm == Some(TpmRequirement::WithPin) && !with_pin);
             return codes;
         }
-        let (password, automatic) = (
-            drive.unlocks.has(&[Password]),
-            drive.unlocks.has(&[ExternalKey, Network, UnlockMethod::ExposedKey]) || with_tpm,
-        );
+
+        let password = drive.unlocks.has(&[Password]);
+        let automatic =
+            drive.unlocks.has(&[ExternalKey, Network, UnlockMethod::ExposedKey]) || with_tpm;
         codes.add(7, rules.password == Some(Requirement::Required) && !password);
         codes.add(8, rules.password == Some(Requirement::Forbidden) && password);
         codes.add(9, rules.auto_unlock == Some(Requirement::Required) && !automatic);
         codes.add(10, rules.auto_unlock == Some(Requirement::Forbidden) && automatic);
-        let mut systems = self.drives.iter().filter(|one| one.kind == VolumeKind::OperatingSystem);
+
+        let mut systems =
+            self.drives.iter().filter(|volume| volume.kind == VolumeKind::OperatingSystem);
         codes.add(14, automatic && systems.any(|system| !system.is_encrypted()));
+
         codes
     }
 }
 
 /// Returns the codes that apply to a volume under any policy, because they concern its recovery. A
 /// removable drive has none unless the policy has a rule for it, or its escrowed key is gone.
-fn evidence_codes(drive: VolumePosture, rules: &Rules, of_notes: ReasonCodes) -> ReasonCodes {
+fn evidence_codes(drive: VolumePosture, rules: &Rules, note_codes: ReasonCodes) -> ReasonCodes {
     let mut codes = ReasonCodes::default();
     codes.add(ReasonCodes::KEY_LOST, drive.lacks_key() && drive.key == KeyEvidence::Lost);
+
     if drive.kind != VolumeKind::RemovableData || rules.encryption(drive.kind).is_some() {
         codes.add(ReasonCodes::ENCRYPTION_UNKNOWN, drive.encryption == EncryptionState::Unknown);
         codes.add(ReasonCodes::NO_KEY, drive.lacks_key() && drive.key == KeyEvidence::None);
+
         let is_unverified = drive.is_encrypted() && drive.key == KeyEvidence::Unverified;
         codes.add(ReasonCodes::KEY_UNVERIFIED, is_unverified);
         let is_recovery_only = drive.unlocks == [UnlockMethod::RecoveryKey].into_iter().collect()
-            && !of_notes.contains(ReasonCodes::METHOD_ACCEPTED);
+            && !note_codes.contains(ReasonCodes::METHOD_ACCEPTED);
         codes.add(ReasonCodes::RECOVERY_ONLY, drive.is_encrypted() && is_recovery_only);
         codes.add(ReasonCodes::MOVED, drive.key == KeyEvidence::Moved);
         codes.add(ReasonCodes::STALE_TPM, drive.unlocks.has(&[UnlockMethod::StaleTpm]));
     }
+
     codes
 }

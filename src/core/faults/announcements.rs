@@ -28,8 +28,8 @@ impl Announcements {
 
     /// Records that the start of a fault was mailed, or its end if `is_open` is false.
     pub fn record(&self, key: FaultKey, is_open: bool) {
-        let mut all = self.0.lock();
-        let count = all.entry(key).or_default();
+        let mut counts = self.0.lock();
+        let count = counts.entry(key).or_default();
         *count += u64::from((*count % 2 == 1) != is_open);
     }
 
@@ -45,13 +45,13 @@ impl Announcements {
     /// Merges another record's export. Ignores the kinds of a newer version, and counts that could
     /// overflow.
     pub fn merge(&self, other: impl IntoIterator<Item = (String, u64, u64)>) {
-        let mut all = self.0.lock();
+        let mut counts = self.0.lock();
         for (name, node, count) in other {
             let key = (FaultKind::from_name(&name), node);
-            let fits = all.len() < MAX_ANNOUNCEMENTS || all.contains_key(&key);
+            let fits = counts.len() < MAX_ANNOUNCEMENTS || counts.contains_key(&key);
             if fits && key.0.as_str() == name && count < u64::MAX / 2 {
-                let own = all.entry(key).or_default();
-                *own = count.max(*own);
+                let known_count = counts.entry(key).or_default();
+                *known_count = count.max(*known_count);
             }
         }
     }

@@ -90,7 +90,8 @@ kinds! {
         "holdfast backup resume --config /etc/holdfast/server.toml";
     NoQuorum = "no_quorum", Critical, Server, Forbids,
         "{Servers} cannot reach a majority of the voters, and {does} not accept or disclose keys.",
-        "Check whether the other servers still serve. If so, repair the network; if not, start them.";
+        "Check whether the other servers still serve. If so, repair the network; if not, start \
+         them.";
     NoLeader = "no_leader", Critical, Cluster, Forbids,
         "There is no leader, although a majority of the voters answers.",
         "An election takes a few seconds; otherwise see \"There is no leader\" in the manual.";
@@ -135,7 +136,8 @@ kinds! {
         "New connections to {servers} fail, so a restart or an election would fail too.",
         "Check the firewalls for the peer port, and that the names resolve to the right addresses.";
     ClientConnection = "client_connection", Warning, Server, Impairs,
-        "{Servers} {is} running, but the status command gets no answer at the addresses that it has.",
+        "{Servers} {is} running, but the status command gets no answer at the addresses that it \
+         has.",
         "Check the firewalls for the client port. If a server has moved, save the new addresses.",
         "holdfast setup client --addr HOST:PORT,...";
     TooDistant = "too_distant", Warning, Cluster, Forbids,
@@ -333,6 +335,7 @@ impl FaultKind {
             [only] => (format!("server {only}"), "is", "does"),
             [first @ .., last] => (format!("servers {} and {last}", first.join(", ")), "are", "do"),
         };
+
         let (initial, rest) = servers.split_at(1);
         let template = self.definition().summary.replace("{is}", is).replace("{does}", does);
         template

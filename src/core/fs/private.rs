@@ -25,9 +25,11 @@ pub fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
         let mut file = NamedTempFile::new_in(dir)?;
         file.write_all(bytes)?;
         file.as_file().sync_all()?;
+
         file.persist(path).map_err(|error| error.error)?;
         StdFs.sync_dir(dir)
     };
+
     replace().map_err(|error| with_path(path, "write", error))
 }
 
@@ -39,21 +41,24 @@ pub fn read_private(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>
     let read = || {
         let file = File::open(path)?;
         if let Some(mode) = exposed_mode(&file.metadata()?) {
-            let what = format!(
+            let problem = format!(
                 "it has mode {mode:04o}, so others than its owner may read it: run chmod 0600"
             );
-            return Err(io::Error::new(io::ErrorKind::PermissionDenied, what));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
         }
+
         read_secret(file, max_bytes)
     };
+
     read().map_err(|error| with_path(path, "read", error))
 }
 
 /// Reads a secret of at most `max_bytes` bytes to the end of the input. Every copy in memory is
 /// zeroised.
-pub fn read_secret(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
-    let mut from = from.take(max_bytes.saturating_add(1));
+pub fn read_secret(input: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<Vec<u8>>> {
+    let mut input = input.take(max_bytes.saturating_add(1));
     let mut secret = Zeroizing::new(Vec::with_capacity(4096));
+
     loop {
         if secret.len() == secret.capacity() {
             // An ordinary reallocation would leave the old bytes in memory.
@@ -61,9 +66,11 @@ pub fn read_secret(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<
             larger.extend_from_slice(&secret);
             secret = larger;
         }
-        let (at, capacity) = (secret.len(), secret.capacity());
+
+        let at = secret.len();
+        let capacity = secret.capacity();
         secret.resize(capacity, 0);
-        let read = from.read(secret.get_mut(at..).unwrap_or_default());
+        let read = input.read(secret.get_mut(at..).unwrap_or_default());
         secret.truncate(at.saturating_add(*read.as_ref().unwrap_or(&0)));
         match read {
             Ok(0) => break,
@@ -72,10 +79,12 @@ pub fn read_secret(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<
             Err(error) => return Err(error),
         }
     }
+
     if u64::try_from(secret.len()).unwrap_or(u64::MAX) > max_bytes {
-        let what = format!("it has more than {max_bytes} bytes");
-        return Err(io::Error::new(io::ErrorKind::FileTooLarge, what));
+        let problem = format!("it has more than {max_bytes} bytes");
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, problem));
     }
+
     Ok(secret)
 }
 
@@ -90,14 +99,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("made/secret");
         create_private_dir(parent(&path)).unwrap();
+
         for text in ["the first, which is longer", "second"] {
             replace_private(&path, text.as_bytes()).unwrap();
             assert_eq!(read_private(&path, 100).unwrap().as_slice(), text.as_bytes());
         }
+
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&path), mode(parent(&path))), (0o600, 0o700));
         assert_eq!(std::fs::read_dir(parent(&path)).unwrap().count(), 1);
         assert_eq!(read_private(&path, 5).unwrap_err().kind(), io::ErrorKind::FileTooLarge);
+
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
         let refused = read_private(&path, 100).unwrap_err();
         assert!(refused.to_string().contains("0640"), "{refused}");
@@ -109,6 +121,7 @@ mod tests {
             let secret: Vec<u8> = (0..length).map(|n| u8::try_from(n % 251).unwrap()).collect();
             assert_eq!(*read_secret(secret.as_slice(), 70_000).unwrap(), secret, "{length}");
         }
+
         assert!(read_secret([0; 9].as_slice(), 8).is_err());
     }
 }

@@ -125,14 +125,15 @@ impl SimFs {
     /// Makes the `n`-th write from now (1 is the next) write only its first `bytes` bytes, and then
     /// cuts the power.
     pub fn tear_write(&self, n: u64, bytes: usize) {
-        self.0.lock().faults.tear_write = Some((n, bytes));
+        self.0.lock().faults.tear_write = Some(disk::TornWrite { countdown: n, kept_bytes: bytes });
     }
 
     /// Cancels the faults set by [`Self::fail_sync`], [`Self::fail_write`] and [`Self::tear_write`]
     /// that have not fired yet.
     pub fn disarm(&self) {
         let mut inner = self.0.lock();
-        (inner.faults.fail_sync, inner.faults.fail_write) = (None, None);
+        inner.faults.fail_sync = None;
+        inner.faults.fail_write = None;
         inner.faults.tear_write = None;
     }
 
@@ -174,7 +175,8 @@ impl SimFs {
 
 impl FileSystem for SimFs {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<File> {
-        let (node, handle) = self.run(path, "open", |disk| disk.open(path, mode))?;
+        let disk::OpenFile { node, handle } =
+            self.run(path, "open", |disk| disk.open(path, mode))?;
         Ok(Box::new(SimFile {
             disk: Arc::clone(&self.0),
             node,

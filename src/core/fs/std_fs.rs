@@ -60,6 +60,7 @@ impl FileSystem for StdFs {
                 std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
             }
         }
+
         let file = options.open(path).map_err(|e| with_path(path, "open", e))?;
         Ok(Box::new(StdFile { file, path: path.to_owned(), is_locked: AtomicBool::new(false) }))
     }
@@ -93,9 +94,11 @@ impl FileSystem for StdFs {
                 })?;
                 names.push(name);
             }
+
             names.sort_unstable();
             Ok(names)
         };
+
         list().map_err(|e| with_path(path, "list directory", e))
     }
 
@@ -132,6 +135,7 @@ impl StdFile {
             system::write_all_at(&self.file, zeros.get(..step).unwrap_or(&zeros), at)?;
             at += step as u64;
         }
+
         Ok(())
     }
 }
@@ -151,7 +155,7 @@ impl FsFile for StdFile {
 
     fn allocate(&self, len: u64) -> io::Result<()> {
         let allocated = system::allocate(&self.file, len)
-            .and_then(|known| if known { Ok(()) } else { self.write_zeros(len) });
+            .and_then(|is_supported| if is_supported { Ok(()) } else { self.write_zeros(len) });
         allocated.map_err(|e| self.error("allocate", e))
     }
 
@@ -197,9 +201,11 @@ mod tests {
         let file = fs::File::create(&path).unwrap();
         let _inherited = file.try_clone().unwrap();
         let first = StdFile { file, path: path.clone(), is_locked: AtomicBool::new(false) };
+
         assert!(first.try_lock_exclusive().unwrap());
         let second = StdFs.open(&path, OpenMode::ReadWrite).unwrap();
         assert!(!second.try_lock_exclusive().unwrap());
+
         drop(first);
         assert!(second.try_lock_exclusive().unwrap());
     }

@@ -28,7 +28,8 @@ pub enum NotText {
     /// The text contains zero bytes, as does UTF-16 without a byte order mark, or a file with
     /// UTF-16 appended.
     #[error(
-        "is not plain text, or a part of it is UTF-16, as Windows PowerShell adds with >>: save all of it as UTF-8"
+        "is not plain text, or a part of it is UTF-16, as Windows PowerShell adds with >>: save \
+         all of it as UTF-8"
     )]
     Zeros,
     /// The input is UTF-16, which is not supported for input that is read line by line.
@@ -108,9 +109,11 @@ pub fn decode(bytes: &[u8]) -> Result<Zeroizing<String>, NotText> {
             text.push_str(plain.map_err(|error| NotText::Encoding(error.valid_up_to()))?);
         }
     }
+
     if text.contains('\0') {
         return Err(NotText::Zeros);
     }
+
     text.retain(|c| c != BYTE_ORDER_MARK);
     Ok(text)
 }
@@ -123,6 +126,7 @@ fn utf_16(bytes: &[u8], order: ByteOrder, text: &mut String) -> Result<(), NotTe
         read = read.saturating_add(c.len_utf16().saturating_mul(2));
         text.push(c);
     }
+
     if rest.is_empty() { Ok(()) } else { Err(NotText::Encoding(read)) }
 }
 
@@ -141,8 +145,8 @@ pub fn read_private_text(path: &Path, max_bytes: u64) -> io::Result<Zeroizing<St
 }
 
 /// Reads a text of at most `max_bytes` bytes from an open reader, such as standard input.
-pub fn read_from(from: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<String>> {
-    Ok(decode(&read_secret(from, max_bytes)?)?)
+pub fn read_from(input: impl io::Read, max_bytes: u64) -> io::Result<Zeroizing<String>> {
+    Ok(decode(&read_secret(input, max_bytes)?)?)
 }
 
 #[cfg(test)]
@@ -165,6 +169,7 @@ mod tests {
             assert_eq!(*decode(&bytes).unwrap(), text);
             assert_eq!(*read_from(bytes.as_slice(), 99).unwrap(), text);
         }
+
         // Two files concatenated by `copy /b one+two`.
         assert_eq!(*decode(b"\xef\xbb\xbfone\r\n\xef\xbb\xbftwo").unwrap(), "one\r\ntwo");
         assert_eq!(*decode(b"").unwrap(), "");
@@ -178,6 +183,7 @@ mod tests {
         assert_eq!(decode(b"gr\xf6\xdfer"), Err(NotText::Encoding(2)), "Latin-1");
         assert_eq!(decode(b"\xff\xfea\0b"), Err(NotText::Encoding(4)), "half a character");
         assert_eq!(decode(b"\xff\xfea\0\0\xd8b\0"), Err(NotText::Encoding(4)), "half a pair");
+
         let error = read_from(b"gr\xf6".as_slice(), 99).unwrap_err();
         assert!(error.to_string().contains("save it as UTF-8"), "{error}");
         assert_eq!(

@@ -70,10 +70,12 @@ impl<R: Read> Read for LossyReader<R> {
             if read > 0 || buffer.is_empty() {
                 return Ok(read);
             }
+
             let more = self.bytes.by_ref().take(CHUNK_BYTES).read_to_end(&mut self.pending)?;
             if more == 0 && self.pending.is_empty() {
                 return Ok(0);
             }
+
             let mut units = self.pending.as_chunks::<2>().0;
             // Hold back a high surrogate until its low surrogate arrives, unless the input ends
             // here.
@@ -83,6 +85,7 @@ impl<R: Read> Read for LossyReader<R> {
             {
                 units = complete;
             }
+
             let text: String = self
                 .order
                 .decode(units)

@@ -139,18 +139,22 @@ mod tests {
 
     #[test]
     fn writes_block_while_the_barrier_is_closed_and_resume_afterwards() {
-        let (barrier, below) = (WriteBarrier::default(), Fs::from(SimFs::new()));
+        let barrier = WriteBarrier::default();
+        let below = Fs::from(SimFs::new());
         let fs = barrier.wrap(below.clone());
         fs.create_dir_all(Path::new("/d")).unwrap();
         fs.write_atomically(Path::new("/d/a"), b"old").unwrap();
+
         let (done, waiting) = channel();
         let closed = barrier.close();
         let writer = std::thread::spawn(move || {
             fs.write_atomically(Path::new("/d/a"), b"new").unwrap();
             done.send(()).unwrap();
         });
+
         assert!(waiting.recv_timeout(Duration::from_millis(50)).is_err());
         assert_eq!(below.read_file(Path::new("/d/a")).unwrap(), b"old");
+
         drop(closed);
         writer.join().unwrap();
         assert_eq!(below.read_file(Path::new("/d/a")).unwrap(), b"new");

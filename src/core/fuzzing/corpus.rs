@@ -43,10 +43,12 @@ fn write_seeds(seeds: &[Seed]) {
     for (target, name, bytes) in seeds {
         let directory = corpus().join(target);
         std::fs::create_dir_all(&directory).unwrap();
+
         let stored = stored_seeds(target);
         if stored.values().any(|stored| stored == bytes) {
             continue;
         }
+
         // A seed of the same name comes from an earlier format, and shows that it is still
         // accepted.
         let later = (2..).map(|number| format!("{SEED_PREFIX}{name}-{number}"));
@@ -62,15 +64,19 @@ pub fn check_seeds(targets: &[Target], seeds: &[Seed]) {
     if std::env::var_os("HOLDFAST_UPDATE_SEEDS").is_some() {
         write_seeds(seeds);
     }
+
     for (target, run) in targets {
-        let current: Vec<_> = seeds.iter().filter(|(of, ..)| of == target).collect();
+        let current: Vec<_> =
+            seeds.iter().filter(|(seed_target, ..)| seed_target == target).collect();
         assert!(!current.is_empty(), "{target} has no seed");
+
         let stored = stored_seeds(target);
         for (_, name, bytes) in current {
             assert!(run(bytes), "{target} rejects the current {name}");
             let is_stored = stored.values().any(|stored| stored == bytes);
             assert!(is_stored, "{target} lacks the current {name}: set HOLDFAST_UPDATE_SEEDS=1");
         }
+
         for (name, bytes) in stored {
             // A format that was once written to a disk or sent must stay readable.
             assert!(run(&bytes), "{target} rejects {name}");
@@ -82,7 +88,7 @@ pub fn check_seeds(targets: &[Target], seeds: &[Seed]) {
 pub fn check_damaged_seeds(targets: &[Target], seeds: &[Seed]) {
     let config = crate::testing::property_config(100);
     for (target, run) in targets {
-        let valid = seeds.iter().filter(|(of, ..)| of == target);
+        let valid = seeds.iter().filter(|(seed_target, ..)| seed_target == target);
         let valid = valid.map(|(_, _, bytes)| bytes.clone()).collect();
         proptest!(config.clone(), |(bytes in crate::testing::hostile(valid))| {
             run(&bytes);

@@ -13,6 +13,7 @@ pub fn parts(mut bytes: &[u8]) -> Vec<&[u8]> {
         parts.push(part);
         bytes = rest;
     }
+
     parts
 }
 
@@ -25,6 +26,7 @@ pub fn join<T: AsRef<[u8]>>(parts: impl IntoIterator<Item = T>) -> Vec<u8> {
             bytes.extend_from_slice(part.as_ref());
         }
     }
+
     bytes
 }
 

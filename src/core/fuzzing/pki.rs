@@ -31,7 +31,7 @@ fn params(name: &str, number: u8) -> CertificateParams {
     params
 }
 
-fn ca_params((name, number): (&str, u8)) -> CertificateParams {
+fn ca_params(name: &str, number: u8) -> CertificateParams {
     let mut params = params(name, number);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -39,10 +39,10 @@ fn ca_params((name, number): (&str, u8)) -> CertificateParams {
 }
 
 /// Returns the CA with this name, whose key is derived from this number.
-pub fn authority(ca: (&'static str, u8)) -> Authority {
-    let key = IssuerKey::from_pkcs8(&known_pkcs8(ca.1)).expect("a private key");
-    let certificate = ca_params(ca).self_signed(&key).expect("a CA");
-    Authority::from_der(ca.0, vec![certificate.into()]).expect("a CA")
+pub fn authority((name, number): (&'static str, u8)) -> Authority {
+    let key = IssuerKey::from_pkcs8(&known_pkcs8(number)).expect("a private key");
+    let certificate = ca_params(name, number).self_signed(&key).expect("a CA");
+    Authority::from_der(name, vec![certificate.into()]).expect("a CA")
 }
 
 /// Returns the node CA.
@@ -67,14 +67,16 @@ mod issuing {
     /// Issues a certificate (DER) for `uri` from the CA of `actor`, and returns it with its private
     /// key (PKCS #8, DER).
     pub fn issue(actor: &Actor, uri: &str) -> (Vec<u8>, Vec<u8>) {
-        let ca = match actor {
+        let (ca_name, ca_number) = match actor {
             Actor::Node(_) => ("node", 1),
             Actor::Agent(_) => ("agent", 2),
             Actor::Operator(_) | Actor::Oidc(_) | Actor::Service(_) => ("operator", 3),
         };
-        let issuer = Issuer::new(ca_params(ca), KnownKey::new(ca.1));
-        let key = KnownKey::new(0x10 + ca.1);
-        let mut params = params("leaf", 0x10 + ca.1);
+        let issuer = Issuer::new(ca_params(ca_name, ca_number), KnownKey::new(ca_number));
+
+        let leaf_number = 0x10 + ca_number;
+        let key = KnownKey::new(leaf_number);
+        let mut params = params("leaf", leaf_number);
         params.subject_alt_names = vec![
             SanType::URI(uri.try_into().unwrap()),
             SanType::DnsName("localhost".try_into().unwrap()),
@@ -85,8 +87,9 @@ mod issuing {
             vec![ClientAuth, ServerAuth]
         };
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+
         let certificate = params.signed_by(&key, &issuer).unwrap();
-        (certificate.der().to_vec(), known_pkcs8(0x10 + ca.1).expose_secret().to_vec())
+        (certificate.der().to_vec(), known_pkcs8(leaf_number).expose_secret().to_vec())
     }
 
     /// Signs `statement` deterministically with the key of the certificates that the node CA

@@ -60,18 +60,24 @@ impl<T: Send + 'static> BackgroundAttempt<T> {
         let mut task = self.task.lock().await;
         // A failure for which no call was waiting may be old, so it is replaced by a new attempt.
         let mut unclaimed = task.try_join_next().and_then(|ended| ended.ok()?.ok());
+
         loop {
             if let Some(connection) = unclaimed.and_then(|unclaimed| unclaimed.lock().take()) {
                 return Ok(connection);
             }
+
             if task.is_empty() {
                 self.progress.restart();
                 let connecting = start(self.progress.clone());
                 task.spawn(async move { connecting.await.map(close_if_unclaimed) });
             }
+
             let interrupted =
                 |error| ConnectError::new(self.unfinished().step(), io::Error::other(error));
-            unclaimed = task.join_next().await.transpose().map_err(interrupted)?.transpose()?;
+            unclaimed = match task.join_next().await {
+                Some(joined) => Some(joined.map_err(interrupted)??),
+                None => None,
+            };
         }
     }
 }
@@ -81,9 +87,11 @@ impl<T: Send + 'static> BackgroundAttempt<T> {
 fn close_if_unclaimed<T: Send + 'static>(connection: T) -> Unclaimed<T> {
     let unclaimed = Arc::new(Mutex::new(Some(connection)));
     let weak = Arc::downgrade(&unclaimed);
+
     tokio::spawn(async move {
         tokio::time::sleep(UNCLAIMED_TIMEOUT).await;
         drop(weak.upgrade().and_then(|unclaimed| unclaimed.lock().take()));
     });
+
     unclaimed
 }

@@ -59,7 +59,7 @@ pub async fn connect_rotated<T, F>(
 where
     F: Future<Output = Result<T, ConnectError>>,
 {
-    race(&SYSTEM, (host, port), rotation, progress, dial, handshake).await
+    race(&SYSTEM, host, port, rotation, progress, dial, handshake).await
 }
 
 /// Like [`connect_with`], but notices within half a second that a silent host is back, whereas the
@@ -74,11 +74,11 @@ pub async fn reconnect<T, F>(
 where
     F: Future<Output = Result<T, ConnectError>>,
 {
-    race(&SYSTEM, (host, port), 0, progress, dial_repeatedly, handshake).await
+    race(&SYSTEM, host, port, 0, progress, dial_repeatedly, handshake).await
 }
 
-/// Like [`reconnect`], for a host that may no longer exist: a name that does not resolve is no fault
-/// of the name servers.
+/// Like [`reconnect`], for a host that may no longer exist: a name that does not resolve is no
+/// fault of the name servers.
 pub async fn probe<T, F>(
     host: &str,
     port: u16,
@@ -88,7 +88,7 @@ pub async fn probe<T, F>(
 where
     F: Future<Output = Result<T, ConnectError>>,
 {
-    race(&UNCHECKED, (host, port), 0, progress, dial_repeatedly, handshake).await
+    race(&UNCHECKED, host, port, 0, progress, dial_repeatedly, handshake).await
 }
 
 async fn dial(address: SocketAddr) -> io::Result<TcpStream> {
@@ -107,6 +107,7 @@ async fn dial_repeatedly(address: SocketAddr) -> io::Result<TcpStream> {
             }
         }
     };
+
     tokio::select! {
         biased;
         ended = dial(address) => ended,
@@ -116,7 +117,8 @@ async fn dial_repeatedly(address: SocketAddr) -> io::Result<TcpStream> {
 
 pub(super) async fn race<S, T, D, F>(
     resolver: &Resolver,
-    (host, port): (&str, u16),
+    host: &str,
+    port: u16,
     rotation: usize,
     progress: &Progress,
     dial: impl Fn(SocketAddr) -> D,
@@ -131,24 +133,32 @@ where
     untried.rotate_left(rotation.checked_rem(known.len()).unwrap_or(0));
     // The addresses may be the last good ones, and a slow lookup may yet find that the host moved.
     let mut newest = pin!(resolver.newest(host).fuse());
-    let (mut dials, mut handshakes) = (FuturesUnordered::new(), FuturesUnordered::new());
-    let (mut failures, mut next) = (Vec::new(), Instant::now());
+
+    let mut dials = FuturesUnordered::new();
+    let mut handshakes = FuturesUnordered::new();
+    let mut failures = Vec::new();
+    let mut next_dial_at = Instant::now();
+
     // An address that refuses is tried again while another one is silent. Otherwise a filtered
     // address would hide for its whole timeout that the server has restarted.
-    let (mut refused, mut redial_at) = (Vec::new(), next);
-    let last_redial = next + Step::Tcp.timeout() - REDIAL_INTERVAL;
+    let mut refused = Vec::new();
+    let mut redial_at = next_dial_at;
+    let last_redial = next_dial_at + Step::Tcp.timeout() - REDIAL_INTERVAL;
+
     loop {
-        if next <= Instant::now()
+        if next_dial_at <= Instant::now()
             && let Some(mut address) = untried.pop_front()
         {
             address.set_port(port);
             dials.push(progress.run(Step::Tcp, dial(address)).map(move |ended| (address, ended)));
-            next = Instant::now() + ATTEMPT_DELAY;
+            next_dial_at = Instant::now() + ATTEMPT_DELAY;
         }
+
         if untried.is_empty() && dials.is_empty() && handshakes.is_empty() {
             return Err(summarise(host, failures));
         }
-        let failure: (SocketAddr, ConnectError) = tokio::select! {
+
+        let (address, error): (SocketAddr, ConnectError) = tokio::select! {
             biased;
             addresses = &mut newest => {
                 let new = addresses.into_iter().filter(|address| !known.contains(address));
@@ -165,7 +175,7 @@ where
             Some((address, ended)) = dials.next() => match ended {
                 Ok(stream) => {
                     handshakes.push(with_address(address, handshake(stream)));
-                    next = Instant::now() + HANDSHAKE_DELAY;
+                    next_dial_at = Instant::now() + HANDSHAKE_DELAY;
                     continue;
                 }
                 Err(error) => (address, error),
@@ -174,14 +184,15 @@ where
                 untried.extend(refused.drain(..));
                 continue;
             }
-            () = sleep_until(next), if !untried.is_empty() => continue,
+            () = sleep_until(next_dial_at), if !untried.is_empty() => continue,
         };
-        next = Instant::now();
-        if failure.1.kind() == io::ErrorKind::ConnectionRefused && next < last_redial {
-            refused.push(failure.0);
-            redial_at = next + REDIAL_INTERVAL;
+
+        next_dial_at = Instant::now();
+        if error.kind() == io::ErrorKind::ConnectionRefused && next_dial_at < last_redial {
+            refused.push(address);
+            redial_at = next_dial_at + REDIAL_INTERVAL;
         }
-        failures.push(failure);
+        failures.push((address, error));
     }
 }
 

@@ -1,8 +1,9 @@
 //! Name resolution through the system's resolver, with the last good addresses as a fallback.
 //!
 //! `getaddrinfo` blocks and cannot be cancelled. Each lookup therefore has a detached thread, which
-//! outlives the caller's deadline and does not delay the exit of the process. A name has at most one
-//! lookup at a time, and the number of names is limited, so the number of threads is limited too.
+//! outlives the caller's deadline and does not delay the exit of the process. A name has at most
+//! one lookup at a time, and the number of names is limited, so the number of threads is limited
+//! too.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,7 +33,8 @@ const FAULT_DELAY: Duration = Duration::from_secs(10);
 /// How long [`check_names`] includes a name after a connection has needed it.
 const IN_USE_PERIOD: Duration = Duration::from_secs(60);
 
-/// The resolver of the process. All connections share what it knows, as they share the name servers.
+/// The resolver of the process. All connections share what it knows, as they share the name
+/// servers.
 pub(super) static SYSTEM: LazyLock<Resolver> = LazyLock::new(system_resolver);
 /// The resolver for names that are expected to disappear, which [`check_names`] must not report.
 pub(super) static UNCHECKED: LazyLock<Resolver> = LazyLock::new(system_resolver);
@@ -92,10 +94,10 @@ impl NameState {
         self.used_at.is_some_and(|at| at.elapsed() < IN_USE_PERIOD)
     }
 
-    fn finish(&mut self, found: io::Result<Vec<SocketAddr>>, now: Instant) {
+    fn finish(&mut self, result: io::Result<Vec<SocketAddr>>, now: Instant) {
         let took = self.running_since.take().map(|since| now.duration_since(since));
         self.finished_at = Some(now);
-        self.error = match found {
+        self.error = match result {
             Ok(addresses) if addresses.is_empty() => Some("the name has no address".to_owned()),
             Ok(addresses) => {
                 self.addresses = interleave(addresses);
@@ -113,8 +115,10 @@ impl NameState {
             _ => (FAULT_DELAY, "the last good addresses are used"),
         };
         self.waiting_since.filter(|since| since.elapsed() >= delay)?;
-        let what = self.error.as_deref().unwrap_or("the name servers respond slowly or not at all");
-        Some(format!("{what} ({consequence})"))
+
+        let problem =
+            self.error.as_deref().unwrap_or("the name servers respond slowly or not at all");
+        Some(format!("{problem} ({consequence})"))
     }
 }
 
@@ -138,9 +142,11 @@ impl Resolver {
         if let Some(address) = literal(host) {
             return Ok(vec![address]);
         }
+
         let failed = |cause| ConnectError::new(Step::NameResolution, cause);
         let name = self.name(host).map_err(failed)?;
         self.look_up(host, &name, REUSE_PERIOD);
+
         // Both deadlines count from the start of the lookups, so that each further connection does
         // not wait again for name servers that are known to be silent.
         let deadline = match &*name.borrow() {
@@ -153,6 +159,7 @@ impl Resolver {
             Some(deadline) => timeout_at(deadline, finished(&name)).await.is_ok(),
             None => true,
         };
+
         let state = name.borrow();
         match &state.error {
             _ if !state.addresses.is_empty() => Ok(state.addresses.clone()),
@@ -177,6 +184,7 @@ impl Resolver {
                 faults.entry(error.to_string()).or_default().push(host);
             }
         }
+
         let names = self.names.lock().clone();
         for (host, name) in names.iter().filter(|(_, name)| name.borrow().is_in_use()) {
             self.look_up(host, name, CHECK_INTERVAL);
@@ -187,9 +195,11 @@ impl Resolver {
                 faults.entry(fault).or_default().push(host);
             }
         }
+
         if faults.is_empty() {
             return Ok(());
         }
+
         let faults = faults.iter().map(|(fault, hosts)| format!("{}: {fault}", hosts.join(", ")));
         let faults: Vec<_> = faults.collect();
         Err(format!("check the name servers in /etc/resolv.conf: {}", faults.join("; ")))
@@ -226,6 +236,7 @@ impl Resolver {
             };
             names.remove(&oldest);
         }
+
         let name = Arc::clone(names.entry(host.to_owned()).or_default());
         name.send_modify(|state| {
             // A failure long ago is no evidence about the name servers now.
@@ -234,11 +245,12 @@ impl Resolver {
             }
             state.used_at = Some(Instant::now());
         });
+
         Ok(name)
     }
 
-    /// Starts a lookup, unless one is running or the last one has ended less than `pause` ago. After
-    /// a slow or failed lookup the pause is short, so that a recovery is noticed soon.
+    /// Starts a lookup, unless one is running or the last one has ended less than `pause` ago.
+    /// After a slow or failed lookup the pause is short, so that a recovery is noticed soon.
     fn look_up(&self, host: &str, name: &Name, pause: Duration) {
         let is_due = name.send_if_modified(|state| {
             let pause = if state.waiting_since.is_some() { REUSE_PERIOD } else { pause };
@@ -246,6 +258,7 @@ impl Resolver {
             if state.running_since.is_some() || is_recent {
                 return false;
             }
+
             state.running_since = Some(Instant::now());
             state.waiting_since = state.waiting_since.or(state.running_since);
             true
@@ -253,13 +266,17 @@ impl Resolver {
         if !is_due {
             return;
         }
-        let (lookup, host, entry) = (Arc::clone(&self.lookup), host.to_owned(), Arc::clone(name));
+
+        let lookup = Arc::clone(&self.lookup);
+        let host = host.to_owned();
+        let entry = Arc::clone(name);
         // With the runtime's context, the thread reads the same clock, which tests can pause.
         let runtime = tokio::runtime::Handle::try_current().ok();
+
         let started = std::thread::Builder::new().name("resolver".to_owned()).spawn(move || {
-            let found = lookup(&host);
+            let result = lookup(&host);
             let _context = runtime.as_ref().map(tokio::runtime::Handle::enter);
-            entry.send_modify(|state| state.finish(found, Instant::now()));
+            entry.send_modify(|state| state.finish(result, Instant::now()));
         });
         if let Err(error) = started {
             name.send_modify(|state| state.finish(Err(error), Instant::now()));
@@ -284,12 +301,14 @@ fn interleave(mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let mut others: Vec<_> =
         addresses.extract_if(.., |address| address.is_ipv6() != prefers_ipv6).collect();
     others.reverse();
+
     let mut mixed = Vec::new();
     for address in addresses {
         mixed.push(address);
         mixed.extend(others.pop());
     }
     mixed.extend(others.into_iter().rev());
+
     mixed.truncate(MAX_ADDRESSES);
     mixed
 }

@@ -15,7 +15,8 @@ use super::resolver::SYSTEM;
 use crate::fs::Fs;
 
 const FILE: &str = "resolved-names.json";
-/// Maximum size of the file, in bytes. The resolver's limits on names and addresses keep it smaller.
+/// Maximum size of the file, in bytes. The resolver's limits on names and addresses keep it
+/// smaller.
 const MAX_FILE_BYTES: u64 = 128 * 1024;
 
 type Known = BTreeMap<String, Vec<IpAddr>>;
@@ -38,11 +39,19 @@ impl SavedAddresses {
     /// Passes the addresses that are saved in `dir` to the resolver. An unreadable file is logged
     /// and ignored.
     pub fn load(fs: impl Into<Fs>, dir: &Path) -> Self {
-        let (fs, path) = (fs.into(), dir.join(FILE));
+        let fs = fs.into();
+        let path = dir.join(FILE);
         let content = read(&fs, &path).unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, event = "names.load_failed", "the saved addresses can't be read; connections need the name servers until the file is written again");
+            tracing::warn!(
+                path = %path.display(),
+                %error,
+                event = "names.load_failed",
+                "the saved addresses can't be read; connections need the name servers until the \
+                 file is written again"
+            );
             Known::new()
         });
+
         SYSTEM.seed(&content);
         Self { fs, path, state: Mutex::new(FileState { content, is_failing: false }) }
     }
@@ -50,24 +59,34 @@ impl SavedAddresses {
     /// Saves the resolver's addresses if they have changed in more than their order. The first of
     /// a series of failures is logged.
     pub fn save(&self) {
-        let (known, mut state) = (SYSTEM.known(), self.state.lock());
+        let known = SYSTEM.known();
+        let mut state = self.state.lock();
         if pairs(&known) == pairs(&state.content) {
             return;
         }
+
         let bytes = serde_json::to_vec_pretty(&known).map_err(io::Error::from);
         match bytes.and_then(|bytes| self.fs.write_atomically(&self.path, &bytes)) {
             Ok(()) => *state = FileState { content: known, is_failing: false },
             Err(_) if state.is_failing => {}
             Err(error) => {
                 state.is_failing = true;
-                tracing::warn!(%error, event = "names.save_failed", "the resolved addresses can't be saved; after a restart, connections may need the name servers");
+                tracing::warn!(
+                    %error,
+                    event = "names.save_failed",
+                    "the resolved addresses can't be saved; after a restart, connections may need \
+                     the name servers"
+                );
             }
         }
     }
 }
 
 fn pairs(known: &Known) -> BTreeSet<(&String, &IpAddr)> {
-    known.iter().flat_map(|(name, all)| all.iter().map(move |address| (name, address))).collect()
+    known
+        .iter()
+        .flat_map(|(name, addresses)| addresses.iter().map(move |address| (name, address)))
+        .collect()
 }
 
 fn read(fs: &Fs, path: &Path) -> io::Result<Known> {

@@ -56,8 +56,8 @@ impl ConnectError {
 
     /// Creates the error of a step that has reached its timeout.
     pub(super) fn timed_out(step: Step) -> Self {
-        let what = format!("no response within {:?}", step.timeout());
-        Self::new(step, io::Error::new(io::ErrorKind::TimedOut, what))
+        let problem = format!("no response within {:?}", step.timeout());
+        Self::new(step, io::Error::new(io::ErrorKind::TimedOut, problem))
     }
 
     /// Starts the message with `context`, such as the destination.
@@ -116,7 +116,7 @@ impl Progress {
     ) -> Result<T, ConnectError> {
         self.begin(step);
         match tokio::time::timeout(step.timeout(), work).await {
-            Ok(done) => done.map_err(|cause| ConnectError::new(step, cause)),
+            Ok(result) => result.map_err(|cause| ConnectError::new(step, cause)),
             Err(_) => Err(ConnectError::timed_out(step)),
         }
     }
@@ -142,10 +142,11 @@ pub fn describe_connect_error(error: &io::Error) -> String {
     if let Some(inner) = error.get_ref().and_then(|inner| inner.downcast_ref::<io::Error>()) {
         return describe_connect_error(inner);
     }
+
     let rustls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match rustls {
-        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(why))) => {
-            format!("the certificate there is refused: {}", why.0)
+        Some(rustls::Error::InvalidCertificate(rustls::CertificateError::Other(reason))) => {
+            format!("the certificate there is refused: {}", reason.0)
         }
         Some(rustls::Error::InvalidCertificate(
             rustls::CertificateError::Expired | rustls::CertificateError::ExpiredContext { .. },

@@ -49,11 +49,13 @@ impl LineSink for Csv {
     fn text(&mut self, text: &str) {
         self.begin_cell();
         self.bytes.push(b'"');
+
         // Prevent CSV injection: a spreadsheet evaluates text that starts like a formula, and host
         // names are untrusted input.
         if matches!(text.as_bytes().first(), Some(b'=' | b'+' | b'-' | b'@' | b'\t' | b'\r')) {
             self.bytes.push(b'\t');
         }
+
         match memchr::memchr(b'"', text.as_bytes()) {
             None => self.bytes.extend_from_slice(text.as_bytes()),
             Some(_) => self.bytes.extend_from_slice(text.replace('"', "\"\"").as_bytes()),
@@ -71,11 +73,8 @@ impl LineSink for Csv {
             Cell::Time(time) => {
                 let ms = i64::try_from(time.as_millis()).ok().filter(|ms| *ms > 0);
                 let time = ms.and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
-                self.text(
-                    &time
-                        .map(|time| TIMESTAMP_PRINTER.timestamp_to_string(&time))
-                        .unwrap_or_default(),
-                );
+                let text = time.map(|time| TIMESTAMP_PRINTER.timestamp_to_string(&time));
+                self.text(&text.unwrap_or_default());
             }
         }
     }
@@ -95,6 +94,7 @@ mod tests {
     fn missing_key_has_the_status_that_mbam_knows() {
         let mut lines = Csv::header(["Status"]);
         lines.line([Cell::Compliance(ComplianceStatus::NoRecoveryKey)]);
+
         let written = String::from_utf8(lines.into_bytes()).unwrap();
         assert_eq!(written, "\"Status\"\n\"Non-compliant\"\n");
     }
@@ -105,6 +105,7 @@ mod tests {
         lines.line(["=1+1", "-x", "PC-1, \"old\"", "a;b\nc", ""].map(Cell::from));
         let times = [1_700_000_000_999, 0, u64::MAX].map(|ms| Timestamp::from_millis(ms).into());
         lines.line(times.into_iter().chain([Cell::Percent(33.333), Cell::Number(7)]));
+
         let written = "\"Name\",\"%\"\n\
                        \"\t=1+1\",\"\t-x\",\"PC-1, \"\"old\"\"\",\"a;b\nc\",\"\"\n\
                        \"2023-11-14T22:13:20Z\",\"\",\"\",33.3,7\n";

@@ -19,11 +19,13 @@ impl SearchWords {
     pub fn new(text: &str) -> Result<Self, FieldError> {
         let words = text.split(|c: char| c.is_whitespace() || c == ',');
         let words = Self(words.filter(|word| !word.is_empty()).map(str::to_lowercase).collect());
+
         let length = words.iter().flat_map(str::chars).filter(|c| c.is_alphanumeric()).count();
         if !text.is_empty() && length < MIN_SEARCH_CHARACTERS {
-            let what = format!("enter at least {MIN_SEARCH_CHARACTERS} letters or digits");
-            return Err(FieldError::new("search", what));
+            let problem = format!("enter at least {MIN_SEARCH_CHARACTERS} letters or digits");
+            return Err(FieldError::new("search", problem));
         }
+
         Ok(words)
     }
 
@@ -39,6 +41,7 @@ pub fn contains(text: &str, part: &str) -> bool {
     if !part.is_ascii() {
         return !text.is_ascii() && text.to_lowercase().contains(&part.to_lowercase());
     }
+
     text.as_bytes().windows(part.len()).any(|piece| piece.eq_ignore_ascii_case(part.as_bytes()))
 }
 
@@ -51,6 +54,7 @@ mod tests {
         for short in ["am", "a A a", "a.-", ", "] {
             assert_eq!(SearchWords::new(short).unwrap_err().field, "search", "{short}");
         }
+
         for long in ["ama", "Li Wu", "김민수"] {
             SearchWords::new(long).unwrap();
         }

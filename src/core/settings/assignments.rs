@@ -17,7 +17,8 @@ const FILE_SUFFIX: &str = "_file";
 
 /// Returns the secret or file setting whose value `key` reads from a file.
 fn read_from_file(key: &str) -> Option<&'static SettingDefinition> {
-    SettingDefinition::of(key.strip_suffix(FILE_SUFFIX)?).filter(|found| needs_file(found))
+    SettingDefinition::of(key.strip_suffix(FILE_SUFFIX)?)
+        .filter(|definition| needs_file(definition))
 }
 
 const fn needs_file(definition: &SettingDefinition) -> bool {
@@ -35,7 +36,7 @@ pub fn is_replicated(key: &str) -> bool {
 /// # Errors
 /// Fails if the file cannot be used, or if a secret or a file's content is given directly.
 pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String), FieldError> {
-    let invalid = |what: String| FieldError::new(key.to_owned(), what);
+    let invalid = |problem: String| FieldError::new(key.to_owned(), problem);
     let Some(definition) = read_from_file(key) else {
         if SettingDefinition::of(key).is_some_and(needs_file) && !value.is_empty() {
             return Err(invalid(format!(
@@ -44,6 +45,7 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
         }
         return Ok((key.to_owned(), value.to_owned()));
     };
+
     let path = dir.join(value);
     // The smaller limit of a secret is left to the servers, so that a .pfx file, which often
     // exceeds it, is refused for its format.
@@ -52,8 +54,11 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
         let secret = text::read(&path, max);
         secret.map(|secret| secret.trim_end_matches(['\r', '\n']).to_owned())
     } else {
-        File::open(&path).and_then(|file| read_secret(file, max)).map(|all| STANDARD.encode(&*all))
+        File::open(&path)
+            .and_then(|file| read_secret(file, max))
+            .map(|bytes| STANDARD.encode(&*bytes))
     };
+
     match content {
         Ok(content) if content.is_empty() => Err(invalid(format!("{} is empty", path.display()))),
         Ok(content) => Ok((definition.name.to_owned(), content)),
@@ -64,29 +69,33 @@ pub fn assignment(key: &str, value: &str, dir: &Path) -> Result<(String, String)
 /// Returns the assignments in a TOML table, whose paths are relative to `dir`. A table such as
 /// `[mail.addresses]` replaces all earlier entries, so that a deleted line removes its entry.
 pub fn assignments(table: &Table, dir: &Path) -> Result<Vec<(String, String)>, FieldError> {
-    let mut all = Vec::new();
+    let mut assignments = Vec::new();
     for (name, value) in table {
         let Value::Table(section) = value else {
-            let what = "is not a section: write a setting as SECTION.NAME, without quotes";
-            return Err(FieldError::new(name.clone(), what));
+            let problem = "is not a section: write a setting as SECTION.NAME, without quotes";
+            return Err(FieldError::new(name.clone(), problem));
         };
+
         for (key, value) in section {
             let key = format!("{name}.{key}");
             if !is_replicated(&key) {
-                let what = "is not the name of a setting: see `holdfast settings show`";
-                return Err(FieldError::new(key, what));
+                let problem = "is not the name of a setting: see `holdfast settings show`";
+                return Err(FieldError::new(key, problem));
             }
+
             let Value::Table(entries) = value else {
-                all.push(assignment(&key, &text_of(&key, value)?, dir)?);
+                assignments.push(assignment(&key, &text_of(&key, value)?, dir)?);
                 continue;
             };
-            all.push((key.clone(), String::new()));
+
+            assignments.push((key.clone(), String::new()));
             for (entry, value) in entries {
-                all.push((format!("{key}.{entry}"), text_of(&key, value)?));
+                assignments.push((format!("{key}.{entry}"), text_of(&key, value)?));
             }
         }
     }
-    Ok(all)
+
+    Ok(assignments)
 }
 
 /// Returns the assignments in a TOML file, whose paths are relative to its directory.
@@ -101,12 +110,13 @@ fn text_of(key: &str, value: &Value) -> Result<String, FieldError> {
         Value::String(text) => Some(text.clone()),
         Value::Integer(number) => Some(number.to_string()),
         Value::Array(items) => {
-            items.iter().map(item).collect::<Option<Vec<_>>>().map(|all| all.join(","))
+            items.iter().map(item).collect::<Option<Vec<_>>>().map(|texts| texts.join(","))
         }
         Value::Float(_) | Value::Boolean(_) | Value::Datetime(_) | Value::Table(_) => None,
     };
-    let what = "must be a text, a whole number, or a list of texts without commas";
-    text.ok_or_else(|| FieldError::new(key.to_owned(), what))
+
+    let problem = "must be a text, a whole number, or a list of texts without commas";
+    text.ok_or_else(|| FieldError::new(key.to_owned(), problem))
 }
 
 #[cfg(test)]
@@ -120,14 +130,18 @@ mod tests {
         replace_private(&dir.path().join("abc"), b"abc\r\n").unwrap();
         replace_private(&dir.path().join("empty"), b"\n").unwrap();
         let read = |text: &str| assignments(&text.parse().unwrap(), dir.path());
-        let found = read(
-            "[directory]\nca_file = 'abc'\npassword_file = 'abc'\n[mail]\naddresses.'a.b' = ['x', 'y']\n\
+
+        let assigned = read(
+            "[directory]\nca_file = 'abc'\npassword_file = 'abc'\n\
+             [mail]\naddresses.'a.b' = ['x', 'y']\n\
              [oidc]\nleeway_s = 5",
         );
-        let found: Vec<_> = found.unwrap().iter().map(|(key, v)| format!("{key}={v}")).collect();
+        let assigned: Vec<_> =
+            assigned.unwrap().iter().map(|(key, v)| format!("{key}={v}")).collect();
         let expected = "directory.ca=YWJjDQo= directory.password=abc mail.addresses= \
                         mail.addresses.a.b=x,y oidc.leeway_s=5";
-        assert_eq!(found.join(" "), expected);
+        assert_eq!(assigned.join(" "), expected);
+
         for (key, value) in [
             ("mail.password", "'hunter2'"),
             ("mail.password_file", "'empty'"),

@@ -40,10 +40,15 @@ struct Shared {
     line_written: Condvar,
 }
 
+/// A line that waits to be written.
+struct QueuedLine {
+    logged_at: Instant,
+    bytes: Vec<u8>,
+}
+
 #[derive(Default)]
 struct State {
-    /// The waiting lines, each with the time at which it was logged.
-    lines: VecDeque<(Instant, Vec<u8>)>,
+    lines: VecDeque<QueuedLine>,
     bytes: usize,
     /// The time at which the line that is being written was logged.
     writing: Option<Instant>,
@@ -52,10 +57,10 @@ struct State {
 }
 
 impl State {
-    fn pop(&mut self) -> Option<(Instant, Vec<u8>)> {
-        let (logged, line) = self.lines.pop_front()?;
-        self.bytes = self.bytes.saturating_sub(line.len());
-        Some((logged, line))
+    fn pop(&mut self) -> Option<QueuedLine> {
+        let line = self.lines.pop_front()?;
+        self.bytes = self.bytes.saturating_sub(line.bytes.len());
+        Some(line)
     }
 
     /// Drops the oldest lines, but never the newest, until at most `max_bytes` bytes are waiting.
@@ -71,10 +76,12 @@ impl LogQueue {
     /// Starts the thread that writes to `output`. If that fails, the status contains the error.
     pub(super) fn new(output: impl Write + Send + 'static) -> Self {
         let shared = Arc::<Shared>::default();
-        let (thread, own) = (std::thread::Builder::new().name("log".to_owned()), shared.clone());
-        if let Err(error) = thread.spawn(move || own.write_lines(output)) {
+        let thread = std::thread::Builder::new().name("log".to_owned());
+        let writer = shared.clone();
+        if let Err(error) = thread.spawn(move || writer.write_lines(output)) {
             shared.state.lock().error = Some(format!("its thread can't be started: {error}"));
         }
+
         Self(shared)
     }
 
@@ -82,7 +89,7 @@ impl LogQueue {
     pub fn push(&self, line: Vec<u8>) {
         let mut state = self.0.state.lock();
         state.bytes = state.bytes.saturating_add(line.len());
-        state.lines.push_back((Instant::now(), line));
+        state.lines.push_back(QueuedLine { logged_at: Instant::now(), bytes: line });
         state.shrink_to(MAX_QUEUED_BYTES);
         self.0.line_added.notify_one();
     }
@@ -103,6 +110,7 @@ impl LogQueue {
         let is_busy = |state: &mut State| state.writing.is_some() || !state.lines.is_empty();
         let mut state = self.0.state.lock();
         self.0.line_written.wait_while_for(&mut state, is_busy, FLUSH_TIMEOUT);
+
         state.shrink_to(0);
         self.0.line_written.wait_while_for(&mut state, is_busy, LAST_LINE_TIMEOUT);
     }
@@ -112,16 +120,20 @@ impl Shared {
     fn write_lines(&self, mut output: impl Write) {
         let mut state = self.state.lock();
         loop {
-            let Some((logged, line)) = state.pop() else {
+            let Some(line) = state.pop() else {
                 self.line_added.wait(&mut state);
                 continue;
             };
-            state.writing = Some(logged);
+
+            // The lock is released first, because the write can block.
+            state.writing = Some(line.logged_at);
             drop(state);
-            let written = output.write_all(&line);
+            let written = output.write_all(&line.bytes);
+
             state = self.state.lock();
             state.dropped = state.dropped.saturating_add(written.is_err().into());
-            (state.writing, state.error) = (None, written.err().map(|error| error.to_string()));
+            state.writing = None;
+            state.error = written.err().map(|error| error.to_string());
             self.line_written.notify_all();
         }
     }
@@ -149,13 +161,16 @@ mod tests {
         const LINES: usize = 4096;
         let (reader, writer) = io::pipe().unwrap();
         let queue = LogQueue::new(writer);
+
         for number in 1..=LINES {
             queue.push(format!("{number:01023}\n").into_bytes());
         }
         assert!(queue.0.state.lock().bytes <= MAX_QUEUED_BYTES);
+
         queue.flush_before_exit();
         let status = queue.status();
         assert!(status.delay >= LAST_LINE_TIMEOUT && status.error.is_none(), "{status:?}");
+
         let numbers = BufReader::new(reader).lines().map(|line| line.unwrap().parse().unwrap());
         let before_last = numbers.take_while(|number: &usize| *number != LINES).count();
         assert_eq!(before_last + 1 + usize::try_from(status.dropped).unwrap(), LINES);
@@ -166,11 +181,13 @@ mod tests {
         let (reader, writer) = io::pipe().unwrap();
         drop(reader);
         let queue = LogQueue::new(writer);
+
         // A child process of another test may hold the read end for a moment.
         while queue.status().error.is_none() {
             queue.push(b"lost\n".to_vec());
             queue.flush_before_exit();
         }
+
         assert_eq!(queue.status().dropped, 1);
     }
 }

@@ -15,14 +15,16 @@ pub fn assert_current(name: &str, text: &str) {
     let remedy = "run `HOLDFAST_UPDATE_DOCS=1 cargo test --workspace --lib reference_is_current`";
     let note = format!("<!-- Generated from the code. To update this page,\n{remedy}. -->");
     let expected = format!("{}\n\n{note}\n", text.trim_end());
+
     let path = repository().join("docs/reference").join(name);
     if std::env::var_os("HOLDFAST_UPDATE_DOCS").is_some_and(|value| value == "1") {
         std::fs::File::create(&path).unwrap().write_all(expected.as_bytes()).unwrap();
     }
-    let found = std::fs::read_to_string(&path)
+
+    let actual = std::fs::read_to_string(&path)
         .unwrap_or_else(|error| panic!("docs/reference/{name}: {error}: {remedy}"));
-    let difference = found.lines().zip(expected.lines()).find(|(old, new)| old != new);
-    assert!(found == expected, "docs/reference/{name} is outdated: {remedy}\n{difference:#?}");
+    let difference = actual.lines().zip(expected.lines()).find(|(old, new)| old != new);
+    assert!(actual == expected, "docs/reference/{name} is outdated: {remedy}\n{difference:#?}");
 }
 
 /// Escapes the characters that Markdown would interpret, except in code spans.
@@ -36,6 +38,7 @@ pub fn escape(text: &str) -> String {
         }
         escaped.push(character);
     }
+
     escaped
 }
 
@@ -67,6 +70,7 @@ pub fn settings<L: clap::Args>(tables: &[SettingsTable]) -> String {
     let command = L::augment_args(clap::Command::new("settings"));
     let mut flags: BTreeMap<_, _> =
         command.get_arguments().map(|arg| (arg.get_long().unwrap(), arg)).collect();
+
     let mut page = String::new();
     for table in tables {
         let (title, prefix) = match table.name {
@@ -75,6 +79,7 @@ pub fn settings<L: clap::Args>(tables: &[SettingsTable]) -> String {
         };
         page += &format!("\n## {title}\n\n{}\n\n", escape(table.description.trim()));
         page += &header(&["Key", "Flag", "Environment variable", "Description"]);
+
         for (key, description) in table.keys {
             let key = format!("{prefix}{key}");
             let long = key.replace(['.', '_'], "-");
@@ -87,6 +92,7 @@ pub fn settings<L: clap::Args>(tables: &[SettingsTable]) -> String {
             page += &row(&[&format!("`{key}`"), &flag, &variable, description]);
         }
     }
+
     assert!(flags.is_empty(), "flags that are not named after their key: {:?}", flags.keys());
     page
 }

@@ -47,6 +47,7 @@ fn roots(authorities: &[&Authority]) -> Result<RootCertStore, TlsError> {
             store.add(certificate.clone())?;
         }
     }
+
     Ok(store)
 }
 
@@ -82,8 +83,8 @@ pub fn peer_port_config(
     server_config(&[node], identity, ClientCertificate::Required)
 }
 
-/// Returns the configuration of a port that requests no client certificate, such as the one at which
-/// an invited server obtains its certificate.
+/// Returns the configuration of a port that requests no client certificate, such as the one at
+/// which an invited server obtains its certificate.
 pub fn anonymous_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, TlsError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(VERSIONS)?
@@ -91,6 +92,7 @@ pub fn anonymous_port_config(identity: &Identity) -> Result<Arc<ServerConfig>, T
         .with_single_cert(identity.chain().to_vec(), identity.rustls_key())?;
     config.alpn_protocols = vec![HTTP2.to_vec()];
     config.ticketer = aws_lc_rs::Ticketer::new()?;
+
     Ok(Arc::new(config))
 }
 
@@ -105,6 +107,7 @@ pub fn browser_port_config(
     let key = read_any_private_key(&read_key_file(private_key)?);
     let key =
         key.map_err(|source| TlsError::BrowserKey { path: private_key.to_owned(), source })?;
+
     let provider = provider();
     let verifier = WebPkiClientVerifier::builder_with_provider(
         Arc::new(roots(&[operator])?),
@@ -112,17 +115,20 @@ pub fn browser_port_config(
     )
     .allow_unauthenticated()
     .build()?;
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(rustls::ALL_VERSIONS)?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)?;
     config.alpn_protocols = vec![HTTP1.to_vec()];
     config.ticketer = aws_lc_rs::Ticketer::new()?;
+
     Ok(Arc::new(config))
 }
 
-/// Parses the private key of a certificate for browsers. Returns `None` unless `pem` has exactly one
-/// unencrypted key of a supported algorithm. The cause is left out, because it could quote the key.
+/// Parses the private key of a certificate for browsers. Returns `None` unless `pem` has exactly
+/// one unencrypted key of a supported algorithm. The cause is left out, because it could quote the
+/// key.
 pub fn browser_signing_key(pem: &[u8]) -> Option<Arc<dyn SigningKey>> {
     provider().key_provider.load_private_key(read_any_private_key(pem).ok()?).ok()
 }
@@ -141,6 +147,7 @@ fn server_config(
             Arc::new(AcceptOwnKey::new(identity, verifier.allow_unauthenticated().build()?)?)
         }
     };
+
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(VERSIONS)?
         .with_client_cert_verifier(verifier)
@@ -149,6 +156,7 @@ fn server_config(
     // Each configuration has its own ticket key, so a session ticket from one port is not valid on
     // another.
     config.ticketer = aws_lc_rs::Ticketer::new()?;
+
     Ok(Arc::new(config))
 }
 
@@ -168,6 +176,7 @@ pub fn client_config(
         None => builder.with_no_client_auth(),
     };
     config.alpn_protocols = vec![HTTP2.to_vec()];
+
     Ok(Arc::new(config))
 }
 
@@ -180,11 +189,13 @@ pub fn provider_config(roots: &[CertificateDer<'static>]) -> Result<Arc<ClientCo
     if usable == 0 {
         return Err(CertificateError::NotACa.into());
     }
+
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(rustls::ALL_VERSIONS)?
         .with_root_certificates(store)
         .with_no_client_auth();
     config.alpn_protocols = vec![HTTP1.to_vec()];
+
     Ok(Arc::new(config))
 }
 
@@ -201,6 +212,7 @@ pub fn syslog_client_config(
         .with_client_auth_cert(identity.chain().to_vec(), identity.rustls_key())?;
     // Each connection uses its own configuration, so there is no session to resume.
     config.resumption = Resumption::disabled();
+
     Ok(Arc::new(config))
 }
 
@@ -231,12 +243,14 @@ pub fn renewal_client_config(
 
 /// Returns the configuration for checking which server runs at the address of a former member. It
 /// accepts every server certificate of the node CA, even an expired one, because that server may
-/// have been switched off for years. The caller must read the certificate's name, and send no secret.
+/// have been switched off for years. The caller must read the certificate's name, and send no
+/// secret.
 pub fn probe_client_config(
     node: &Authority,
     identity: &Identity,
 ) -> Result<Arc<ClientConfig>, TlsError> {
-    let (node, provider) = (node.clone(), provider());
+    let node = node.clone();
+    let provider = provider();
     dial_config(PeerVerifier { node, uri: None, provider, ignores_expiry: true }, identity)
 }
 
@@ -249,6 +263,7 @@ fn dial_config(verifier: PeerVerifier, identity: &Identity) -> Result<Arc<Client
     config.alpn_protocols = vec![HTTP2.to_vec()];
     // Peer connections are long-lived, and a resumed session would skip the verifier.
     config.resumption = Resumption::disabled();
+
     Ok(Arc::new(config))
 }
 
@@ -283,10 +298,12 @@ impl ServerCertVerifier for PeerVerifier {
         let now = if self.ignores_expiry { before_expiry(end_entity, now) } else { now };
         let now = Timestamp::from_millis(now.as_secs().saturating_mul(1000));
         let leaf = self.node.verify(&chain, Purpose::Server, now).map_err(tls_error)?;
+
         if let Some(expected) = self.uri.as_ref().filter(|uri| **uri != leaf.uri) {
-            let what = format!("the peer is {}, expected {expected}", leaf.uri);
-            return Err(other(Refused(what)));
+            let reason = format!("the peer is {}, expected {expected}", leaf.uri);
+            return Err(other(Refused(reason)));
         }
+
         Ok(ServerCertVerified::assertion())
     }
 

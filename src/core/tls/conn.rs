@@ -19,7 +19,10 @@ use super::unauthenticated::Lease;
 use crate::slots::Slot;
 
 /// A cached value, with the version of the inputs that it was computed from.
-type Memo = (u64, Box<dyn Any + Send + Sync>);
+struct Memo {
+    version: u64,
+    value: Box<dyn Any + Send + Sync>,
+}
 
 /// The peer of a connection, as verified by TLS. There is one value per connection; clones share
 /// the cache.
@@ -36,7 +39,8 @@ pub struct PeerCertificates {
 impl PeerCertificates {
     /// Creates a peer from its chain (DER, leaf first) and its address.
     pub fn new(chain: Vec<Vec<u8>>, remote: SocketAddr) -> Self {
-        let (chain, memo) = (Arc::new(chain), Arc::default());
+        let chain = Arc::new(chain);
+        let memo = Arc::default();
         Self { chain, remote, is_via_device_proxy: false, memo, anonymous: Weak::new() }
     }
 
@@ -78,14 +82,15 @@ impl PeerCertificates {
         version: u64,
         make: impl FnOnce() -> Result<T, E>,
     ) -> Result<T, E> {
-        if let Some((cached_version, known)) = &*self.memo.read()
-            && *cached_version == version
-            && let Some(known) = known.downcast_ref::<T>()
+        if let Some(memo) = &*self.memo.read()
+            && memo.version == version
+            && let Some(known) = memo.value.downcast_ref::<T>()
         {
             return Ok(known.clone());
         }
+
         let value = make()?;
-        *self.memo.write() = Some((version, Box::new(value.clone())));
+        *self.memo.write() = Some(Memo { version, value: Box::new(value.clone()) });
         Ok(value)
     }
 }
@@ -124,6 +129,7 @@ impl Conn {
     ) {
         let lease = Arc::new(lease);
         self.peer.anonymous = Arc::downgrade(&lease);
+
         let expiry = tokio::time::sleep(max_age.unwrap_or(Duration::MAX));
         self.end = Some(Box::pin(async move {
             let _lease = lease;
@@ -142,6 +148,7 @@ impl Conn {
         if self.has_ended {
             return Err(io::ErrorKind::TimedOut.into());
         }
+
         Ok(Pin::new(&mut self.stream))
     }
 }

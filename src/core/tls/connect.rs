@@ -47,6 +47,7 @@ pub async fn handshake(
 ) -> Result<ClientStream, ConnectError> {
     let name = ServerName::try_from(net::without_brackets(host).to_owned());
     let name = name.map_err(|error| ConnectError::new(Step::Tls, io::Error::other(error)))?;
+
     progress.run(Step::Tls, TlsConnector::from(Arc::clone(config)).connect(name, tcp)).await
 }
 
@@ -99,8 +100,10 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (config, wait) = (Arc::clone(&self.config), self.wait);
+        let config = Arc::clone(&self.config);
+        let wait = self.wait;
         let attempt = Arc::clone(&self.attempt);
+
         Box::pin(async move {
             let start = |progress| dial(Arc::clone(&config), uri.clone(), progress);
             let connection = attempt.connection(wait, start).await;
@@ -119,6 +122,7 @@ async fn dial(
         let cause = io::Error::new(io::ErrorKind::InvalidInput, "the address must be host:port");
         return Err(ConnectError::new(Step::NameResolution, cause));
     };
+
     let config = config().map_err(|cause| ConnectError::new(Step::Tls, cause))?;
     let stream =
         net::reconnect(host, port, &progress, |tcp| handshake(&config, host, tcp, &progress))

@@ -36,9 +36,11 @@ pub fn config(trust: &Trust) -> Option<Arc<ClientConfig>> {
             let roots = Arc::new(roots);
             let verifier =
                 WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            Check::Cas(verifier.build().ok()?, cas.iter().map(|one| Fingerprint::of(one)).collect())
+            let listed = cas.iter().map(|certificate| Fingerprint::of(certificate)).collect();
+            Check::Cas(verifier.build().ok()?, listed)
         }
     };
+
     let verifier = Arc::new(Verifier { check, provider: Arc::clone(&provider) });
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(rustls::ALL_VERSIONS)
@@ -56,8 +58,9 @@ pub fn rejected_certificate(error: &std::io::Error) -> Option<(String, Fingerpri
     let rustls::Error::InvalidCertificate(CertificateError::Other(other)) = error else {
         return None;
     };
-    let UntrustedCertificate(why, fingerprint) = other.0.downcast_ref()?;
-    Some((why.clone(), *fingerprint))
+
+    let UntrustedCertificate(reason, fingerprint) = other.0.downcast_ref()?;
+    Some((reason.clone(), *fingerprint))
 }
 
 /// The error for a domain controller's certificate that is not trusted: the reason and the
@@ -91,7 +94,7 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let fingerprint = Fingerprint::of(end_entity);
-        let why = match &self.check {
+        let reason = match &self.check {
             Check::Pinned(pinned) if *pinned == fingerprint => {
                 return Ok(ServerCertVerified::assertion());
             }
@@ -114,7 +117,8 @@ impl ServerCertVerifier for Verifier {
                 }
             }
         };
-        let untrusted = UntrustedCertificate(why, fingerprint);
+
+        let untrusted = UntrustedCertificate(reason, fingerprint);
         Err(CertificateError::Other(rustls::OtherError(Arc::new(untrusted))).into())
     }
 

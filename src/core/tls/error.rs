@@ -16,12 +16,16 @@ pub enum TlsError {
     },
     /// A private key file is accessible to users other than its owner.
     #[error(
-        "private key file {} has mode {mode:04o}, so others than its owner may use it: run chmod 0600",
+        "private key file {} has mode {mode:04o}, so others than its owner may use it: run chmod \
+         0600",
         path.display()
     )]
     KeyMode { path: PathBuf, mode: u32 },
     /// A private key file does not contain a P-256 key.
-    #[error("private key file {} must hold a P-256 key in PKCS #8 as PEM (BEGIN PRIVATE KEY)", path.display())]
+    #[error(
+        "private key file {} must hold a P-256 key in PKCS #8 as PEM (BEGIN PRIVATE KEY)",
+        path.display()
+    )]
     KeyContent {
         path: PathBuf,
         #[source]

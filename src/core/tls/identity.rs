@@ -39,7 +39,9 @@ impl Identity {
         let first = chain.first().ok_or(crate::crypto::CertificateError::Missing)?;
         let leaf = Leaf::read(first)?;
         let first = leaf.renews.unwrap_or_else(|| Fingerprint::of(first));
-        let (private_key, renewals) = (Arc::new(private_key), Arc::default());
+
+        let private_key = Arc::new(private_key);
+        let renewals = Arc::default();
         Ok(Self { chain, leaf, private_key, first, renewals })
     }
 
@@ -48,14 +50,18 @@ impl Identity {
     pub fn load(certificate: &Path, private_key: &Path) -> Result<Self, TlsError> {
         let chain = read_pem_chain(certificate)?;
         let file = read_key_file(private_key)?;
+
         let damaged = |source| TlsError::KeyContent { path: private_key.to_owned(), source };
         let identity = Self::new(chain, read_private_key(&file).map_err(damaged)?)?;
         let renewals = Arc::new(Renewals::from_key_file(&file).map_err(damaged)?);
         let identity = Self { renewals, ..identity };
+
         check_pair(&identity.leaf, identity.private_key.expose_secret()).map_err(|source| {
-            let (certificate, private_key) = (certificate.to_owned(), private_key.to_owned());
+            let certificate = certificate.to_owned();
+            let private_key = private_key.to_owned();
             TlsError::Pair { certificate, private_key, source }
         })?;
+
         Ok(identity)
     }
 
@@ -85,6 +91,7 @@ impl Identity {
     pub fn renewed(&self, key: &RenewalKey) -> Option<Self> {
         let certificate = self.renewals.decrypt(key)?;
         let leaf = Leaf::read(&certificate).ok()?;
+
         let fits = leaf.public_key == self.leaf.public_key && leaf.renews == Some(self.first);
         fits.then(|| Self { chain: vec![certificate], leaf, ..self.clone() })
     }
@@ -100,6 +107,7 @@ impl Identity {
         if self.leaf.uri == expected {
             return Ok(());
         }
+
         Err(TlsError::WrongName { expected, found: self.leaf.uri.clone() })
     }
 
@@ -131,5 +139,6 @@ pub(super) fn read_key_file(path: &Path) -> Result<Zeroizing<Vec<u8>>, TlsError>
     if let Some(mode) = exposed_mode(&file.metadata().map_err(failed)?) {
         return Err(TlsError::KeyMode { path: path.to_owned(), mode });
     }
+
     read_secret(file, MAX_KEY_FILE_BYTES).map_err(failed)
 }

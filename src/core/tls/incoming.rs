@@ -1,8 +1,8 @@
 //! The accept loop, which turns TCP connections into TLS connections for tonic to serve.
 //!
 //! Handshakes run concurrently, each with a timeout, so a slow client cannot block others. The
-//! number of connections is bounded, including those in a handshake, which are evicted when the port
-//! is full. Nothing that an unauthenticated client does ends the loop or is logged; it is only
+//! number of connections is bounded, including those in a handshake, which are evicted when the
+//! port is full. Nothing that an unauthenticated client does ends the loop or is logged; it is only
 //! counted.
 
 use std::io;
@@ -95,9 +95,9 @@ impl ConnectionCounters {
 }
 
 impl ConnectionCounters {
-    fn refuse(&self, full: SlotLimit) {
+    fn refuse(&self, limit: SlotLimit) {
         count(&self.refused);
-        if full == SlotLimit::PerKey {
+        if limit == SlotLimit::PerKey {
             count(&self.refused_per_address);
         }
     }
@@ -208,6 +208,7 @@ async fn accept_loop(
     let anonymous =
         EvictableSlots::new(options.anonymous.max_connections, options.anonymous.max_per_address);
     let mut handshakes = JoinSet::new();
+
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -226,16 +227,18 @@ async fn accept_loop(
                 continue;
             }
         };
+
         // Closing immediately makes a client try another node; a full backlog would give it no
         // signal.
         let is_proxy = options.proxies.contains(&remote.ip());
         let slot = match slots.take(origin(remote), is_proxy) {
             Ok(slot) => slot,
-            Err(full) => {
-                options.counters.refuse(full);
+            Err(limit) => {
+                options.counters.refuse(limit);
                 continue;
             }
         };
+
         let handshake = Handshake {
             acceptor: TlsAcceptor::from(Arc::clone(&config.borrow())),
             timeout: options.handshake_timeout,
@@ -251,6 +254,7 @@ async fn accept_loop(
         } else {
             handshakes.spawn(handshake.run(stream, remote, slot));
         }
+
         // Work on open connections goes first. A burst of agents, which connect for each call, then
         // waits in the kernel's backlog, and not in front of the calls of the help desk.
         tokio::task::yield_now().await;
@@ -274,18 +278,29 @@ async fn pause(
     let address = match listener.local_addr() {
         Ok(address) => address,
         Err(error) => {
-            tracing::error!(%error, event = "listener.pause_failed", "the port's address is unknown; the port stays open");
+            tracing::error!(
+                %error,
+                event = "listener.pause_failed",
+                "the port's address is unknown; the port stays open"
+            );
             return listener;
         }
     };
+
     drop(listener);
     tokio::time::sleep_until(until).await;
+
     loop {
         match crate::net::listen(address) {
             Ok(listener) => return listener,
             Err(error) => {
                 count(&counters.accept_failed);
-                tracing::error!(%error, %address, event = "listener.rebind_failed", "listening again after a pause failed; retrying");
+                tracing::error!(
+                    %error,
+                    %address,
+                    event = "listener.rebind_failed",
+                    "listening again after a pause failed; retrying"
+                );
                 tokio::time::sleep(REBIND_INTERVAL).await;
             }
         }
@@ -301,6 +316,7 @@ async fn linger(mut stream: TcpStream) {
     if stream.shutdown().await.is_err() {
         return;
     }
+
     while let Ok(more @ 1..) = stream.read(&mut discarded).await {
         let Some(rest) = left.checked_sub(more) else { return };
         left = rest;
@@ -334,10 +350,11 @@ impl Handshake {
             Some(Err(_)) => return count(&self.counters.handshake_failed),
             None => return,
         };
+
         drop(lease);
         match self.slots.take(origin(remote), false) {
             Ok(slot) => self.run(stream, remote, slot).await,
-            Err(full) => self.counters.refuse(full),
+            Err(limit) => self.counters.refuse(limit),
         }
     }
 
@@ -350,6 +367,7 @@ impl Handshake {
         // If setting the option fails, the socket is already dead, and the handshake will report
         // that.
         drop(stream.set_nodelay(true));
+
         let accepting = self.acceptor.accept(stream).into_fallible();
         let stream = match self.step(accepting, &mut eviction).await {
             Some(Ok(stream)) => stream,
@@ -365,14 +383,17 @@ impl Handshake {
             }
             None => return,
         };
+
         let Some(slot) = lease.redeem() else { return self.counters.refuse(SlotLimit::Total) };
         let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let chain: Vec<_> = presented.iter().map(|der| der.to_vec()).collect();
         let is_resumed =
             stream.get_ref().1.handshake_kind() == Some(rustls::HandshakeKind::Resumed);
         let is_anonymous = chain.is_empty();
+
         let peer = PeerCertificates::new(chain, remote).with_device_proxy(self.is_via_device_proxy);
         let mut conn = Conn::new(stream, peer, slot);
+
         if is_anonymous {
             match self.anonymous.take(origin(remote), false) {
                 Ok((lease, eviction)) => {
@@ -380,13 +401,15 @@ impl Handshake {
                     let evicted = eviction.inspect_ok(move |()| count(&counters.evicted));
                     conn.limit(lease, evicted, self.anonymous_max_age);
                 }
-                Err(full) => return self.counters.refuse(full),
+                Err(limit) => return self.counters.refuse(limit),
             }
         }
+
         count(&self.counters.accepted);
         if is_resumed {
             count(&self.counters.resumed);
         }
+
         // If the receiver is gone, the server is shutting down, and the connection is closed.
         drop(self.ready.send(conn).await);
     }
@@ -394,8 +417,8 @@ impl Handshake {
     /// Runs one step of the handshake. Returns `None` if it times out or the connection is evicted.
     async fn step<T>(&self, step: impl Future<Output = T>, eviction: &mut Eviction) -> Option<T> {
         tokio::select! {
-            done = tokio::time::timeout(self.timeout, step) => {
-                done.inspect_err(|_| count(&self.counters.handshake_timed_out)).ok()
+            result = tokio::time::timeout(self.timeout, step) => {
+                result.inspect_err(|_| count(&self.counters.handshake_timed_out)).ok()
             }
             _ = eviction => {
                 self.counters.refuse(SlotLimit::Total);

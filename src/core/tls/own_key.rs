@@ -17,7 +17,7 @@ use super::Identity;
 /// and every call then verifies the certificate against the CA of the identity that it claims.
 #[derive(Debug)]
 pub(super) struct AcceptOwnKey {
-    own: SubjectPublicKeyInfoDer<'static>,
+    own_key: SubjectPublicKeyInfoDer<'static>,
     others: Arc<dyn ClientCertVerifier>,
 }
 
@@ -27,7 +27,7 @@ impl AcceptOwnKey {
         others: Arc<dyn ClientCertVerifier>,
     ) -> Result<Self, rustls::Error> {
         let leaf = identity.chain().first().ok_or(rustls::Error::NoCertificatesPresented)?;
-        Ok(Self { own: public_key(leaf)?, others })
+        Ok(Self { own_key: public_key(leaf)?, others })
     }
 }
 
@@ -53,7 +53,7 @@ impl ClientCertVerifier for AcceptOwnKey {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         self.others.verify_client_cert(end_entity, intermediates, now).or_else(|error| {
-            let is_own = public_key(end_entity).is_ok_and(|key| key == self.own);
+            let is_own = public_key(end_entity).is_ok_and(|key| key == self.own_key);
             is_own.then(ClientCertVerified::assertion).ok_or(error)
         })
     }

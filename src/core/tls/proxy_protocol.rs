@@ -17,24 +17,31 @@ pub(super) const MAX_HEADER_BYTES: usize = 1024;
 /// Fails with [`io::ErrorKind::InvalidData`] if the stream does not begin with a valid header.
 pub(super) async fn read_source(stream: &mut TcpStream) -> io::Result<Option<SocketAddr>> {
     let config = ParseConfig { include_tlvs: false, allow_v1: true, allow_v2: true };
-    let (mut buffer, mut consumed) = (vec![0; MAX_HEADER_BYTES], 0);
+    let mut buffer = vec![0; MAX_HEADER_BYTES];
+    let mut consumed = 0;
+
     while consumed < MAX_HEADER_BYTES {
         let peeked = stream.peek(buffer.get_mut(consumed..).unwrap_or_default()).await?;
         if peeked == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
+
         let available = consumed.saturating_add(peeked);
         let parsed = ProxyHeader::parse(buffer.get(..available).unwrap_or_default(), config);
         let (end, source) = match parsed {
-            Ok((header, end)) => (end, Some(header.proxied_address().map(|it| it.source))),
+            Ok((header, end)) => {
+                (end, Some(header.proxied_address().map(|addresses| addresses.source)))
+            }
             Err(Error::BufferTooShort) => (available, None),
             Err(_) => break,
         };
+
         stream.read_exact(buffer.get_mut(consumed..end).unwrap_or_default()).await?;
         if let Some(source) = source {
             return Ok(source);
         }
         consumed = end;
     }
+
     Err(io::ErrorKind::InvalidData.into())
 }

@@ -1,4 +1,5 @@
-//! The connections whose clients have not authenticated, and their eviction when a limit is reached.
+//! The connections whose clients have not authenticated, and their eviction when a limit is
+//! reached.
 //!
 //! If a full port only refused new connections, idle ones could lock out every device. A new
 //! connection therefore replaces the oldest one of the address that holds the most. A recent
@@ -67,30 +68,39 @@ impl EvictableSlots {
             true => self.slots.take_up_to(address, usize::MAX),
             false => self.slots.take(address),
         };
+
         let mut holders = self.holders.lock();
-        let slot = take().or_else(|full| {
-            holders.evict_for(address, full);
+        let slot = take().or_else(|limit| {
+            holders.evict_for(address, limit);
             take()
         })?;
-        let (number, (evict, eviction)) = (holders.next_number, oneshot::channel());
+
+        let number = holders.next_number;
+        let (evict, eviction) = oneshot::channel();
         holders.next_number = number.wrapping_add(1);
         let holder = Holder { since: Instant::now(), slot, evict };
         holders.by_address.entry(address).or_default().insert(number, holder);
+
         Ok((Lease { address, number, holders: Arc::clone(&self.holders) }, eviction))
     }
 }
 
 impl Holders {
     /// Evicts a connection in favour of a new one from `newcomer`, if any may be evicted.
-    fn evict_for(&mut self, newcomer: IpAddr, full: SlotLimit) {
-        let own = self.by_address.get(&newcomer).map_or(0, BTreeMap::len);
-        let candidates = self.by_address.iter().filter_map(|(address, held)| {
-            let (number, oldest) = held.first_key_value()?;
-            let frees_a_slot = full == SlotLimit::Total || *address == newcomer;
-            let may_go =
-                held.len() > own.saturating_add(1) || oldest.since.elapsed() >= EVICTION_AGE;
-            (frees_a_slot && may_go).then_some((held.len(), std::cmp::Reverse(*number), *address))
+    fn evict_for(&mut self, newcomer: IpAddr, limit: SlotLimit) {
+        let newcomer_count = self.by_address.get(&newcomer).map_or(0, BTreeMap::len);
+        let candidates = self.by_address.iter().filter_map(|(address, holders)| {
+            let (number, oldest) = holders.first_key_value()?;
+            let frees_a_slot = limit == SlotLimit::Total || *address == newcomer;
+            let may_go = holders.len() > newcomer_count.saturating_add(1)
+                || oldest.since.elapsed() >= EVICTION_AGE;
+            (frees_a_slot && may_go).then_some((
+                holders.len(),
+                std::cmp::Reverse(*number),
+                *address,
+            ))
         });
+
         let Some((_, number, address)) = candidates.max() else { return };
         if let Some(Holder { evict, .. }) = self.remove(address, number.0) {
             // A connection that is closing anyway no longer listens.
@@ -99,9 +109,9 @@ impl Holders {
     }
 
     fn remove(&mut self, address: IpAddr, number: u64) -> Option<Holder> {
-        let held = self.by_address.get_mut(&address)?;
-        let holder = held.remove(&number);
-        if held.is_empty() {
+        let holders = self.by_address.get_mut(&address)?;
+        let holder = holders.remove(&number);
+        if holders.is_empty() {
             self.by_address.remove(&address);
         }
         holder
@@ -130,31 +140,35 @@ mod tests {
         slots.take(IpAddr::from([192, 0, 2, host]), false)
     }
 
-    fn evicted(held: &mut [(Lease, Eviction)]) -> Vec<bool> {
-        held.iter_mut().map(|(_, eviction)| eviction.try_recv().is_ok()).collect()
+    fn evicted(leases: &mut [(Lease, Eviction)]) -> Vec<bool> {
+        leases.iter_mut().map(|(_, eviction)| eviction.try_recv().is_ok()).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn newcomer_evicts_the_oldest_connection_of_the_address_with_the_most() {
         let slots = EvictableSlots::new(3, 3);
-        let mut held = [1, 2, 2].map(|host| take(&slots, host).unwrap());
+        let mut leases = [1, 2, 2].map(|host| take(&slots, host).unwrap());
+
         let _newcomer = take(&slots, 3).unwrap();
-        assert_eq!(evicted(&mut held), [false, true, false]);
+        assert_eq!(evicted(&mut leases), [false, true, false]);
         assert_eq!(take(&slots, 4).unwrap_err(), SlotLimit::Total, "all are recent and equal");
+
         tokio::time::advance(EVICTION_AGE).await;
         let _later = take(&slots, 4).unwrap();
-        assert_eq!(evicted(&mut held), [true, false, false]);
+        assert_eq!(evicted(&mut leases), [true, false, false]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn address_at_its_limit_evicts_only_its_own_old_connections() {
         let slots = EvictableSlots::new(9, 2);
-        let mut held = [1, 1, 2, 2].map(|host| take(&slots, host).unwrap());
+        let mut leases = [1, 1, 2, 2].map(|host| take(&slots, host).unwrap());
         assert_eq!(take(&slots, 2).unwrap_err(), SlotLimit::PerKey);
+
         tokio::time::advance(EVICTION_AGE).await;
         let newcomer = take(&slots, 2).unwrap();
-        assert_eq!(evicted(&mut held), [false, false, true, false]);
-        drop((held, newcomer));
+        assert_eq!(evicted(&mut leases), [false, false, true, false]);
+
+        drop((leases, newcomer));
         assert!(slots.holders.lock().by_address.is_empty());
     }
 
@@ -162,8 +176,10 @@ mod tests {
     async fn redeemed_slot_is_never_evicted() {
         let slots = EvictableSlots::new(1, 1);
         let slot = take(&slots, 1).unwrap().0.redeem().unwrap();
+
         tokio::time::advance(EVICTION_AGE).await;
         assert_eq!(take(&slots, 2).unwrap_err(), SlotLimit::Total);
+
         drop(slot);
         take(&slots, 2).unwrap();
     }

@@ -6,6 +6,7 @@ use crate::domain::{AuditAction, REASONS};
 pub fn sentence(name: &str) -> String {
     let keeps_hyphens = name.contains(' ') || name.to_ascii_lowercase().starts_with("non-");
     let words = if keeps_hyphens { name.to_owned() } else { name.replace('-', " ") };
+
     let mut letters = words.chars();
     letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
 }
@@ -94,6 +95,7 @@ pub fn action(name: &str) -> String {
         Ok(AuditAction::BindingRevoke) => "Revoke binding",
         _ => return sentence(name),
     };
+
     title.to_owned()
 }
 

@@ -9,13 +9,40 @@ use crate::domain::{
     PersonalPart,
 };
 
-/// The disclosure limits, each with the details of its previous and its new value.
-const LIMITS: [(&str, Detail, Detail); 5] = [
-    ("Keys per person and hour", Detail::OldRequesterPerHour, Detail::RequesterPerHour),
-    ("Keys per person and day", Detail::OldRequesterPerDay, Detail::RequesterPerDay),
-    ("Keys per hour in total", Detail::OldClusterPerHour, Detail::ClusterPerHour),
-    ("Seconds for which an approval is valid", Detail::OldApprovalSeconds, Detail::ApprovalSeconds),
-    ("Groups under dual control", Detail::OldDualControl, Detail::DualControl),
+/// A disclosure limit, with the details of its previous and its new value.
+struct Limit {
+    label: &'static str,
+    old: Detail,
+    new: Detail,
+}
+
+/// The disclosure limits.
+const LIMITS: [Limit; 5] = [
+    Limit {
+        label: "Keys per person and hour",
+        old: Detail::OldRequesterPerHour,
+        new: Detail::RequesterPerHour,
+    },
+    Limit {
+        label: "Keys per person and day",
+        old: Detail::OldRequesterPerDay,
+        new: Detail::RequesterPerDay,
+    },
+    Limit {
+        label: "Keys per hour in total",
+        old: Detail::OldClusterPerHour,
+        new: Detail::ClusterPerHour,
+    },
+    Limit {
+        label: "Seconds for which an approval is valid",
+        old: Detail::OldApprovalSeconds,
+        new: Detail::ApprovalSeconds,
+    },
+    Limit {
+        label: "Groups under dual control",
+        old: Detail::OldDualControl,
+        new: Detail::DualControl,
+    },
 ];
 
 /// The details that the short form omits. A page shows the mark of the clock separately.
@@ -88,11 +115,17 @@ impl Wording {
         if let AuditOutcome::Refused(code) = &record.outcome {
             parts.push(refusal(code));
         }
-        parts.extend(record.is_self_service().then(|| "self-service".to_owned()));
-        parts.extend(record.subject.is_erased().then(|| "(erased)".to_owned()));
+        if record.is_self_service() {
+            parts.push("self-service".to_owned());
+        }
+        if record.subject.is_erased() {
+            parts.push("(erased)".to_owned());
+        }
         parts.extend(record.user.as_ref().map(|user| format!("for {user}")));
         parts.extend(record.reason.as_ref().map(|given| reason(given.code(), given.text())));
-        parts.extend((!record.ticket.is_empty()).then(|| format!("ticket {}", record.ticket)));
+        if !record.ticket.is_empty() {
+            parts.push(format!("ticket {}", record.ticket));
+        }
 
         let change = self.change(record);
         parts.push(self.details(&record.details, &change.covered));
@@ -103,11 +136,12 @@ impl Wording {
             parts.extend(volume.map(|id| format!("volume {id}")));
             for part in PersonalPart::ALL {
                 let erased: Vec<_> = record.erased.of(part).iter().map(u64::to_string).collect();
-                parts.extend(
-                    (!erased.is_empty()).then(|| format!("{part} of {}", erased.join(" "))),
-                );
+                if !erased.is_empty() {
+                    parts.push(format!("{part} of {}", erased.join(" ")));
+                }
             }
         }
+
         Summary { about: self.joined(parts), change: change.text }
     }
 
@@ -128,7 +162,8 @@ impl Wording {
         details.get(detail).map(|value| self.value(details, detail, value))
     }
 
-    /// Describes a setting that changes from `old` to `new`, or that keeps `old` if `new` is `None`.
+    /// Describes a setting that changes from `old` to `new`, or that keeps `old` if `new` is
+    /// `None`.
     pub fn setting(&self, key: &str, old: &str, new: Option<&str>) -> String {
         let label = self.name(key).unwrap_or(key);
         let label = if self.form == Form::Short { format!("{label}:") } else { label.to_owned() };
@@ -163,23 +198,26 @@ impl Wording {
             [] => empty.to_owned(),
             values => values.join(", "),
         };
+
         let mut change = match record.action {
             _ if matches!(record.outcome, AuditOutcome::Refused(_)) => return Change::default(),
             AuditAction::Grant | AuditAction::Revoke => {
                 let scope = |is_granted| if is_granted { "all devices" } else { "not granted" };
                 let old = list(Detail::OldGroups, scope(details.has(Detail::OldAllDevices)));
                 let new = list(Detail::Groups, scope(record.action == AuditAction::Grant));
+
                 let covered = vec![Detail::Groups, Detail::OldGroups, Detail::OldAllDevices];
                 Change { text: format!("from {old} to {new}"), covered }
             }
             AuditAction::DisclosurePolicy => {
-                let changed = LIMITS.into_iter();
-                let changed =
-                    changed.filter(|(_, old, new)| details.all(*old) != details.all(*new));
-                let lines = changed.map(|(label, old, new)| {
+                let changed = LIMITS
+                    .into_iter()
+                    .filter(|limit| details.all(limit.old) != details.all(limit.new));
+                let lines = changed.map(|Limit { label, old, new }| {
                     format!("{label}: from {} to {}", list(old, "none"), list(new, "none"))
                 });
-                let covered = LIMITS.into_iter().flat_map(|(_, old, new)| [old, new]).collect();
+
+                let covered = LIMITS.into_iter().flat_map(|limit| [limit.old, limit.new]).collect();
                 Change { text: self.joined(lines), covered }
             }
             // A page turns this text into a link.
@@ -201,6 +239,7 @@ impl Wording {
         if change.text.is_empty() {
             "Nothing changed".clone_into(&mut change.text);
         }
+
         change
     }
 

@@ -28,6 +28,7 @@ fn request(change: impl FnOnce(&mut CertificateParams)) -> (Vec<u8>, KeyPair) {
 fn csr_with_the_device_uri_or_no_name_yields_its_key() {
     let (named, key) = request(|params| params.subject_alt_names = vec![san(&uri())]);
     assert_eq!(read_csr(&named, &uri()).unwrap().as_slice(), key.public_key_raw());
+
     // The subject is ignored.
     let (nameless, key) = request(|params| {
         params.distinguished_name.push(DnType::CommonName, "operator/root");
@@ -40,6 +41,7 @@ fn any_other_name_is_refused() {
     let other = Actor::Agent(DeviceId::from_bytes([9; 16])).spiffe_uri(CLUSTER);
     let operator = Actor::Operator("root".parse().unwrap()).spiffe_uri(CLUSTER);
     let dns = SanType::DnsName("localhost".try_into().unwrap());
+
     for names in [
         vec![san(&other)],
         vec![san(&operator)],
@@ -62,6 +64,7 @@ fn csr_with_other_extensions_is_rejected() {
         params.subject_alt_names = vec![san(&uri())];
     });
     assert_eq!(read_csr(&der, &uri()), Err(CsrError::Extension));
+
     let (der, _) = request(|params| params.key_usages = vec![KeyUsagePurpose::KeyCertSign]);
     assert_eq!(read_csr(&der, &uri()), Err(CsrError::Extension));
 }
@@ -72,12 +75,13 @@ fn a_request_that_its_own_key_has_not_signed_is_refused() {
     let last = der.len() - 1;
     der[last] ^= 1;
     assert_eq!(read_csr(&der, &uri()), Err(CsrError::Signature));
+
     // Another party's key in an otherwise valid CSR.
     let (der, key) = request(|_| {});
     let (_, other) = request(|_| {});
-    let at = der.windows(65).position(|bytes| bytes == key.public_key_raw()).unwrap();
+    let offset = der.windows(65).position(|bytes| bytes == key.public_key_raw()).unwrap();
     let mut stolen = der;
-    stolen[at..at + 65].copy_from_slice(other.public_key_raw());
+    stolen[offset..offset + 65].copy_from_slice(other.public_key_raw());
     assert_eq!(read_csr(&stolen, &uri()), Err(CsrError::Signature));
 }
 
@@ -95,8 +99,10 @@ fn arbitrary_bytes_never_cause_a_panic() {
     let (named, _) = request(|params| params.subject_alt_names = vec![san(&uri())]);
     assert_eq!(read_csr(&[], &uri()), Err(CsrError::Size));
     assert_eq!(read_csr(&[0; limits::MAX_CSR_BYTES + 1], &uri()), Err(CsrError::Size));
+
     let mut longer = named.clone();
     longer.push(0);
     assert_eq!(read_csr(&longer, &uri()), Err(CsrError::Malformed));
+
     survives(vec![named], |bytes| read_csr(bytes, &uri()).is_ok());
 }

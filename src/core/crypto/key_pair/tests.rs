@@ -29,10 +29,12 @@ fn verified(key: impl SigningKey) -> Result<Leaf, CertificateError> {
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     let root = ca.self_signed(&IssuerKey::from_pkcs8(&known_pkcs8(1)).unwrap()).unwrap();
+
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![SanType::URI("spiffe://c/operator/eve".try_into().unwrap())];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     let leaf = params.signed_by(&KnownKey::new(2), &Issuer::new(ca, key)).unwrap();
+
     let authority = Authority::from_der("operator", vec![root.into()]).unwrap();
     authority.verify(&[leaf.der()], Purpose::Client, now())
 }
@@ -54,18 +56,20 @@ fn only_low_s_signatures_are_accepted() {
         let length = u8::try_from(s.len()).unwrap();
         [&[0x30, length + 5, 2, 1, 1, 2, length], s].concat()
     };
-    let mut more = HALF_ORDER;
-    more[31] += 1;
-    for (s, counts) in [
+    let mut above_half = HALF_ORDER;
+    above_half[31] += 1;
+
+    for (s, expected) in [
         (&HALF_ORDER[..], true),
-        (&more, false),
+        (&above_half, false),
         (&[&[0][..], &[0xff; 32]].concat(), false),
         (&[&[0][..], &[0xff; 31]].concat(), true),
         (&[1], true),
         (&[0], false),
     ] {
-        assert_eq!(is_low_s(&signature(s)), counts, "{s:02x?}");
+        assert_eq!(is_low_s(&signature(s)), expected, "{s:02x?}");
     }
+
     assert!(!is_low_s(b"") && !is_low_s(&[signature(&[1]), vec![0]].concat()));
 }
 

@@ -16,17 +16,18 @@ fn server(id: u64) -> ServerSecrets {
 #[test]
 fn a_server_derives_the_secret_of_every_node_except_itself() {
     let ids = [1, 2, 3, 4, 1 << 32, 1 << 63, u64::MAX - 1, u64::MAX];
-    for own in ids {
-        let secrets = server(own);
+    for holder in ids {
+        let secrets = server(holder);
         for other in ids.map(NodeId::new) {
-            let expected = (other.get() != own).then(|| ca_secret(1).of_node(other).0);
-            assert_eq!(secrets.of_node(other).map(|secret| secret.0), expected, "{own} {other}");
+            let expected = (other.get() != holder).then(|| ca_secret(1).of_node(other).0);
+            assert_eq!(secrets.of_node(other).map(|secret| secret.0), expected, "{holder} {other}");
         }
+
         // No stored secret is an ancestor of the server's own leaf, or that leaf.
-        let own = NodeId::new(own);
-        let leaf = ca_secret(1).of_node(own).0;
+        let holder = NodeId::new(holder);
+        let leaf = ca_secret(1).of_node(holder).0;
         for (depth, sibling) in (1..).zip(&secrets.siblings) {
-            assert_ne!(sibling.descend(own, depth).0, leaf);
+            assert_ne!(sibling.descend(holder, depth).0, leaf);
         }
     }
 }
@@ -46,18 +47,21 @@ fn a_certificate_is_decrypted_only_with_the_key_of_its_holder_and_period() {
     for period in [PERIOD, PERIOD.next()] {
         renewals.add(&secret.key(FIRST, period), &issued.certificate).unwrap();
     }
+
     let file = issued.pem() + &renewals.expose_pem();
-    let read = Renewals::from_key_file(file.as_bytes()).unwrap();
+    let parsed = Renewals::from_key_file(file.as_bytes()).unwrap();
+
     let right = server(3).of_node(NodeId::new(2)).unwrap().key(FIRST, PERIOD);
-    assert_eq!(read.decrypt(&right), Some(issued.certificate));
+    assert_eq!(parsed.decrypt(&right), Some(issued.certificate));
+
     for wrong in [
         RenewalKey { period: PERIOD.next(), ..right },
         secret.key(Fingerprint::of(b"another certificate"), PERIOD),
         secret.key(FIRST, RenewalPeriod(0)),
-        read.secrets.as_ref().unwrap().of_node(NodeId::new(3)).unwrap().key(FIRST, PERIOD),
-        read.secrets.as_ref().unwrap().of_operators().key(FIRST, PERIOD),
+        parsed.secrets.as_ref().unwrap().of_node(NodeId::new(3)).unwrap().key(FIRST, PERIOD),
+        parsed.secrets.as_ref().unwrap().of_operators().key(FIRST, PERIOD),
     ] {
-        assert_eq!(read.decrypt(&wrong), None);
+        assert_eq!(parsed.decrypt(&wrong), None);
     }
 }
 
@@ -68,6 +72,7 @@ fn a_block_that_lacks_a_line_is_an_error() {
     renewals.add(&ca_secret(1).key(FIRST, PERIOD), &issued.certificate).unwrap();
     let text = renewals.expose_pem();
     let lines: Vec<&str> = text.lines().collect();
+
     for lost in 0..lines.len() {
         let damaged = [&lines[..lost], &lines[lost + 1..]].concat().join("\n");
         assert!(Renewals::from_key_file(damaged.as_bytes()).is_err(), "line {lost}");

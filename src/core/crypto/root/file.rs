@@ -44,21 +44,25 @@ impl RootKey {
             .custom_flags(nonblock)
             .open(path)
             .map_err(RootKeyFault::Io)?;
+
         let metadata = file.metadata().map_err(RootKeyFault::Io)?;
         if !metadata.is_file() {
             return Err(RootKeyFault::NotAFile);
         }
+
         let mode = metadata.permissions().mode() & 0o7777;
         if mode != 0o400 && !(mode == 0o440 && has_single_user_acl(&file)) {
             return Err(RootKeyFault::Mode(mode));
         }
+
         // Resolve symlinks: a link from elsewhere into the data directory is just as unsafe.
         let real_path = path.canonicalize().map_err(RootKeyFault::Io)?;
-        if let Some(Ok(data)) = data_directory.map(Path::canonicalize)
-            && real_path.starts_with(data)
+        if let Some(Ok(data_directory)) = data_directory.map(Path::canonicalize)
+            && real_path.starts_with(data_directory)
         {
             return Err(RootKeyFault::InsideDataDirectory);
         }
+
         Self::parse(&text::read_from(file, MAX_FILE_BYTES).map_err(RootKeyFault::Io)?)
     }
 
@@ -75,14 +79,15 @@ impl RootKey {
 /// read access to exactly one additional user. This is how systemd passes a credential to a
 /// service's user.
 fn has_single_user_acl(file: &File) -> bool {
-    let mut list = [0; 4 + 8 * MAX_ACL_ENTRIES];
-    let Ok(length) = rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut list) else {
+    let mut acl = [0; 4 + 8 * MAX_ACL_ENTRIES];
+    let Ok(length) = rustix::fs::fgetxattr(file, "system.posix_acl_access", &mut acl) else {
         return false;
     };
-    let Some((&ACL_VERSION, entries)) = list.get(..length).and_then(<[u8]>::split_first_chunk::<4>)
+    let Some((&ACL_VERSION, entries)) = acl.get(..length).and_then(<[u8]>::split_first_chunk::<4>)
     else {
         return false;
     };
+
     let mut users = 0;
     for entry in entries.chunks(8) {
         // An entry is a tag and a permission set (two little-endian 16-bit numbers), followed by an
@@ -95,5 +100,6 @@ fn has_single_user_acl(file: &File) -> bool {
             _ => return false,
         }
     }
+
     users == 1
 }

@@ -23,6 +23,7 @@ fn load(content: &[u8], mode: u32) -> Result<RootKey, RootKeyFault> {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("root.key");
     write(&path, content, mode);
+
     match RootKey::load(&path, &directory.path().join("data")) {
         Ok(key) => Ok(key),
         Err(CryptoError::RootKeyFile { path: named, fault }) => {
@@ -37,6 +38,7 @@ fn load(content: &[u8], mode: u32) -> Result<RootKey, RootKeyFault> {
 fn a_root_key_file_of_mode_0400_is_read() {
     let text = key().expose_file_text();
     assert!(text.starts_with(ROOT_KEY_PREFIX) && text.ends_with("4b\n") && text.len() == 86);
+
     let windows = format!("\u{feff}{}\r\n", text.trim_end());
     for content in [text.as_bytes(), text.trim_end().as_bytes(), windows.as_bytes()] {
         let loaded = load(content, 0o400).unwrap();
@@ -49,7 +51,7 @@ fn a_root_key_file_that_others_may_read_or_that_may_be_written_is_refused() {
     let text = key().expose_file_text();
     for mode in [0o600, 0o644, 0o440, 0o404, 0o500] {
         let fault = load(text.as_bytes(), mode).unwrap_err();
-        assert!(matches!(fault, RootKeyFault::Mode(found) if found == mode), "{mode:o}: {fault}");
+        assert!(matches!(fault, RootKeyFault::Mode(actual) if actual == mode), "{mode:o}: {fault}");
         assert!(fault.to_string().contains("chmod 0400"), "{fault}");
     }
 }
@@ -63,6 +65,7 @@ fn a_root_key_file_inside_the_data_directory_is_refused_also_behind_a_link() {
     write(&path, key().expose_file_text().as_bytes(), 0o400);
     let link = directory.path().join("root.key");
     std::os::unix::fs::symlink(&path, &link).unwrap();
+
     for key_path in [path, link] {
         let error = RootKey::load(&key_path, &data).unwrap_err();
         let CryptoError::RootKeyFile { fault, .. } = error else { panic!("{error}") };
@@ -92,6 +95,7 @@ fn missing_file_and_directory_are_rejected() {
     let missing = directory.path().join("missing");
     let error = RootKey::load(&missing, directory.path()).unwrap_err();
     assert!(error.to_string().contains("missing"), "{error}");
+
     let data = directory.path().join("data");
     let error = RootKey::load(directory.path(), &data).unwrap_err();
     let CryptoError::RootKeyFile { fault, .. } = error else { panic!("{error}") };
@@ -103,6 +107,7 @@ fn another_root_key_and_another_cluster_have_another_check_value() {
     let check = key().check_value(CLUSTER).unwrap();
     assert!(key().check(CLUSTER, &check).is_ok());
     assert!(matches!(key().check(OTHER, &check), Err(CryptoError::WrongRootKey)));
+
     let other = RootKey::generate(&mut rng());
     assert!(matches!(other.check(CLUSTER, &check), Err(CryptoError::WrongRootKey)));
 }
@@ -113,8 +118,10 @@ fn wrapped_key_unwraps_only_for_its_purpose_and_cluster() {
     let mut rng = rng();
     let wrapped = key().wrap(purpose, CLUSTER, b"secret", &mut rng).unwrap();
     assert_ne!(wrapped, key().wrap(purpose, CLUSTER, b"secret", &mut rng).unwrap(), "the nonce");
+
     let opened = key().unwrap(purpose, CLUSTER, &wrapped).unwrap().unwrap();
     assert_eq!(opened.expose_secret(), b"secret");
+
     for (purpose, cluster) in [
         (WrapPurpose::Epoch(Epoch::new(2), CipherSuite::X25519), CLUSTER),
         (WrapPurpose::Epoch(Epoch::new(1), CipherSuite::XWing), CLUSTER),
@@ -123,6 +130,7 @@ fn wrapped_key_unwraps_only_for_its_purpose_and_cluster() {
     ] {
         assert!(key().unwrap(purpose, cluster, &wrapped).unwrap().is_none());
     }
+
     let other = RootKey::generate(&mut rng);
     assert!(other.unwrap(purpose, CLUSTER, &wrapped).unwrap().is_none());
 }
@@ -130,13 +138,14 @@ fn wrapped_key_unwraps_only_for_its_purpose_and_cluster() {
 #[test]
 fn modified_or_truncated_wrapped_key_does_not_unwrap() {
     let wrapped = key().wrap(WrapPurpose::Signer, CLUSTER, b"secret", &mut rng()).unwrap();
-    for at in 0..wrapped.len() {
+    for offset in 0..wrapped.len() {
         let mut bytes = wrapped.to_vec();
-        bytes[at] ^= 1;
+        bytes[offset] ^= 1;
         let opened = key().unwrap(WrapPurpose::Signer, CLUSTER, &bytes).unwrap();
-        assert!(opened.is_none(), "byte {at}");
-        let opened = key().unwrap(WrapPurpose::Signer, CLUSTER, &wrapped[..at]).unwrap();
-        assert!(opened.is_none(), "{at} bytes");
+        assert!(opened.is_none(), "byte {offset}");
+
+        let opened = key().unwrap(WrapPurpose::Signer, CLUSTER, &wrapped[..offset]).unwrap();
+        assert!(opened.is_none(), "{offset} bytes");
     }
 }
 

@@ -31,11 +31,14 @@ fn imported_key_decrypts_like_any_other() {
     let (private_key, public_key) = pair();
     let imported = seal_imported(&public_key, &binding(), Part::Key, PASSWORD).unwrap();
     assert_eq!(imported.ciphertext.len(), sealed().1.ciphertext.len());
+
     let opened = open(&private_key, &binding(), Part::Key, &imported).unwrap();
     assert_eq!(opened.expose_secret(), PASSWORD);
     assert!(open(&private_key, &binding(), Part::Package, &imported).is_err());
-    let none = EscrowPublicKey { key: KemPublicKey::filled(CipherSuite::X25519, 0), ..public_key };
-    assert!(seal_imported(&none, &binding(), Part::Key, PASSWORD).is_err());
+
+    let small_order =
+        EscrowPublicKey { key: KemPublicKey::filled(CipherSuite::X25519, 0), ..public_key };
+    assert!(seal_imported(&small_order, &binding(), Part::Key, PASSWORD).is_err());
 }
 
 #[test]
@@ -49,11 +52,13 @@ fn published_hpke_test_vector_decrypts() {
         hex::encode(private_key.public_key().bytes()),
         "430f4b9859665145a6b1ba274024487bd66f03a2dd577d7753c68d7d7d00c00c"
     );
+
     let encapsulated = hex("6c93e09869df3402d7bf231bf540fadd35cd56be14f97178f0954db94b7fc256");
     let ciphertext = hex(concat!(
         "e5d84cd531cfb583096e7cfa9641bd3079cf3a91cda813c52deb5f51",
         "2be9931980a41de125a925cdad859d5b7a"
     ));
+
     let opened =
         decrypt(&private_key, &encapsulated, b"Ode on a Grecian Urn", b"Count-0", &ciphertext)
             .unwrap();
@@ -64,10 +69,12 @@ fn published_hpke_test_vector_decrypts() {
 fn encryption_round_trips_and_is_randomised() {
     let (private_key, public_key) = pair();
     let mut rng = rng();
+
     let first = seal(&public_key, &binding(), Part::Key, PASSWORD, &mut rng).unwrap();
     let second = seal(&public_key, &binding(), Part::Key, PASSWORD, &mut rng).unwrap();
     assert_ne!(first.encapsulated_key, second.encapsulated_key);
     assert_ne!(first.ciphertext, second.ciphertext);
+
     for sealed in [first, second] {
         let opened = open(&private_key, &binding(), Part::Key, &sealed).unwrap();
         assert_eq!(opened.expose_secret(), PASSWORD);
@@ -86,15 +93,19 @@ fn decryption_fails_if_any_bound_field_differs() {
         ("kind", Binding { protector_kind: ProtectorKind::Luks2RecoveryKey, ..bound }),
         ("version", Binding { version: KeyVersion::new(5), ..bound }),
     ];
+
     for (field, other) in others {
         let opened = open(&private_key, &other, Part::Key, &sealed);
         assert!(matches!(opened, Err(CryptoError::DecryptionFailed)), "{field}");
     }
+
     let opened = open(&private_key, &bound, Part::Package, &sealed);
     assert!(matches!(opened, Err(CryptoError::DecryptionFailed)), "part");
-    let epoch = Sealed { epoch: Epoch::new(6), ..sealed.clone() };
-    let opened = open(&private_key, &bound, Part::Key, &epoch);
+
+    let other_epoch = Sealed { epoch: Epoch::new(6), ..sealed.clone() };
+    let opened = open(&private_key, &bound, Part::Key, &other_epoch);
     assert!(matches!(opened, Err(CryptoError::DecryptionFailed)), "epoch");
+
     assert!(open(&private_key, &bound, Part::Key, &sealed).is_ok(), "unchanged it opens");
 }
 
@@ -102,22 +113,26 @@ fn decryption_fails_if_any_bound_field_differs() {
 fn decryption_fails_for_tampered_bytes_or_the_wrong_private_key() {
     let (private_key, sealed) = sealed();
     let last = sealed.ciphertext.len() - 1;
-    for at in (0..last).step_by(9).chain([last]) {
+    for offset in (0..last).step_by(9).chain([last]) {
         let mut bytes = sealed.ciphertext.to_vec();
-        bytes[at] ^= 1;
+        bytes[offset] ^= 1;
         let changed = Sealed { ciphertext: bytes.into(), ..sealed.clone() };
-        assert!(open(&private_key, &binding(), Part::Key, &changed).is_err(), "byte {at}");
+        assert!(open(&private_key, &binding(), Part::Key, &changed).is_err(), "byte {offset}");
     }
+
     for length in [0, 15, 16, sealed.ciphertext.len() - 1] {
         let cut = Sealed { ciphertext: sealed.ciphertext.slice(..length), ..sealed.clone() };
         assert!(open(&private_key, &binding(), Part::Key, &cut).is_err(), "{length} bytes");
     }
+
     let mut bytes = sealed.encapsulated_key.to_vec();
     bytes[0] ^= 1;
     let encapsulated = Sealed { encapsulated_key: bytes.into(), ..sealed.clone() };
     assert!(open(&private_key, &binding(), Part::Key, &encapsulated).is_err());
+
     let zero = Sealed { encapsulated_key: vec![0; 32].into(), ..sealed.clone() };
     assert!(open(&private_key, &binding(), Part::Key, &zero).is_err());
+
     let other = PrivateKey::from_slice(CipherSuite::X25519, &[7; 32]).unwrap();
     assert!(open(&other, &binding(), Part::Key, &sealed).is_err());
 }
@@ -130,6 +145,7 @@ fn all_recovery_keys_have_the_same_ciphertext_length() {
         let sealed = seal(&public_key, &binding(), Part::Key, &secret, &mut rng()).unwrap();
         assert_eq!(sealed.ciphertext.len(), KEY_PLAINTEXT_BYTES + TAG_BYTES);
         assert!(sealed.ciphertext.len() <= limits::MAX_SEALED_KEY_BYTES);
+
         let opened = open(&private_key, &binding(), Part::Key, &sealed).unwrap();
         assert_eq!(opened.expose_secret(), secret);
     }
@@ -141,6 +157,7 @@ fn a_key_package_keeps_its_zero_bytes_and_fills_the_limit_exactly() {
     for package in [vec![0; 10], vec![0; 65_520]] {
         let sealed = seal(&public_key, &binding(), Part::Package, &package, &mut rng()).unwrap();
         assert!(sealed.ciphertext.len() <= limits::MAX_SEALED_PACKAGE_BYTES);
+
         let opened = open(&private_key, &binding(), Part::Package, &sealed).unwrap();
         assert_eq!(opened.expose_secret(), package);
     }
@@ -150,6 +167,7 @@ fn a_key_package_keeps_its_zero_bytes_and_fills_the_limit_exactly() {
 fn plaintext_that_cannot_round_trip_is_rejected() {
     let (_, public_key) = pair();
     let try_seal = |part, secret: &[u8]| seal(&public_key, &binding(), part, secret, &mut rng());
+
     for (part, length) in [(Part::Key, 0), (Part::Key, 129), (Part::Package, 0)] {
         let error = try_seal(part, &vec![b'1'; length]).unwrap_err();
         assert!(matches!(error, CryptoError::PlaintextLength { .. }), "{error}");
@@ -164,6 +182,7 @@ fn foreign_binding_and_small_order_public_key_are_rejected() {
     let foreign = Binding { cluster: ClusterId::from_bytes([9; 16]), ..binding() };
     let error = seal(&public_key, &foreign, Part::Key, PASSWORD, &mut rng()).unwrap_err();
     assert!(matches!(error, CryptoError::ForeignCluster));
+
     let small_order =
         EscrowPublicKey { key: KemPublicKey::filled(CipherSuite::X25519, 0), ..public_key };
     let error = seal(&small_order, &binding(), Part::Key, PASSWORD, &mut rng()).unwrap_err();

@@ -33,6 +33,7 @@ fn any_three_of_five_give_the_root_key_in_whatever_order() {
             }
         }
     }
+
     assert!(is_root(&Share::combine(&shares.iter().collect::<Vec<_>>()).unwrap()));
 }
 
@@ -46,9 +47,11 @@ fn too_few_shares_are_rejected_even_with_a_duplicate() {
 
 #[test]
 fn shares_of_different_sets_cannot_be_combined() {
-    let (one, other) = (split(5, 3), split(5, 3));
-    assert_ne!(one[0].label().set.id(), other[0].label().set.id());
-    let mixed = Share::combine(&[&one[0], &one[1], &other[2]]);
+    let first = split(5, 3);
+    let second = split(5, 3);
+    assert_ne!(first[0].label().set.id(), second[0].label().set.id());
+
+    let mixed = Share::combine(&[&first[0], &first[1], &second[2]]);
     assert!(matches!(mixed, Err(CryptoError::IncompatibleShares)));
 }
 
@@ -57,14 +60,16 @@ fn share_parses_as_printed_and_as_typed() {
     for share in split(5, 3) {
         let text = share.expose_text();
         assert_eq!(text.len(), 18 + 128 + 15);
+
         let spaced = format!(" {}\n", text.replace('-', " "));
         let prefix_and_capitals = format!("{SHARE_PREFIX}{}", text[18..].to_ascii_uppercase());
         // Restore the dashes of the prefix.
         let spaced = spaced.replacen("holdfast share v1:", SHARE_PREFIX, 1);
+
         for typed in [text.as_str(), &spaced, &prefix_and_capitals] {
-            let read = Share::parse(typed.as_bytes()).unwrap();
-            assert_eq!(read.label(), share.label());
-            assert_eq!(*read.value, *share.value);
+            let parsed = Share::parse(typed.as_bytes()).unwrap();
+            assert_eq!(parsed.label(), share.label());
+            assert_eq!(*parsed.value, *share.value);
         }
     }
 }
@@ -72,14 +77,14 @@ fn share_parses_as_printed_and_as_typed() {
 #[test]
 fn each_single_mistyped_digit_is_noticed() {
     let text = split(3, 2)[1].expose_text().to_string();
-    for at in SHARE_PREFIX.len()..text.len() {
+    for offset in SHARE_PREFIX.len()..text.len() {
         let mut typed = text.clone().into_bytes();
-        typed[at] = match typed[at] {
+        typed[offset] = match typed[offset] {
             b'-' => continue,
             b'0' => b'1',
             _ => b'0',
         };
-        assert_eq!(Share::parse(&typed).unwrap_err(), ShareFault::Checksum, "at {at}");
+        assert_eq!(Share::parse(&typed).unwrap_err(), ShareFault::Checksum, "at {offset}");
     }
 }
 
@@ -87,12 +92,14 @@ fn each_single_mistyped_digit_is_noticed() {
 fn invalid_share_is_reported_without_echoing_its_text() {
     let text = split(3, 2)[0].expose_text().to_string();
     let fault = |text: &str| Share::parse(text.as_bytes()).unwrap_err();
+
     assert_eq!(fault(""), ShareFault::NotAShare);
     assert_eq!(fault("holdfast-root-key-v1:00"), ShareFault::NotAShare);
     assert_eq!(fault(&text[..text.len() - 2]), ShareFault::Length(126));
     assert_eq!(fault(&format!("{text}00")), ShareFault::Length(130));
     assert_eq!(fault(&text.replacen(":", ":g", 1)), ShareFault::NotHexadecimal);
     assert!(matches!(fault(&text.repeat(5)), ShareFault::Length(_) | ShareFault::NotHexadecimal));
+
     let secret = &text[text.len() - 60..];
     for typed in [&text[..40], &text.replacen(":", ":g", 1)] {
         assert!(!fault(typed).to_string().contains(secret));
@@ -101,7 +108,7 @@ fn invalid_share_is_reported_without_echoing_its_text() {
 
 #[test]
 fn impossible_numbers_are_rejected_despite_a_valid_checksum() {
-    let set = |shares, threshold| {
+    let share_bytes = |shares, threshold| {
         let mut bytes = [0_u8; SHARE_BYTES];
         bytes[24] = 1;
         bytes[25] = shares;
@@ -110,12 +117,14 @@ fn impossible_numbers_are_rejected_despite_a_valid_checksum() {
         bytes[CONTENT_BYTES..].copy_from_slice(&checksum);
         bytes
     };
-    assert!(Share::from_bytes(&set(5, 3)).is_ok());
+
+    assert!(Share::from_bytes(&share_bytes(5, 3)).is_ok());
     for (shares, threshold) in [(0, 0), (5, 1), (5, 6), (200, 3)] {
-        let fault = Share::from_bytes(&set(shares, threshold)).unwrap_err();
+        let fault = Share::from_bytes(&share_bytes(shares, threshold)).unwrap_err();
         assert_eq!(fault, ShareFault::Numbers, "{threshold} of {shares}");
     }
-    let mut bytes = set(5, 3);
+
+    let mut bytes = share_bytes(5, 3);
     for number in [0, 6] {
         bytes[24] = number;
         let checksum = checksum_of(&bytes[..CONTENT_BYTES]);
@@ -129,6 +138,7 @@ fn a_forged_share_gives_another_root_key_which_the_check_value_shows() {
     let shares = split(5, 3);
     let mut forged = Share::parse(shares[2].expose_text().as_bytes()).unwrap();
     forged.value[0] ^= 1;
+
     let combined = Share::combine(&[&shares[0], &shares[1], &forged]).unwrap();
     let recorded = root().check_value(CLUSTER).unwrap();
     assert!(matches!(combined.check(CLUSTER, &recorded), Err(CryptoError::WrongRootKey)));
@@ -136,8 +146,9 @@ fn a_forged_share_gives_another_root_key_which_the_check_value_shows() {
 
 #[test]
 fn shares_differ_from_the_root_key_and_between_splits() {
-    let (one, other) = (split(5, 3), split(5, 3));
-    for (a, b) in one.iter().zip(&other) {
+    let first = split(5, 3);
+    let second = split(5, 3);
+    for (a, b) in first.iter().zip(&second) {
         assert_ne!(*a.value, *root().bytes());
         assert_ne!(*a.value, *b.value);
     }

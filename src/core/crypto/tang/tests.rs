@@ -20,14 +20,19 @@ fn derivation_matches_an_independent_vector() {
 
 #[test]
 fn client_recovers_the_shared_point_from_a_blinded_exchange() {
-    let (server, client, blinding) = (key(3), key(4), key(5));
+    let server = key(3);
+    let client = key(4);
+    let blinding = key(5);
     let add = |a: Point, b: Point| {
         let sum = a.0.to_projective() + b.0.to_projective();
         Point(PublicKey::from_affine(sum.to_affine()).unwrap())
     };
-    let (public, point) = (server.public_key(), add(client.public_key(), blinding.public_key()));
+
+    let public = server.public_key();
+    let point = add(client.public_key(), blinding.public_key());
     let device = DeviceId::from_bytes([1; 16]);
     let request = ExchangeRequest { device, binding: public.thumbprint(), point };
+
     assert_eq!(ExchangeRequest::parse(&request.path(), point.to_jwk().as_bytes()), Ok(request));
     assert_eq!(server.exchange(&point), add(client.exchange(&public), blinding.exchange(&public)));
 }
@@ -36,9 +41,11 @@ fn client_recovers_the_shared_point_from_a_blinded_exchange() {
 fn point_off_the_curve_and_identity_are_refused() {
     let point = key(3).public_key();
     let [x, y] = point.coordinates();
-    let with = |from: &str, to: &str| Point::from_jwk(point.to_jwk().replace(from, to).as_bytes());
-    assert_eq!(with(&y, &x), Err(TangError::OffCurve));
-    assert_eq!(with(&y, "AA"), Err(TangError::Jwk));
-    assert_eq!(with("P-256", "P-521"), Err(TangError::Jwk));
+    let parse_with =
+        |from: &str, to: &str| Point::from_jwk(point.to_jwk().replace(from, to).as_bytes());
+
+    assert_eq!(parse_with(&y, &x), Err(TangError::OffCurve));
+    assert_eq!(parse_with(&y, "AA"), Err(TangError::Jwk));
+    assert_eq!(parse_with("P-256", "P-521"), Err(TangError::Jwk));
     assert_eq!(Point::from_sec1(&[0]), Err(TangError::OffCurve));
 }

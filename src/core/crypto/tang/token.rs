@@ -37,28 +37,35 @@ impl TokenUrls {
     /// Reads the member `jwe` of a token. Returns `None` unless it has the form that [`encrypt`]
     /// writes, and every share uses the key of `binding`.
     pub fn read(jwe: &Value, binding: BindingId) -> Option<Self> {
-        let has = |header: &Value, at: &str, value: Value| header.pointer(at) == Some(&value);
+        let has =
+            |header: &Value, pointer: &str, value: Value| header.pointer(pointer) == Some(&value);
         let outer = header(jwe.get("protected")?.as_str()?)?;
         let mut is_intact =
             has(&outer, "/clevis/pin", json!("sss")) && has(&outer, "/clevis/sss/t", json!(1));
-        let (mut first, mut servers) = (None, BTreeSet::new());
+
+        let mut first_device = None;
+        let mut servers = BTreeSet::new();
         for share in outer.pointer("/clevis/sss/jwe")?.as_array()? {
             let share = header(share.as_str()?)?;
             let url = share.pointer("/clevis/tang/url")?.as_str()?;
             let (server, device) = url.strip_prefix("http://")?.split_once('/')?;
             let device: DeviceId = device.parse().ok()?;
+
             is_intact &= has(&share, "/clevis/pin", json!("tang"))
                 && has(&share, "/kid", json!(URL_SAFE_NO_PAD.encode(binding.as_bytes())))
-                && *first.get_or_insert(device) == device;
+                && *first_device.get_or_insert(device) == device;
             servers.insert(server.parse().ok()?);
         }
-        is_intact.then_some(Self { device: first?, servers })
+
+        is_intact.then_some(Self { device: first_device?, servers })
     }
 }
 
 /// Decodes the protected header with which a compact JWE starts.
 fn header(jwe: &str) -> Option<Value> {
-    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(jwe.split('.').next()?).ok()?).ok()
+    let encoded = jwe.split('.').next()?;
+    let json = URL_SAFE_NO_PAD.decode(encoded).ok()?;
+    serde_json::from_slice(&json).ok()
 }
 
 /// Encrypts a passphrase to a public exchange key, and returns the member `jwe` of its token.
@@ -70,16 +77,19 @@ pub fn encrypt(
 ) -> Result<Value, CryptoError> {
     // Every scalar of P-256 is less than the prime, as the content key must be.
     let content_key: Zeroizing<[u8; 32]> = Zeroizing::new(random_scalar(rng)?.to_bytes().into());
+
     let mut shares = Vec::new();
     for (x, server) in (1..=u8::MAX).zip(&urls.servers) {
         // With the threshold 1, the polynomial is constant: y is the content key.
         let share = Zeroizing::new([[x; 32].as_slice(), content_key.as_slice()].concat());
         shares.push(encrypt_share(&share, key, &format!("http://{server}/{}", urls.device), rng)?);
     }
+
     let clevis = json!({ "pin": "sss", "sss": { "jwe": shares, "p": PRIME, "t": 1 } });
     let header = json!({ "alg": "dir", "clevis": clevis, "enc": "A256GCM" });
     let [protected, encrypted_key, iv, ciphertext, tag] =
         jwe_parts(&header, &content_key, passphrase, rng)?;
+
     // RFC 7516 omits an empty `encrypted_key`, but clevis-luks-udisks2 then skips the token.
     Ok(json!({
         "ciphertext": ciphertext,
@@ -108,6 +118,7 @@ fn encrypt_share(
     let advertised = json!({
         "alg": "ECMR", "crv": "P-256", "key_ops": ["deriveKey"], "kty": "EC", "x": x, "y": y,
     });
+
     let [x, y] = ephemeral.public_key().coordinates();
     let header = json!({
         "alg": "ECDH-ES",
@@ -116,6 +127,7 @@ fn encrypt_share(
         "epk": { "crv": "P-256", "kty": "EC", "x": x, "y": y },
         "kid": URL_SAFE_NO_PAD.encode(key.thumbprint().as_bytes()),
     });
+
     let share_key = concat_kdf(&ephemeral.exchange(key))?;
     Ok(jwe_parts(&header, &share_key, share, rng)?.join("."))
 }
@@ -137,10 +149,14 @@ fn jwe_parts(
     let failed = |_| CryptoError::Library("AES-GCM");
     let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
     let protected = encode(header.to_string().as_bytes());
-    let (mut iv, mut text) = ([0; NONCE_LEN], Zeroizing::new(plaintext.to_vec()));
+
+    let mut iv = [0; NONCE_LEN];
+    let mut text = Zeroizing::new(plaintext.to_vec());
     rng.fill_bytes(&mut iv);
+
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).map_err(failed)?);
-    let (nonce, aad) = (Nonce::assume_unique_for_key(iv), Aad::from(protected.as_bytes()));
+    let nonce = Nonce::assume_unique_for_key(iv);
+    let aad = Aad::from(protected.as_bytes());
     let tag = key.seal_in_place_separate_tag(nonce, aad, text.as_mut_slice()).map_err(failed)?;
     Ok([protected, String::new(), encode(&iv), encode(&text), encode(tag.as_ref())])
 }
@@ -152,7 +168,8 @@ mod tests {
     use crate::crypto::tang::tests::key;
 
     fn token() -> (Value, TokenUrls) {
-        let servers = ["192.0.2.1:7406", "[2001:db8::1]:7406"].map(|it| it.parse().unwrap());
+        let servers =
+            ["192.0.2.1:7406", "[2001:db8::1]:7406"].map(|address| address.parse().unwrap());
         let urls = TokenUrls { device: DeviceId::from_bytes([1; 16]), servers: servers.into() };
         (encrypt(b"secret", &key(3).public_key(), &urls, &mut system_rng()).unwrap(), urls)
     }
@@ -176,7 +193,9 @@ mod tests {
     fn each_share_alone_recovers_the_passphrase() {
         let (jwe, _) = token();
         let names = ["protected", "encrypted_key", "iv", "ciphertext", "tag"];
-        let (outer, sss) = (names.map(|name| jwe[name].as_str().unwrap()), sss(&jwe));
+        let outer = names.map(|name| jwe[name].as_str().unwrap());
+        let sss = sss(&jwe);
+
         for index in 0..2_usize {
             let parts: Vec<&str> = sss["jwe"][index].as_str().unwrap().split('.').collect();
             let epk = header(parts[0]).unwrap()["epk"].to_string();

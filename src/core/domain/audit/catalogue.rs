@@ -183,7 +183,8 @@ details! {
     NameMatch = "name_match", Flag, "automatic match";
     /// The number of keys that were sent.
     Keys = "keys", Number, "{}";
-    /// The ids of the keys that the device holds. Only a restore reads them, so they have no phrase.
+    /// The ids of the keys that the device holds. Only a restore reads them, so they have no
+    /// phrase.
     KeyIds = "key_ids", Name list, "";
     /// The fields of an imported key that were filled in or corrected.
     Fields = "fields", Name list, "fields {}";

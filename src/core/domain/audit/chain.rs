@@ -57,23 +57,28 @@ impl ErasureVerifier {
     /// Returns the first record with an erased part that its `erasure` record does not list.
     pub fn verify_next(&mut self, record: &AuditRecord) -> Result<(), ChainError> {
         let unlisted = |sequence, by| ChainError { sequence, what: ChainFault::Unlisted(by) };
+
         for (sequence, part) in self.awaited.remove(&record.sequence).unwrap_or_default() {
             if record.action != AuditAction::Erasure || !record.erased.of(part).contains(&sequence)
             {
                 return Err(unlisted(sequence, record.sequence));
             }
         }
+
         for part in PersonalPart::ALL {
             let Commitment::Erased { by, .. } = record.commitment(part) else { continue };
             if by <= record.sequence {
                 return Err(unlisted(record.sequence, by));
             }
+
             self.awaited.entry(by).or_default().push((record.sequence, part));
             self.newest_erasure = self.newest_erasure.max(by);
         }
+
         if record.caller.is_erased() || record.subject.is_erased() {
             self.erased = self.erased.saturating_add(1);
         }
+
         Ok(())
     }
 
@@ -112,6 +117,7 @@ pub fn verify_chain<'a>(
         head = verify_link(head, time, record)?;
         time = record.time;
     }
+
     Ok(head)
 }
 
@@ -131,6 +137,7 @@ pub fn verify_hashed_record(
     if head.hash != hash {
         return Err(ChainError { sequence: record.sequence, what: ChainFault::KnownHash });
     }
+
     Ok(head)
 }
 
@@ -140,7 +147,7 @@ fn verify_link(
     record: &AuditRecord,
 ) -> Result<AuditPosition, ChainError> {
     let sequence = head.sequence.saturating_add(1);
-    let what = if record.sequence != sequence {
+    let fault = if record.sequence != sequence {
         ChainFault::Sequence(record.sequence)
     } else if record.previous_hash != head.hash {
         ChainFault::PreviousHash
@@ -151,5 +158,6 @@ fn verify_link(
     } else {
         return Ok(record.head());
     };
-    Err(ChainError { sequence, what })
+
+    Err(ChainError { sequence, what: fault })
 }

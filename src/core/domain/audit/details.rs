@@ -65,13 +65,16 @@ impl AuditDetails {
             let unknown = || FieldError::new("details", "has a name that this version lacks");
             details.push(*detail.ok_or_else(unknown)?, value)?;
         }
+
         Ok(details)
     }
 
     fn push(&mut self, detail: Detail, value: String) -> Result<(), FieldError> {
         Text::free(detail.name(), value.as_str())?;
         let has_type = match detail.kind() {
-            DetailKind::Number => value.parse().is_ok_and(|n: u64| n.to_string() == value),
+            DetailKind::Number => {
+                value.parse().is_ok_and(|number: u64| number.to_string() == value)
+            }
             DetailKind::Flag => value == SET,
             DetailKind::Code => AuditCode::parse(&value).is_some(),
             DetailKind::Login => value.parse::<Actor>().is_ok(),
@@ -79,12 +82,15 @@ impl AuditDetails {
             DetailKind::Name | DetailKind::Text => true,
         };
         if !has_type {
-            let what = format!("is not a value of the type {}", detail.kind().as_str());
-            return Err(FieldError::new(detail.name(), what));
+            let problem = format!("is not a value of the type {}", detail.kind().as_str());
+            return Err(FieldError::new(detail.name(), problem));
         }
-        if self.all(detail).len() >= if detail.is_list() { MAX_LIST_VALUES } else { 1 } {
+
+        let max_values = if detail.is_list() { MAX_LIST_VALUES } else { 1 };
+        if self.all(detail).len() >= max_values {
             return Err(FieldError::new(detail.name(), "has too many values"));
         }
+
         self.0.entry(detail).or_default().push(value);
         Ok(())
     }
@@ -117,8 +123,11 @@ impl AuditDetails {
     /// Returns every value in the order in which it is hashed: by name, and within a list in the
     /// list's order.
     pub fn pairs(&self) -> Vec<(Detail, &str)> {
-        let all = self.0.iter().flat_map(|(key, all)| all.iter().map(|one| (*key, one.as_str())));
-        let mut pairs: Vec<_> = all.collect();
+        let mut pairs = Vec::new();
+        for (detail, values) in &self.0 {
+            pairs.extend(values.iter().map(|value| (*detail, value.as_str())));
+        }
+
         pairs.sort_by_key(|(detail, _)| detail.name());
         pairs
     }
@@ -139,7 +148,7 @@ impl AuditDetails {
     pub(crate) fn render(
         &self,
         is_shown: impl Fn(Detail) -> bool,
-        value: impl Fn(Detail, &str) -> String,
+        show_value: impl Fn(Detail, &str) -> String,
     ) -> String {
         let mut text = String::new();
         for (detail, values) in &self.0 {
@@ -147,7 +156,9 @@ impl AuditDetails {
             if phrase.is_empty() || !is_shown(*detail) {
                 continue;
             }
-            let shown = values.iter().map(|one| value(*detail, one));
+
+            let shown = values.iter().map(|value| show_value(*detail, value));
+
             // A phrase that begins with a separator continues the previous phrase.
             let separators = [' ', ':'];
             let phrase = match (text.is_empty(), phrase.starts_with(separators)) {
@@ -155,8 +166,10 @@ impl AuditDetails {
                 (false, true) => phrase.to_owned(),
                 (false, false) => format!(", {phrase}"),
             };
+
             text.push_str(&phrase.replace("{}", &shown.collect::<Vec<_>>().join(", ")));
         }
+
         text
     }
 
@@ -173,10 +186,12 @@ impl AuditDetails {
                 (DetailKind::Flag, _) => JsonValue::Flag(true),
                 _ => JsonValue::Text(value.clone()),
             });
+
             let value =
                 if detail.is_list() { JsonValue::List(typed.collect()) } else { typed.next()? };
             Some((detail.name().to_owned(), value))
         };
+
         let mut members: Vec<_> = self.0.iter().filter_map(member).collect();
         members.sort();
         members
@@ -234,13 +249,16 @@ impl<'de> de::Visitor<'de> for DetailsVisitor {
             members.push(member);
         }
         members.sort();
+
         let pairs = members
             .iter()
             .flat_map(|(name, value)| value.texts().into_iter().map(move |text| (name, text)));
         let details = AuditDetails::from_pairs(pairs).map_err(de::Error::custom)?;
+
         if details.members() != members {
             return Err(de::Error::custom("a detail is repeated or has another JSON type"));
         }
+
         Ok(details)
     }
 }

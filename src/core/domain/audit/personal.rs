@@ -22,7 +22,9 @@ impl Salt {
         let hash = sha256(&input);
 
         let mut salt = Self::default();
-        salt.0.iter_mut().zip(hash).for_each(|(byte, hashed)| *byte = hashed);
+        for (byte, hashed) in salt.0.iter_mut().zip(hash) {
+            *byte = hashed;
+        }
         salt
     }
 }

@@ -31,6 +31,7 @@ fn vectors() -> [AuditRecord; 3] {
         erased: ErasedParts::default(),
         previous_hash: [0; 32],
     };
+
     let second = AuditRecord {
         sequence: 2,
         time: Timestamp::from_millis(1_700_000_060_000),
@@ -56,6 +57,7 @@ fn vectors() -> [AuditRecord; 3] {
         previous_hash: first.hash(),
         ..first.clone()
     };
+
     let third = AuditRecord {
         sequence: 3,
         time: Timestamp::from_millis(1_700_000_120_000),
@@ -72,6 +74,7 @@ fn vectors() -> [AuditRecord; 3] {
         previous_hash: second.hash(),
         ..first.clone()
     };
+
     [first, second, third]
 }
 
@@ -79,9 +82,11 @@ fn vectors() -> [AuditRecord; 3] {
 fn documented_test_vectors_match_the_canonical_bytes_and_hashes() {
     let documentation = include_str!("../../../../docs/reference/formats-audit.md");
     let packed: String = documentation.split_whitespace().collect();
+
     for record in vectors() {
         let canonical = hex::encode(record.canonical());
         assert!(packed.contains(&canonical), "canonical {}: {canonical}", record.sequence);
+
         let hash = hex::encode(record.hash());
         assert!(packed.contains(&hash), "hash {}: {hash}", record.sequence);
     }
@@ -92,40 +97,43 @@ fn every_field_is_part_of_the_hash() {
     let [_, record, _] = vectors();
     let id: RequestId = "00000000-0000-0000-0000-000000000009".parse().unwrap();
     let changes: [fn(&mut AuditRecord); 25] = [
-        |r| r.actor_name = Text::name("name", "Bob").unwrap(),
-        |r| r.sequence = 3,
-        |r| r.time = Timestamp::from_millis(1),
-        |r| r.log_term = 2,
-        |r| r.log_index = 1,
-        |r| r.count = 2,
-        |r| r.actor = None,
-        |r| r.action = AuditAction::Find,
-        |r| r.outcome = AuditOutcome::Repeated,
-        |r| r.device = None,
-        |r| r.volume = None,
-        |r| r.protector = None,
-        |r| r.version = KeyVersion::new(5),
-        |r| r.reason = None,
-        |r| r.user = None,
-        |r| r.ticket = Text::default(),
-        |r| r.previous_hash = [1; 32],
-        |r| r.address = None,
-        |r| r.host_name = Text::default(),
-        |r| r.reason = Some(Reason::new("LOST_PIN", "again").unwrap()),
-        |r| r.caller_kind = CallerKind::SelfService,
-        |r| r.caller = Commitment::default(),
-        |r| r.subject = Commitment::default(),
-        |r| r.erased.callers.push(1),
-        |r| r.erased.subjects.push(1),
+        |record| record.actor_name = Text::name("name", "Bob").unwrap(),
+        |record| record.sequence = 3,
+        |record| record.time = Timestamp::from_millis(1),
+        |record| record.log_term = 2,
+        |record| record.log_index = 1,
+        |record| record.count = 2,
+        |record| record.actor = None,
+        |record| record.action = AuditAction::Find,
+        |record| record.outcome = AuditOutcome::Repeated,
+        |record| record.device = None,
+        |record| record.volume = None,
+        |record| record.protector = None,
+        |record| record.version = KeyVersion::new(5),
+        |record| record.reason = None,
+        |record| record.user = None,
+        |record| record.ticket = Text::default(),
+        |record| record.previous_hash = [1; 32],
+        |record| record.address = None,
+        |record| record.host_name = Text::default(),
+        |record| record.reason = Some(Reason::new("LOST_PIN", "again").unwrap()),
+        |record| record.caller_kind = CallerKind::SelfService,
+        |record| record.caller = Commitment::default(),
+        |record| record.subject = Commitment::default(),
+        |record| record.erased.callers.push(1),
+        |record| record.erased.subjects.push(1),
     ];
+
     let mut seen = std::collections::BTreeSet::from([record.hash()]);
     for change in changes {
         let mut other = record.clone();
         change(&mut other);
         assert!(seen.insert(other.hash()), "{other:?}");
     }
+
     let mut other = AuditRecord { request_id: Some(id), ..record.clone() };
     assert!(seen.insert(other.hash()));
+
     other = record;
     for detail in
         [Detail::Reason, Detail::SearchTerm, Detail::Group, Detail::Groups, Detail::Groups]
@@ -133,6 +141,7 @@ fn every_field_is_part_of_the_hash() {
         other.details = other.details.with(detail, "x");
         assert!(seen.insert(other.hash()));
     }
+
     for address in ["192.0.2.8", "2001:db8::7"] {
         other.address = Some(address.parse().unwrap());
         assert!(seen.insert(other.hash()));
@@ -145,6 +154,7 @@ fn moving_text_between_adjacent_fields_changes_the_canonical_bytes() {
     let text = Text::name("text", "x").unwrap();
     let moved = AuditRecord { ticket: text.clone(), ..record.clone() };
     let record = AuditRecord { host_name: text, ..record };
+
     assert_ne!(moved.canonical(), record.canonical());
     assert_eq!(moved.canonical().len(), record.canonical().len());
 }
@@ -154,15 +164,18 @@ fn names_of_actions_and_outcomes_round_trip() {
     for action in AuditAction::ALL {
         assert_eq!(action.as_str().parse(), Ok(action));
     }
+
     for text in ["ok", "repeated", "NOT_GRANTED"] {
         assert_eq!(AuditOutcome::from(text).as_str(), text);
     }
+
     assert!("disclosed".parse::<AuditAction>().is_err());
 }
 
 /// Returns the number of erased records and the awaited `erasure` record, or the first fault.
 fn verify(records: &[AuditRecord]) -> Result<(u64, Option<u64>), ChainError> {
     verify_chain(AuditPosition::default(), records)?;
+
     let mut erasures = ErasureVerifier::default();
     records.iter().try_for_each(|record| erasures.verify_next(record))?;
     Ok((erasures.erased(), erasures.awaited()))
@@ -172,15 +185,22 @@ fn verify(records: &[AuditRecord]) -> Result<(u64, Option<u64>), ChainError> {
 fn erasing_a_part_keeps_the_hash_and_the_other_part() {
     let [_, mut record, _] = vectors();
     record.reason = Some(Reason::new("OTHER", "eve called").unwrap());
-    let (mut erased, hash) = (record.clone(), record.hash());
+    let mut erased = record.clone();
+    let hash = record.hash();
+
     erased.erase(PersonalPart::Subject, 3);
     assert_eq!((erased.hash(), &erased.actor, &erased.user), (hash, &record.actor, &None));
-    assert_eq!(erased.reason.as_ref().map(|r| (r.code(), r.text())), Some(("OTHER", "")));
+    assert_eq!(
+        erased.reason.as_ref().map(|reason| (reason.code(), reason.text())),
+        Some(("OTHER", ""))
+    );
+
     erased.erase(PersonalPart::Caller, 3);
     assert_eq!((erased.hash(), erased.caller_kind), (hash, CallerKind::Operator));
-    let left = format!("{erased:?}");
+
+    let remaining = format!("{erased:?}");
     for personal in ["eve", "bob", "192.0.2.7", "PC-7", "INC-7", "Salt"] {
-        assert!(!left.contains(personal), "{personal}: {left}");
+        assert!(!remaining.contains(personal), "{personal}: {remaining}");
     }
 }
 
@@ -191,9 +211,11 @@ fn an_erased_part_must_be_listed_by_the_erasure_record_that_it_names() {
         records[index].erase(part, by);
         verify(&records)
     };
+
     assert_eq!(verify(&vectors()), Ok((0, None)));
     assert_eq!(erase(1, PersonalPart::Subject, 3), Ok((1, None)));
     assert_eq!(erase(1, PersonalPart::Caller, 9), Ok((1, Some(9))));
+
     let unlisted = |sequence, by| Err(ChainError { sequence, what: ChainFault::Unlisted(by) });
     assert_eq!(erase(1, PersonalPart::Caller, 3), unlisted(2, 3));
     assert_eq!(erase(0, PersonalPart::Subject, 3), unlisted(1, 3));
@@ -206,6 +228,7 @@ fn a_field_cannot_be_forged_in_an_erased_part() {
     let mut records = vectors();
     records[1].erase(PersonalPart::Subject, 3);
     records[1].user = Some(User::new("CORP", "mallory").unwrap());
+
     assert_eq!(verify(&records), Err(ChainError { sequence: 2, what: ChainFault::ErasedField }));
 }
 
@@ -223,9 +246,11 @@ fn every_part_of_every_record_has_its_own_salt() {
 fn an_erasure_removes_only_personal_details_and_none_can_be_forged_afterwards() {
     let [mut record, ..] = vectors();
     let hash = record.hash();
+
     record.erase(PersonalPart::Subject, 3);
     assert_eq!(record.details, AuditDetails::of(Detail::Role, "administrator"));
     assert!(record.hash() == hash && !record.has_unhashed_fields());
+
     record.details = record.details.with(Detail::Grantee, "mallory");
     assert!(record.has_unhashed_fields());
 }
@@ -237,8 +262,10 @@ fn details_have_json_types_and_only_the_written_form_is_read() {
         .with_flag(Detail::WithPackage, true)
         .with(Detail::Reason, "7");
     let json = r#"{"node":2,"reason":"7","shares":[3,1],"with_package":true}"#;
+
     assert_eq!(details.to_json(), json);
     assert_eq!(serde_json::from_str::<AuditDetails>(json).unwrap(), details);
+
     for other in [
         r#"{"node":"2"}"#,
         r#"{"node":[2]}"#,
@@ -258,6 +285,7 @@ fn details_have_json_types_and_only_the_written_form_is_read() {
 fn values_that_could_not_be_read_back_are_counted_instead_of_stored() {
     let details = AuditDetails::of(Detail::Reason, "a\nb").with_all(Detail::Roles, 0..102);
     assert_eq!((details.all(Detail::Roles).len(), details.number(Detail::Omitted)), (100, Some(3)));
+
     let pairs = details.pairs().into_iter().map(|(detail, value)| (detail.name(), value.into()));
     assert_eq!(AuditDetails::from_pairs(pairs).as_ref(), Ok(&details));
 }

@@ -35,6 +35,7 @@ fn published_bitlocker_passwords_parse_to_their_published_keys() {
         let parsed = bitlocker(text).unwrap();
         assert_eq!(parsed.expose_secret(), text);
         assert_eq!(hex::encode(*parsed.bitlocker_key().unwrap()), key);
+
         let spaced = bitlocker(&text.replace('-', " ")).unwrap();
         assert_eq!(spaced.expose_secret(), text, "the canonical form has dashes");
     }
@@ -70,6 +71,7 @@ fn invalid_bitlocker_password_reports_the_group_and_the_defect() {
     ] {
         assert_eq!(bitlocker(text).unwrap_err(), error, "{text}");
     }
+
     let largest = LIBBDE.replace("693451", "720885");
     assert!(bitlocker(&largest).is_ok(), "the largest group there is");
 }
@@ -82,16 +84,19 @@ fn stripped_leading_zeros_are_restored_if_all_groups_are_valid() {
         let parsed = RecoveryKey::parse_lenient(BitLockerRecoveryPassword, written).unwrap();
         assert_eq!(parsed.expose_secret(), key);
     }
+
     let short = |text: &str| RecoveryKey::parse_lenient(BitLockerRecoveryPassword, text);
     // 169345 would be as valid as 693451, so a missing digit is not guessed.
     for cut in [&LIBBDE[..54], &LIBBDE.replace('-', "")[..47]] {
         assert_eq!(short(cut).unwrap_err(), group(8, GroupFault::Truncated));
     }
+
     // 360019 without its 6 would be valid with a leading zero, but would be a different key.
     let typed = LIBBDE.replacen("471207", "30019", 1);
     for cut in [&key[1..], &LIBBDE[1..], &typed] {
         assert_eq!(short(cut).unwrap_err(), group(1, GroupFault::Short));
     }
+
     // A single group padded with zeros to eight groups would pass the checksums too.
     assert!(short("693451").is_err() && short(&number[6..]).is_err());
 }
@@ -107,6 +112,7 @@ fn every_single_wrong_digit_and_every_swap_of_neighbours_is_caught_in_its_group(
             let FormatError::Group { group, .. } = error else { panic!("{error}") };
             assert_eq!(group, at / 7 + 1);
         }
+
         if at + 1 < digits.len() && digits[at + 1] != '-' && digits[at] != digits[at + 1] {
             let mut typed = digits.clone();
             typed.swap(at, at + 1);
@@ -120,9 +126,11 @@ fn strict_luks2_parsing_requires_lower_case_and_dashes() {
     let luks2 = |text: &str| RecoveryKey::parse(Luks2RecoveryKey, text);
     assert_eq!(luks2(MODHEX_KEY).unwrap().expose_secret(), MODHEX_KEY);
     assert!(luks2(MODHEX_KEY).unwrap().bitlocker_key().is_none());
+
     let upper = MODHEX_KEY.to_uppercase();
     assert_eq!(luks2(&upper).unwrap_err(), group(1, GroupFault::Character));
     assert_eq!(luks2(&MODHEX_KEY.replace('-', " ")).unwrap_err(), FormatError::Groups(1));
+
     let wrong = MODHEX_KEY.replacen("jkln", "jkla", 1);
     assert_eq!(luks2(&wrong).unwrap_err(), group(2, GroupFault::Character));
     assert_eq!(luks2(&MODHEX_KEY[..70]).unwrap_err(), group(8, GroupFault::Length));
@@ -142,21 +150,28 @@ fn typed_input_is_normalised_where_that_is_safe() {
         let parsed = RecoveryKey::parse_lenient(BitLockerRecoveryPassword, typed).unwrap();
         assert_eq!(parsed.expose_secret(), LIBBDE, "{typed:?}");
     }
+
     let upper = MODHEX_KEY.replace('-', "").to_uppercase();
     let parsed = RecoveryKey::parse_lenient(Luks2RecoveryKey, &upper).unwrap();
     assert_eq!(parsed.expose_secret(), MODHEX_KEY);
+
     // A key whose line ldapsearch has wrapped.
     let folded = format!("{}\n 1\n", &LIBBDE[..54]);
     let parsed = RecoveryKey::parse_lenient(BitLockerRecoveryPassword, &folded).unwrap();
     assert_eq!(parsed.expose_secret(), LIBBDE);
+
     // The file that Windows offers to save. Its text is localised.
     let saved = format!(
-        "BitLocker Drive Encryption recovery key\r\n\r\nIdentifier:\r\n\r\n\t8C9D0E1F-2A3B-4C5D-6E7F-8091A2B3C4D5\r\n\r\nRecovery Key:\r\n\r\n\t{LIBBDE}\r\n"
+        "BitLocker Drive Encryption recovery \
+         key\r\n\r\nIdentifier:\r\n\r\n\t8C9D0E1F-2A3B-4C5D-6E7F-8091A2B3C4D5\r\n\r\nRecovery \
+         Key:\r\n\r\n\t{LIBBDE}\r\n"
     );
     let parsed = RecoveryKey::parse_lenient(BitLockerRecoveryPassword, &saved).unwrap();
     assert_eq!(parsed.expose_secret(), LIBBDE);
+
     let other = format!("{saved}{}\r\n", LIBBDE.replace("693451", "720885"));
     assert!(RecoveryKey::parse_lenient(BitLockerRecoveryPassword, &other).is_err(), "which one?");
+
     for wrong in ["", " ", "471207", "４71207", &bare[1..], &format!("{bare}1")] {
         assert!(RecoveryKey::parse_lenient(BitLockerRecoveryPassword, wrong).is_err(), "{wrong}");
     }
@@ -168,8 +183,10 @@ fn snapd_key_is_eight_16_bit_numbers() {
     let bytes = hex::decode("e1f01302c5d43726a9b85b4a8d9c7f6e").unwrap();
     let key = RecoveryKey::from_snapd_bytes(&bytes.try_into().unwrap());
     let snapd = |text: &str| RecoveryKey::parse(SnapdRecoveryKey, text);
+
     assert_eq!(snapd(text).as_ref(), Ok(&key));
     assert_eq!(RecoveryKey::parse_lenient(SnapdRecoveryKey, &text.replace('-', "")), Ok(key));
+
     assert!(snapd(&text.replace("00531", "65535")).is_ok());
     assert_eq!(snapd(&text.replace("00531", "65536")), Err(group(2, GroupFault::Range)));
     assert_eq!(snapd(&text.replace("00531", "+0531")), Err(group(2, GroupFault::Character)));
@@ -191,6 +208,7 @@ fn generated_keys_are_well_formed_and_use_the_whole_range() {
         }
     }
     assert!(all_ones_or_more > 50, "large groups occur: {all_ones_or_more}");
+
     let smallest = generated_group(BitLockerRecoveryPassword, &[0; 4]);
     let largest = generated_group(BitLockerRecoveryPassword, &[255; 4]);
     assert_eq!((smallest.as_str(), largest.as_str()), ("000000", "720885"));
@@ -201,6 +219,7 @@ fn generated_keys_are_well_formed_and_use_the_whole_range() {
 fn neither_debug_nor_an_error_shows_any_of_the_key() {
     let key = bitlocker(LIBBDE).unwrap();
     assert_eq!(format!("{key:?}"), "RecoveryKey(BitLockerRecoveryPassword, [redacted])");
+
     let error = bitlocker(&LIBBDE.replace("693451", "693452")).unwrap_err();
     let shown = format!("{error} {error:?}");
     assert!(!shown.contains("69345"), "{shown}");

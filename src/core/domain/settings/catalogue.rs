@@ -178,7 +178,8 @@ catalogue! {
             "Location of scheduled backups: s3://BUCKET/PREFIX, or the absolute path of a \
              directory on each server, outside the data directory and the syslog spool";
         "backup.at": List = "02:00", Alone, "Times of day of the backups, as HH:MM in UTC";
-        "backup.keep_days": Text = "7", Destructive, "Number of recent days whose last backup is kept";
+        "backup.keep_days": Text = "7", Destructive,
+            "Number of recent days whose last backup is kept";
         "backup.keep_weeks": Text = "4", Destructive,
             "Number of recent weeks whose last backup is kept";
         "backup.keep_months": Text = "12", Destructive,
@@ -206,8 +207,8 @@ catalogue! {
             "Claim that permanently identifies a user; a change gives every user a new identity";
         "oidc.group_claim": Text = "groups", Two, "Claim that lists a user's groups";
         "oidc.second_factor_acr": List = "", Two,
-            "Values of acr that prove a second factor, which a login then needs to obtain a key, to \
-             approve and to change anything";
+            "Values of acr that prove a second factor, which a login then needs to obtain a key, \
+             to approve and to change anything";
         "oidc.second_factor_amr": List = "", Two,
             "Values of amr that prove a second factor, such as mfa,otp";
         "oidc.max_age_s": Text = "900", Two,
@@ -274,7 +275,7 @@ catalogue! {
 impl SettingDefinition {
     /// Returns the definition of the setting, the table or the table entry named `key`.
     pub fn of(key: &str) -> Option<&'static Self> {
-        SETTINGS.iter().find(|one| one.name == key || one.entry(key).is_some())
+        SETTINGS.iter().find(|definition| definition.name == key || definition.entry(key).is_some())
     }
 
     /// Returns the name of the entry of this table that `key` names, or `None` if it names none.

@@ -15,7 +15,8 @@ const LOGIN_URLS: [&str; 2] = ["portal.url", "portal.self_service_url"];
 
 impl SettingDefinition {
     /// Returns whether the setting stays when its section is switched off, so that switching the
-    /// section off and on neither drops a restriction of logins nor shortens the retention of backups.
+    /// section off and on neither drops a restriction of logins nor shortens the retention of
+    /// backups.
     pub(super) fn outlasts_section(&self) -> bool {
         SECOND_FACTOR.contains(&self.name)
             || self.name == EXCLUDED_GROUPS
@@ -26,21 +27,24 @@ impl SettingDefinition {
 impl SettingEdit {
     /// Returns whether one change affects the settings with which the other was validated, or that
     /// were shown to its approver.
-    pub fn overlap(some: &[Self], others: &[Self]) -> bool {
-        !Self::scope(some).is_disjoint(&Self::scope(others))
+    pub fn overlap(edits: &[Self], others: &[Self]) -> bool {
+        !Self::scope(edits).is_disjoint(&Self::scope(others))
     }
 
-    /// Returns the groups that the edits affect, with the setting if it is independent of its group.
+    /// Returns the groups that the edits affect, with the setting if it is independent of its
+    /// group.
     pub(super) fn scope(edits: &[Self]) -> BTreeSet<(SettingGroup, Option<&'static str>)> {
         let mut scope = BTreeSet::new();
         for Self { definition, key, .. } in edits {
             let is_independent = definition.group.is_applied_by_state_machine()
                 || definition.class != SettingClass::Two && definition.kind != SettingKind::Secret;
             scope.insert((definition.group, is_independent.then_some(definition.name)));
+
             if LOGIN_URLS.contains(&key.as_str()) {
                 scope.insert((SettingGroup::Login, None));
             }
         }
+
         scope
     }
 }
@@ -51,9 +55,9 @@ impl Settings {
         SECOND_FACTOR.iter().any(|key| !self.list(key).is_empty())
     }
 
-    /// Describes a change for its approver: every difference to `new`, and then the unchanged values
-    /// that one administrator may have prepared for it. Those are all values of a login that is
-    /// switched on, and the recipient of a new secret.
+    /// Describes a change for its approver: every difference to `new`, and then the unchanged
+    /// values that one administrator may have prepared for it. Those are all values of a login that
+    /// is switched on, and the recipient of a new secret.
     pub fn describe_proposal(&self, new: &Self) -> Vec<AuditDetails> {
         let enables_login = !self.has_login() && new.has_login();
         let recipients: Vec<_> = self.changed_keys(new).flat_map(recipients_of).copied().collect();
@@ -65,6 +69,7 @@ impl Settings {
             recipients.contains(&set.key())
                 || enables_login && (is_login || LOGIN_URLS.contains(&set.key()))
         };
+
         let kept = new.entries().filter(|set| self.get(set.key()) == Some(set.value()));
         let line = |set| new.describe_kept(set);
         self.describe_changes(new).into_iter().chain(kept.filter(is_relevant).map(line)).collect()
@@ -85,6 +90,7 @@ impl Settings {
             }
             SettingClass::Alone | SettingClass::Two | SettingClass::Destructive => row.class,
         };
+
         let changed = self.changed_keys(new).filter_map(SettingDefinition::of);
         changed.map(class).max().unwrap_or(SettingClass::Alone)
     }
@@ -139,6 +145,7 @@ impl Settings {
             .filter(|set| prefixes.iter().any(|prefix| set.key().starts_with(prefix)))
             .flat_map(|set| [set.key(), set.value()])
             .collect();
+
         (!parts.is_empty()).then(|| Sha256::digest(parts.join("\0")).into())
     }
 
@@ -147,8 +154,10 @@ impl Settings {
     pub fn provider_digest(&self) -> [u8; 32] {
         let account = self.get("directory.user").and_then(|user| user.parse::<User>().ok());
         let domain = account.map(|user| user.domain().to_ascii_lowercase()).unwrap_or_default();
+
         let issuer = self.get_or_default("oidc.issuer");
         let claim = if issuer.is_empty() { "" } else { self.get_or_default("oidc.subject_claim") };
+
         Sha256::digest([issuer, claim, &domain].join("\0")).into()
     }
 }

@@ -39,11 +39,12 @@ impl Settings {
         for (secret, _) in RECIPIENTS {
             let is_kept = self.get(secret).is_some() && self.get(secret) == new.get(secret);
             if is_kept && self.changes_recipient(new, secret) {
-                let what = "must be given again with this change, or removed, because a stored \
+                let problem = "must be given again with this change, or removed, because a stored \
                             secret is never used with another host or CA";
-                return Err(FieldError::new(secret, what));
+                return Err(FieldError::new(secret, problem));
             }
         }
+
         Ok(())
     }
 }

@@ -20,6 +20,7 @@ fn names_and_sizes_are_checked() {
     let field = |key: &str, value: &str| SettingEdit::new(key, value).err().map(|e| e.field);
     let file = |bytes| STANDARD.encode(vec![0; bytes]);
     let entry = |bytes| format!("self_service.claims.{}", "g".repeat(bytes));
+
     for (key, value, at_fault) in [
         ("portal.notice", "x".repeat(1024), None),
         ("portal.notice", "x".repeat(1025), Some("portal.notice")),
@@ -36,6 +37,7 @@ fn names_and_sizes_are_checked() {
     ] {
         assert_eq!(field(key, &value).as_deref(), at_fault, "{key}");
     }
+
     let groups = |count| {
         let words = (0..count).map(|n| format!("self_service.claims.{n:0>85}=auditor "));
         of(&words.collect::<String>()).check_size(SettingGroup::Login)
@@ -46,12 +48,16 @@ fn names_and_sizes_are_checked() {
 
 #[test]
 fn entries_and_tables_are_removed_separately() {
-    let all = of("self_service.claims.a=auditor self_service.claims.a.b=help-desk oidc.issuer=x");
+    let settings =
+        of("self_service.claims.a=auditor self_service.claims.a.b=help-desk oidc.issuer=x");
+
     assert_eq!(
-        Vec::from_iter(edited(&all, "self_service.claims.a=").table("self_service.claims").keys()),
+        Vec::from_iter(
+            edited(&settings, "self_service.claims.a=").table("self_service.claims").keys()
+        ),
         ["a.b"]
     );
-    assert_eq!(edited(&all, "self_service.claims="), of("oidc.issuer=x"));
+    assert_eq!(edited(&settings, "self_service.claims="), of("oidc.issuer=x"));
 }
 
 #[test]
@@ -61,6 +67,7 @@ fn description_has_every_change_and_no_secret() {
         &old,
         "mail.password=two self_service.claims= self_service.claims.b=administrator oidc.ca=YWJj",
     );
+
     let digest = "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
     let expected = [
         r#"mail.password from "(secret)" to "(secret)""#,
@@ -76,7 +83,7 @@ fn description_has_every_change_and_no_secret() {
 
 #[test]
 fn a_change_has_the_strictest_class_of_its_settings() {
-    let all = of("oidc.issuer=a oidc.audience=a portal.url=a oidc.second_factor_amr=otp,hwk \
+    let current = of("oidc.issuer=a oidc.audience=a portal.url=a oidc.second_factor_amr=otp,hwk \
          self_service.claims.A=a self_service.claims.B=b self_service.without=vip mail.server=a \
          audit.syslog=a audit.webhook=a backup.to=a backup.deleted_by=store \
          retention.audit_days=400");
@@ -94,11 +101,12 @@ fn a_change_has_the_strictest_class_of_its_settings() {
         self_service.users=recent device.expired_renewal_days=366 audit.webhook_secret=b";
     let destructive = "backup.keep_days=6 backup.keep_weeks=x backup.keep_months=0 \
         backup.deleted_by= retention.audit_days=399 retention.privileged_caller_days=90";
+
     use SettingClass::{Alone, Destructive, Two};
     for (words, expected) in [(alone, Alone), (two, Two), (destructive, Destructive)] {
         for word in words.split_whitespace() {
-            let new = edited(&all, &format!("portal.color=c {word}"));
-            assert_eq!(all.class_of_change(&new, true), expected, "{word}");
+            let new = edited(&current, &format!("portal.color=c {word}"));
+            assert_eq!(current.class_of_change(&new, true), expected, "{word}");
         }
     }
 }
@@ -107,6 +115,7 @@ fn a_change_has_the_strictest_class_of_its_settings() {
 fn restrictions_survive_switching_the_provider_off() {
     let on = of("oidc.issuer=a oidc.second_factor_amr=otp self_service.without=vip");
     let off = edited(&on, "oidc self_service");
+
     assert_eq!(off, of("oidc.second_factor_amr=otp self_service.without=vip"));
     assert!(!off.has_section("oidc"));
     for word in ["oidc.issuer=a", "oidc.second_factor_amr=", "self_service.without="] {
@@ -116,14 +125,16 @@ fn restrictions_survive_switching_the_provider_off() {
 
 #[test]
 fn every_secret_has_its_recipients() {
-    let secrets = SETTINGS.iter().filter(|one| one.kind == SettingKind::Secret);
+    let secrets = SETTINGS.iter().filter(|definition| definition.kind == SettingKind::Secret);
     let listed = secrets::RECIPIENTS.map(|(secret, _)| secret);
-    assert_eq!(secrets.map(|one| one.name).collect::<Vec<_>>(), listed);
+    assert_eq!(secrets.map(|definition| definition.name).collect::<Vec<_>>(), listed);
+
     for (secret, recipients) in secrets::RECIPIENTS {
         let old = of(&format!("{secret}=stored"));
         for key in recipients {
             let moved = edited(&old, &format!("{key}=YWJj"));
             assert_eq!(old.check_stored_secrets(&moved).unwrap_err().field, secret, "{key}");
+
             let has_fallback = key.starts_with("backup.");
             assert_eq!(moved.check_stored_secrets(&old).is_err(), has_fallback, "{key} is removed");
             for value in ["", "another"] {
@@ -142,9 +153,11 @@ fn proposal_shows_the_values_that_were_prepared_for_it() {
         lines.retain(|line| line.contains(" stays "));
         lines.join(", ").replace(" stays ", "=").replace('"', "")
     };
+
     let off = of("portal.url=evil portal.self_service_url=b portal.notice=n portal.scope=s \
          oidc.second_factor_amr=pwd mail.server=m mail.from=f");
     let portal = "portal.scope=s, portal.self_service_url=b, portal.url=evil";
+
     assert_eq!(kept(&off, "oidc.issuer=a"), format!("oidc.second_factor_amr=pwd, {portal}"));
     assert_eq!(kept(&off, "directory.controllers=a"), portal);
     assert_eq!(kept(&off, "mail.password=p"), "mail.server=m");
@@ -156,6 +169,7 @@ fn every_default_is_valid_and_is_not_stored() {
     for SettingDefinition { name, default, .. } in SETTINGS {
         let edit = SettingEdit::new(name, default).unwrap();
         assert_eq!(edit.value(), *default, "{name}");
+
         let settings = Settings::default().with(&[edit]);
         assert_eq!(settings, Settings::default(), "{name}");
         assert_eq!(settings.shown(name), *default);
@@ -171,9 +185,11 @@ fn periods_are_off_or_within_their_bounds() {
     ] {
         assert_eq!(Settings::default().days(key), default);
         assert_eq!(of(&format!("{key}=off")).days(key), None);
+
         for days in [low, high] {
             assert_eq!(of(&format!("{key}={days}")).days(key), Some(days));
         }
+
         for text in [&(low - 1).to_string(), &(high + 1).to_string(), "-1", "1y"] {
             let error = SettingEdit::new(key, text).unwrap_err();
             assert_eq!(error.field, key);

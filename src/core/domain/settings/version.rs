@@ -27,13 +27,16 @@ impl SettingsVersion {
             for set in settings.group(group) {
                 hash.update([set.key(), "\0", set.value(), "\0"].concat());
             }
+
             for (number, edits) in pending {
-                if SettingEdit::scope(edits).iter().any(|(own, _)| *own == group) {
+                if SettingEdit::scope(edits).iter().any(|(affected, _)| *affected == group) {
                     hash.update(number.to_be_bytes());
                 }
             }
+
             hash.finalize().into_iter().take(DIGEST_BYTES)
         };
+
         Self(SettingGroup::ALL.into_iter().flat_map(digest).collect())
     }
 }
@@ -51,8 +54,8 @@ impl FromStr for SettingsVersion {
         let fits =
             |size: usize| size.is_multiple_of(DIGEST_BYTES) && size <= MAX_DIGESTS * DIGEST_BYTES;
         let bytes = hex::decode(text).ok().filter(|bytes| fits(bytes.len()));
-        let what = "is not a version of the settings: read them again";
-        bytes.map(Self).ok_or(FieldError::new("based_on", what))
+        let problem = "is not a version of the settings: read them again";
+        bytes.map(Self).ok_or(FieldError::new("based_on", problem))
     }
 }
 
@@ -70,8 +73,10 @@ impl SettingEdits {
     pub fn is_outdated(&self, current: &SettingsVersion) -> bool {
         let scope = SettingEdit::scope(self);
         let digests = self.based_on.0.chunks(DIGEST_BYTES).zip(current.0.chunks(DIGEST_BYTES));
-        let mut all = SettingGroup::ALL.into_iter().zip(digests);
-        all.any(|(group, (seen, now))| seen != now && scope.iter().any(|(own, _)| *own == group))
+
+        SettingGroup::ALL.into_iter().zip(digests).any(|(group, (seen, now))| {
+            seen != now && scope.iter().any(|(affected, _)| *affected == group)
+        })
     }
 }
 

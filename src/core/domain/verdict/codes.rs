@@ -167,15 +167,19 @@ impl ReasonCodes {
         let remedies = [
             (
                 self.contains(Self::SHARED_VOLUME_KEY),
-                "The image and its passphrase open every clone, so re-encrypt the system volume with cryptsetup reencrypt. If one disk was only moved between two machines, dismiss the finding.",
+                "The image and its passphrase open every clone, so re-encrypt the system volume \
+                 with cryptsetup reencrypt. If one disk was only moved between two machines, \
+                 dismiss the finding.",
             ),
             (
                 self.contains(Self::REMEMBERED),
-                "Repair the finding on the device. If its volume or its key has been destroyed, dismiss the finding.",
+                "Repair the finding on the device. If its volume or its key has been destroyed, \
+                 dismiss the finding.",
             ),
             (
                 is_keyless,
-                "The help desk cannot unlock a volume without a recovery key. The status of the agent on the device names the volume and what the agent needs to add a key.",
+                "The help desk cannot unlock a volume without a recovery key. The status of the \
+                 agent on the device names the volume and what the agent needs to add a key.",
             ),
             (
                 self.contains(Self::KNOWN_PASSWORD),
@@ -183,9 +187,11 @@ impl ReasonCodes {
             ),
             (
                 self.contains(Self::KEY_UNVERIFIED),
-                "Only the system that escrowed a key can verify it. If a volume belongs to another system, start that system or exempt the volume.",
+                "Only the system that escrowed a key can verify it. If a volume belongs to \
+                 another system, start that system or exempt the volume.",
             ),
         ];
+
         remedies.into_iter().filter_map(|(applies, remedy)| applies.then_some(remedy))
     }
 }

@@ -25,7 +25,9 @@ fn judged(drives: &[VolumePosture], has_tpm: Option<bool>, rules: &str) -> Vec<u
 fn each_mbam_code_is_reported_for_its_violation() {
     use EncryptionState::{Encrypting, NotEncrypted};
     use VolumeKind::{FixedData, OperatingSystem};
-    let (system, data) = (drive(OperatingSystem), drive(FixedData));
+
+    let system = drive(OperatingSystem);
+    let data = drive(FixedData);
     let unlocked_by = |drive: VolumePosture, methods: &[UnlockMethod]| VolumePosture {
         unlocks: methods.iter().copied().collect(),
         ..drive
@@ -33,6 +35,7 @@ fn each_mbam_code_is_reported_for_its_violation() {
     let system_rule = "encrypt_operating_system = \"required\"\n";
     let both = &format!("{system_rule}encrypt_fixed_data = \"required\"\n");
     let plain = VolumePosture { encryption: NotEncrypted, ..system };
+
     for (codes, drives, has_tpm, rules) in [
         (vec![], vec![system, data], Some(true), both.clone()),
         (vec![0], vec![system], None, format!("{system_rule}cipher = \"aes-256\"")),
@@ -80,6 +83,7 @@ fn each_mbam_code_is_reported_for_its_violation() {
     ] {
         assert_eq!(judged(&drives, has_tpm, &rules), codes, "{rules}");
     }
+
     let old = VolumePosture { strength: Some(CipherStrength::Aes256), ..system };
     let xts = format!("{system_rule}cipher = \"xts-aes-128\"");
     assert_eq!(judged(&[old], None, &xts), [15]);
@@ -90,7 +94,9 @@ fn lost_key_is_red_despite_policy_grace_and_exemption() {
     let text = "[all]\nencrypt_operating_system = \"required\"\ngrace_days = 7";
     let policy = CompliancePolicy::parse(text).unwrap().for_groups(&Default::default());
     let data = VolumePosture { key: KeyEvidence::Lost, ..drive(VolumeKind::FixedData) };
-    let (drives, first_seen) = (&[drive(VolumeKind::OperatingSystem), data], Timestamp::default());
+    let drives = &[drive(VolumeKind::OperatingSystem), data];
+    let first_seen = Timestamp::default();
+
     for exemption in [Exemption::None, Exemption::Granted] {
         let device = DevicePosture { drives, first_seen, exemption, ..DevicePosture::default() };
         let verdict = device.evaluate(&policy, first_seen);
@@ -110,18 +116,21 @@ fn non_compliant_device_may_be_exempt_or_in_its_grace_period() {
         let device = DevicePosture { drives, first_seen, exemption, ..DevicePosture::default() };
         device.evaluate(&policy, Timestamp::from_millis(days * DAY_MS)).status
     };
+
     use ComplianceStatus as Status;
     assert_eq!(status(&plain, Exemption::None, 7), Status::PolicyNotEnforced);
     assert_eq!(status(&plain, Exemption::None, 8), Status::NonCompliant);
     assert_eq!(status(&plain, Exemption::Temporary, 8), Status::TemporarilyExempt);
     assert_eq!(status(&plain, Exemption::Granted, 8), Status::Exempt);
     assert_eq!(status(&[system], Exemption::Granted, 8), Status::Compliant);
+
     // A clock that is behind must not create a grace period that the policy does not grant.
     let text = "[all]\nencrypt_operating_system = \"required\"";
     let strict = CompliancePolicy::parse(text).unwrap().for_groups(&Default::default());
     let first_seen = Timestamp::from_millis(DAY_MS);
     let device = DevicePosture { drives: &plain, first_seen, ..DevicePosture::default() };
     assert_eq!(device.evaluate(&strict, Timestamp::from_millis(1)).status, Status::NonCompliant);
+
     let not_escrowed = [VolumePosture { key: KeyEvidence::None, ..system }];
     assert_eq!(status(&not_escrowed, Exemption::Granted, 2), Status::NoRecoveryKey);
     let unseen = [VolumePosture { encryption: EncryptionState::Unknown, ..system }];
@@ -134,18 +143,22 @@ fn verdict(device: DevicePosture<'_>, day: u64) -> (ComplianceStatus, Vec<u32>) 
     let policy = CompliancePolicy::built_in().for_groups(&Default::default());
     let now = Timestamp::from_millis(day * DAY_MS);
     let verdict = device.evaluate(&policy, now);
+
     for volume in device.evaluate_volumes(&policy.rules, now) {
         assert!(volume.status.severity() <= verdict.status.severity());
     }
+
     (verdict.status, verdict.codes.iter().collect())
 }
 
 #[test]
 fn each_gap_in_the_evidence_has_a_status_and_a_reason() {
     use ComplianceStatus::{Compliant, NoRecoveryKey, NonCompliant, Unknown};
-    let (system, data) = (drive(VolumeKind::OperatingSystem), drive(VolumeKind::FixedData));
+    let system = drive(VolumeKind::OperatingSystem);
+    let data = drive(VolumeKind::FixedData);
     let with = |method| VolumePosture { unlocks: [method].into_iter().collect(), ..data };
     let keyless = VolumePosture { key: KeyEvidence::None, ..data };
+
     for (second, status, codes) in [
         (with(UnlockMethod::ExposedKey), NonCompliant, vec![18]),
         (with(UnlockMethod::KnownPassword), NonCompliant, vec![19]),
@@ -165,6 +178,7 @@ fn each_gap_in_the_evidence_has_a_status_and_a_reason() {
         let device = DevicePosture { drives: &[system, second], ..DevicePosture::default() };
         assert_eq!(verdict(device, 1), (status, codes), "{second:?}");
     }
+
     assert_eq!(judged(&[keyless], None, ""), [21], "a key is needed under any policy");
     let stale = VolumePosture { kind: system.kind, ..with(UnlockMethod::StaleTpm) };
     let rules = "encrypt_operating_system = \"required\"\ntpm = \"required\"";
@@ -176,13 +190,16 @@ fn old_or_doubtful_report_is_no_evidence_and_hides_no_violation() {
     use ComplianceStatus::{Compliant, NonCompliant, Unknown};
     let system = drive(VolumeKind::OperatingSystem);
     let device = DevicePosture { drives: &[system], ..DevicePosture::default() };
+
     assert_eq!(verdict(device, 29), (Compliant, vec![]));
     assert_eq!(verdict(device, 30), (Unknown, vec![26]));
     assert_eq!(verdict(DevicePosture { is_lost: true, ..device }, 1), (Unknown, vec![27]));
     assert_eq!(verdict(DevicePosture { has_id_conflict: true, ..device }, 1), (Unknown, vec![28]));
     assert_eq!(verdict(DevicePosture { drives: &[], ..device }, 42), (Unknown, vec![22]));
+
     let drives = &[VolumePosture { protection_on: false, ..system }];
     assert_eq!(verdict(DevicePosture { drives, ..device }, 42), (NonCompliant, vec![13, 26]));
+
     let limits = ReasonCodes::from_iter([25, 26]).to_string();
     assert!(limits.contains(&format!("last {MAX_UNVERIFIED_DAYS} days")), "{limits}");
     assert!(limits.contains(&format!("for {MAX_SILENT_DAYS} days")), "{limits}");
@@ -191,7 +208,9 @@ fn old_or_doubtful_report_is_no_evidence_and_hides_no_violation() {
 #[test]
 fn only_the_exemption_of_a_volume_excuses_its_missing_evidence() {
     use ComplianceStatus::{Exempt, NoRecoveryKey, Unknown};
-    let (system, data) = (drive(VolumeKind::OperatingSystem), drive(VolumeKind::FixedData));
+    let system = drive(VolumeKind::OperatingSystem);
+    let data = drive(VolumeKind::FixedData);
+
     for (key, by_device, by_volume) in [
         (KeyEvidence::None, NoRecoveryKey, Exempt),
         (KeyEvidence::Unverified, Unknown, Exempt),
@@ -199,10 +218,12 @@ fn only_the_exemption_of_a_volume_excuses_its_missing_evidence() {
     ] {
         let drives = &[system, VolumePosture { key, ..data }];
         let device = DevicePosture { drives, ..DevicePosture::default() };
+
         assert_eq!(
             verdict(DevicePosture { exemption: Exemption::Granted, ..device }, 1).0,
             by_device
         );
+
         let other = DevicePosture { volume_exemptions: &[Exemption::Granted], ..device };
         assert_eq!(verdict(other, 1).0, by_device);
         let volume_exemptions = &[Exemption::None, Exemption::Granted];

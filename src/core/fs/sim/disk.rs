@@ -25,8 +25,29 @@ pub(super) struct Faults {
     pub(super) capacity: Option<u64>,
     pub(super) fail_sync: Option<u64>,
     pub(super) fail_write: Option<u64>,
-    pub(super) tear_write: Option<(u64, usize)>,
+    pub(super) tear_write: Option<TornWrite>,
     pub(super) lying_sync: bool,
+}
+
+/// A pending write that stores only its first bytes, and then cuts the power.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TornWrite {
+    /// Which write from now is torn; 1 is the next.
+    pub(super) countdown: u64,
+    pub(super) kept_bytes: usize,
+}
+
+/// The inode of an opened file, and the number of the handle that refers to it.
+pub(super) struct OpenFile {
+    pub(super) node: u64,
+    pub(super) handle: u64,
+}
+
+/// What the injected faults do to one sync.
+struct SyncOutcome {
+    /// Whether a successful sync persists the data.
+    honest: bool,
+    fails: bool,
 }
 
 /// Decrements a fault's countdown and returns true when the fault fires.
@@ -83,6 +104,7 @@ impl Disk {
             Node::Dir(dir) => Node::Dir(dir.after_crash(survivors, rng)),
         };
         let nodes = self.nodes.iter().map(|(id, node)| (*id, recover(node, &mut rng))).collect();
+
         let mut disk = Self {
             nodes,
             next_node: self.next_node,
@@ -100,11 +122,13 @@ impl Disk {
             faults: Faults { capacity: self.faults.capacity, ..Faults::default() },
             ..Self::default()
         };
+
         for node in disk.nodes.values_mut() {
             if let Node::File(file) = node {
                 file.locked = None;
             }
         }
+
         disk
     }
 
@@ -120,6 +144,7 @@ impl Disk {
             }
             reached.insert(id, node);
         }
+
         self.nodes = reached;
     }
 
@@ -133,6 +158,7 @@ impl Disk {
                 None => {}
             }
         }
+
         used
     }
 
@@ -150,6 +176,7 @@ impl Disk {
             self.dead = true;
         }
         self.alive()?;
+
         self.operations += 1;
         Ok(())
     }
@@ -203,13 +230,15 @@ impl Disk {
         let (parent, name) = Self::split(path)?;
         let id = self.next_node;
         self.dir_mut(parent)?.change(vec![(name, Some(id))]);
+
         self.nodes.insert(id, node);
         self.next_node += 1;
         Ok(id)
     }
 
-    pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<(u64, u64)> {
+    pub(super) fn open(&mut self, path: &Path, mode: OpenMode) -> io::Result<OpenFile> {
         self.alive()?;
+
         let node = match (self.find(path), mode) {
             (Some(_), OpenMode::CreateNew | OpenMode::CreatePrivate) => {
                 return Err(errno(Errno::EXIST));
@@ -222,29 +251,34 @@ impl Disk {
             (None, _) => return Err(errno(Errno::NOENT)),
         };
         self.file(node)?;
+
         self.next_handle += 1;
-        Ok((node, self.next_handle))
+        Ok(OpenFile { node, handle: self.next_handle })
     }
 
     pub(super) fn create_dir_all(&mut self, path: &Path) -> io::Result<()> {
         self.alive()?;
+
         for part in path.ancestors().collect::<Vec<_>>().into_iter().rev() {
             if self.find(part).is_none() {
                 self.mutate()?;
                 self.add(part, Node::Dir(DirNode::default()))?;
             }
         }
+
         Ok(())
     }
 
     pub(super) fn remove(&mut self, path: &Path, directory: bool) -> io::Result<()> {
         self.mutate()?;
+
         let id = self.find_or_err(path)?;
         match (self.nodes.get(&id), directory) {
             (Some(Node::Dir(_)), false) => return Err(errno(Errno::ISDIR)),
             (Some(Node::File(_)), true) => return Err(errno(Errno::NOTDIR)),
             _ => {}
         }
+
         let (parent, name) = Self::split(path)?;
         self.dir_mut(parent)?.change(vec![(name, None)]);
         Ok(())
@@ -252,50 +286,62 @@ impl Disk {
 
     pub(super) fn rename(&mut self, from: &Path, to: &Path) -> io::Result<()> {
         self.mutate()?;
+
         let id = self.find_or_err(from)?;
-        let ((old_parent, old), (new_parent, new)) = (Self::split(from)?, Self::split(to)?);
+        let (old_parent, old) = Self::split(from)?;
+        let (new_parent, new) = Self::split(to)?;
+
         if self.find_or_err(old_parent)? == self.find_or_err(new_parent)? {
             self.dir_mut(old_parent)?.change(vec![(old, None), (new, Some(id))]);
         } else {
             self.dir_mut(new_parent)?.change(vec![(new, Some(id))]);
             self.dir_mut(old_parent)?.change(vec![(old, None)]);
         }
+
         Ok(())
     }
 
-    /// Counts a sync and returns (whether it persists data, whether it fails).
-    fn sync(&mut self) -> io::Result<(bool, bool)> {
+    /// Counts a sync and returns its outcome.
+    fn sync(&mut self) -> io::Result<SyncOutcome> {
         self.mutate()?;
+
         self.syncs += 1;
         let fails = due(&mut self.faults.fail_sync);
         self.failed_syncs += u64::from(fails);
-        Ok((!self.faults.lying_sync, fails))
+
+        Ok(SyncOutcome { honest: !self.faults.lying_sync, fails })
     }
 
     pub(super) fn sync_dir(&mut self, path: &Path) -> io::Result<()> {
-        let (honest, fails) = self.sync()?;
+        let SyncOutcome { honest, fails } = self.sync()?;
         let dir = self.dir_mut(path)?;
+
         if fails {
             dir.pending.clear();
             return Err(errno(Errno::IO));
         }
+
         if honest {
             dir.durable.clone_from(&dir.live);
             dir.pending.clear();
         }
+
         Ok(())
     }
 
     pub(super) fn sync_file(&mut self, id: u64) -> io::Result<()> {
-        let (honest, fails) = self.sync()?;
+        let SyncOutcome { honest, fails } = self.sync()?;
         let file = self.file_mut(id)?;
+
         if fails {
             file.clear_dirty();
             return Err(errno(Errno::IO));
         }
+
         if honest {
             file.synced();
         }
+
         Ok(())
     }
 
@@ -320,20 +366,23 @@ impl Disk {
 
     pub(super) fn read(&self, id: u64, buf: &mut [u8], offset: u64) -> io::Result<()> {
         self.alive()?;
+
         let live = &self.file(id)?.live;
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         let end = start.saturating_add(buf.len());
         let bytes = live.get(start..end).ok_or(io::ErrorKind::UnexpectedEof)?;
+
         buf.copy_from_slice(bytes);
         Ok(())
     }
 
     /// Fails with ENOSPC if the file cannot grow to `len`.
     fn check_capacity(&self, id: u64, len: u64) -> io::Result<usize> {
-        let longer = len.saturating_sub(self.file(id)?.live.len() as u64);
-        if longer > 0 && longer > self.available()? {
+        let growth = len.saturating_sub(self.file(id)?.live.len() as u64);
+        if growth > 0 && growth > self.available()? {
             return Err(errno(Errno::NOSPC));
         }
+
         usize::try_from(len).map_err(|_| errno(Errno::FBIG))
     }
 
@@ -342,17 +391,22 @@ impl Disk {
         if due(&mut self.faults.fail_write) {
             return Err(errno(Errno::IO));
         }
+
         let end = self.check_capacity(id, offset.saturating_add(buf.len() as u64))?;
         let start = end - buf.len();
-        let mut tear = self.faults.tear_write.map(|(n, _)| n);
-        if due(&mut tear) {
-            let kept = self.faults.tear_write.take().map_or(0, |(_, bytes)| bytes);
+
+        let mut countdown = self.faults.tear_write.map(|tear| tear.countdown);
+        if due(&mut countdown) {
+            let kept = self.faults.tear_write.take().map_or(0, |tear| tear.kept_bytes);
             self.file_mut(id)?.write(buf.get(..kept).unwrap_or(buf), start);
             self.torn = true;
             self.dead = true;
             return self.alive();
         }
-        self.faults.tear_write = self.faults.tear_write.and_then(|(_, b)| Some((tear?, b)));
+        if let (Some(tear), Some(countdown)) = (&mut self.faults.tear_write, countdown) {
+            tear.countdown = countdown;
+        }
+
         self.file_mut(id)?.write(buf, start);
         Ok(())
     }
@@ -386,10 +440,12 @@ impl Disk {
         let id = self.find_or_err(path)?;
         let at = usize::try_from(offset).unwrap_or(usize::MAX);
         let file = self.file_mut(id)?;
+
         let copies = [file.live.get_mut(at), file.durable.get_mut(at)];
         for byte in copies.into_iter().flatten() {
             *byte ^= 1 << (bit % 8);
         }
+
         if at < file.live.len() { Ok(()) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
     }
 }

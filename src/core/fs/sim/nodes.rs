@@ -55,6 +55,7 @@ impl FileNode {
         if let (Some(to), Some(from)) = (content.get_mut(..end - start), bytes.get(start..end)) {
             to.copy_from_slice(from);
         }
+
         content
     }
 
@@ -63,9 +64,11 @@ impl FileNode {
         if end > self.live.len() {
             self.resize(end);
         }
+
         if let Some(range) = self.live.get_mut(offset..end) {
             range.copy_from_slice(buf);
         }
+
         for sector in offset / SECTOR..end.div_ceil(SECTOR) {
             let content = Self::sector(&self.live, sector);
             self.dirty.entry(sector).or_default().push(content);
@@ -97,10 +100,12 @@ impl FileNode {
             Survivors::All => versions.checked_sub(1),
             Survivors::Random(_) => rng.random_range(0..=versions).checked_sub(1),
         };
+
         let length = choose(self.lengths.len()).and_then(|n| self.lengths.get(n));
         let content = Self::outcome(self.durable.clone(), length, &self.dirty, |versions| {
             choose(versions.len()).and_then(|n| versions.get(n)).copied()
         });
+
         Self { live: content.clone(), durable: content, ..Self::default() }
     }
 
@@ -115,8 +120,10 @@ impl FileNode {
         if let Some(len) = length {
             resize_with_zeros(&mut content, *len);
         }
+
         for (sector, versions) in dirty {
             let Some(version) = choose(versions) else { continue };
+
             let start = (sector * SECTOR).min(content.len());
             let end = (start + SECTOR).min(content.len());
             let slices = (content.get_mut(start..end), version.get(..end - start));
@@ -124,6 +131,7 @@ impl FileNode {
                 to.copy_from_slice(from);
             }
         }
+
         content
     }
 }
@@ -155,6 +163,7 @@ impl DirNode {
                 Self::apply(&mut names, change);
             }
         }
+
         Self { live: names.clone(), durable: names, pending: Vec::new() }
     }
 }

@@ -19,10 +19,12 @@ fn content(fs: &SimFs, name: &str) -> Option<Vec<u8>> {
 fn a_file_whose_directory_was_not_synced_disappears_or_stays() {
     let fs = SimFs::new();
     file(&fs, "a", b"x").sync_all().unwrap();
+
     assert_eq!(content(&fs.crash(Survivors::None), "a"), None);
     assert_eq!(content(&fs.crash(Survivors::All), "a").as_deref(), Some(&b"x"[..]));
     let outcomes: BTreeSet<_> = (0..20).map(|seed| content(&fs.crash(seed), "a")).collect();
     assert_eq!(outcomes.len(), 2);
+
     fs.sync_dir(Path::new("")).unwrap();
     assert_eq!(content(&fs.crash(Survivors::None), "a").as_deref(), Some(&b"x"[..]));
 }
@@ -33,6 +35,7 @@ fn an_unsynced_rename_is_undone_or_survives_as_a_whole() {
     file(&fs, "a", b"new").sync_all().unwrap();
     file(&fs, "b", b"old").sync_all().unwrap();
     fs.sync_dir(Path::new("")).unwrap();
+
     fs.rename(Path::new("a"), Path::new("b")).unwrap();
     let outcomes: BTreeSet<_> = (0..20)
         .map(|seed| {
@@ -40,6 +43,7 @@ fn an_unsynced_rename_is_undone_or_survives_as_a_whole() {
             (content(&disk, "a"), content(&disk, "b"))
         })
         .collect();
+
     let expected = [(None, Some(b"new".to_vec())), (Some(b"new".to_vec()), Some(b"old".to_vec()))];
     assert_eq!(outcomes, BTreeSet::from(expected));
 }
@@ -47,10 +51,11 @@ fn an_unsynced_rename_is_undone_or_survives_as_a_whole() {
 #[test]
 fn any_subset_of_unsynced_sectors_survives() {
     let fs = SimFs::new();
-    let f = file(&fs, "a", &[1; 3 * SECTOR]);
-    f.sync_all().unwrap();
+    let handle = file(&fs, "a", &[1; 3 * SECTOR]);
+    handle.sync_all().unwrap();
     fs.sync_dir(Path::new("")).unwrap();
-    f.write_at(&[2; 3 * SECTOR], 0).unwrap();
+
+    handle.write_at(&[2; 3 * SECTOR], 0).unwrap();
     let shapes: BTreeSet<Vec<u8>> = (0..200)
         .map(|seed| {
             let bytes = content(&fs.crash(seed), "a").unwrap();
@@ -58,21 +63,24 @@ fn any_subset_of_unsynced_sectors_survives() {
         })
         .collect();
     assert_eq!(shapes.len(), 8);
-    f.sync_data().unwrap();
+
+    handle.sync_data().unwrap();
     assert_eq!(content(&fs.crash(Survivors::None), "a").unwrap(), [2; 3 * SECTOR]);
 }
 
 #[test]
 fn failed_fsync_loses_the_data_and_its_retry_returns_ok() {
     let fs = SimFs::new();
-    let f = file(&fs, "a", b"old");
-    f.sync_all().unwrap();
+    let handle = file(&fs, "a", b"old");
+    handle.sync_all().unwrap();
     fs.sync_dir(Path::new("")).unwrap();
-    f.write_at(b"new", 0).unwrap();
+
+    handle.write_at(b"new", 0).unwrap();
     fs.fail_sync(1);
-    let error = f.sync_data().unwrap_err();
+    let error = handle.sync_data().unwrap_err();
     assert!(error.to_string().contains("fdatasync a"), "{error}");
-    f.sync_data().unwrap();
+
+    handle.sync_data().unwrap();
     assert_eq!(content(&fs, "a").unwrap(), b"new");
     assert_eq!(content(&fs.crash(Survivors::All), "a").unwrap(), b"old");
     assert_eq!(content(&fs.crash(Survivors::None), "a").unwrap(), b"old");
@@ -82,13 +90,15 @@ fn failed_fsync_loses_the_data_and_its_retry_returns_ok() {
 fn full_disk_returns_storage_full_and_allocation_counts() {
     let fs = SimFs::new();
     fs.set_capacity(Some(1000));
-    let f = file(&fs, "a", b"x");
-    f.allocate(900).unwrap();
+    let handle = file(&fs, "a", b"x");
+    handle.allocate(900).unwrap();
+
     assert_eq!(fs.available_bytes(Path::new("")).unwrap(), 100);
-    assert_eq!(f.allocate(1001).unwrap_err().kind(), ErrorKind::StorageFull);
-    f.write_at(&[0; 900], 0).unwrap();
-    assert_eq!(f.write_at(&[0; 200], 900).unwrap_err().kind(), ErrorKind::StorageFull);
-    drop(f);
+    assert_eq!(handle.allocate(1001).unwrap_err().kind(), ErrorKind::StorageFull);
+    handle.write_at(&[0; 900], 0).unwrap();
+    assert_eq!(handle.write_at(&[0; 200], 900).unwrap_err().kind(), ErrorKind::StorageFull);
+
+    drop(handle);
     fs.remove_file(Path::new("a")).unwrap();
     assert_eq!(fs.available_bytes(Path::new("")).unwrap(), 1000);
 }
@@ -96,11 +106,13 @@ fn full_disk_returns_storage_full_and_allocation_counts() {
 #[test]
 fn after_a_power_cut_everything_fails() {
     let fs = SimFs::new();
-    let f = file(&fs, "a", b"x");
+    let handle = file(&fs, "a", b"x");
+
     fs.power_cut_at(fs.operations() + 1);
-    f.sync_all().unwrap();
-    assert!(f.write_at(b"y", 0).is_err());
-    assert!(f.read_at(&mut [0], 0).is_err());
+    handle.sync_all().unwrap();
+
+    assert!(handle.write_at(b"y", 0).is_err());
+    assert!(handle.read_at(&mut [0], 0).is_err());
     assert!(fs.open(Path::new("a"), OpenMode::Read).is_err());
     assert!(fs.crash(Survivors::None).operations() == 0);
 }
@@ -108,10 +120,12 @@ fn after_a_power_cut_everything_fails() {
 #[test]
 fn a_torn_write_leaves_its_beginning() {
     let fs = SimFs::new();
-    let f = file(&fs, "a", b"......");
+    let handle = file(&fs, "a", b"......");
     fs.tear_write(2, 2);
-    f.write_at(b"whole!", 0).unwrap();
-    assert!(f.write_at(b"abcdef", 0).is_err());
+
+    handle.write_at(b"whole!", 0).unwrap();
+    assert!(handle.write_at(b"abcdef", 0).is_err());
+
     assert_eq!(content(&fs.crash(Survivors::All), "a").unwrap(), b"abole!");
 }
 
@@ -120,8 +134,10 @@ fn a_lock_is_exclusive_until_its_file_is_closed() {
     let fs = SimFs::new();
     let first = file(&fs, "a", b"");
     let second = fs.open(Path::new("a"), OpenMode::ReadWrite).unwrap();
+
     assert!(first.try_lock_exclusive().unwrap());
     assert!(!second.try_lock_exclusive().unwrap());
+
     drop(first);
     assert!(second.try_lock_exclusive().unwrap());
 }
@@ -129,9 +145,11 @@ fn a_lock_is_exclusive_until_its_file_is_closed() {
 #[test]
 fn a_removed_file_stays_readable_while_open() {
     let fs = SimFs::new();
-    let f = file(&fs, "d", b"x");
+    let handle = file(&fs, "d", b"x");
+
     fs.remove_file(Path::new("d")).unwrap();
     let mut byte = [0];
-    f.read_at(&mut byte, 0).unwrap();
+    handle.read_at(&mut byte, 0).unwrap();
+
     assert_eq!(&byte, b"x");
 }

@@ -47,6 +47,7 @@ pub(super) fn restrict(directory: &Path) -> io::Result<()> {
             "restricting it would lock out all other users: specify a subdirectory",
         ));
     }
+
     let mut options = File::options();
     options.access_mode(LOOK_AND_RESTRICT).custom_flags(DIRECTORY_ITSELF);
     // Use one handle for the check and the change, so that swapping the path in between has no
@@ -55,28 +56,35 @@ pub(super) fn restrict(directory: &Path) -> io::Result<()> {
     if opened.metadata()?.is_symlink() {
         return Err(refused("it is a link: name the directory itself"));
     }
+
     let kind = SeObjectType::SE_FILE_OBJECT;
-    let found = GetSecurityInfo(&opened, kind, SecurityInformation::Dacl)?;
+    let old_descriptor = GetSecurityInfo(&opened, kind, SecurityInformation::Dacl)?;
     let owner = owner_of(&opened)?;
-    let mut what = SecurityInformation::Dacl | SecurityInformation::ProtectedDacl;
+
+    let mut changed_parts = SecurityInformation::Dacl | SecurityInformation::ProtectedDacl;
     if !is_master(&owner) {
         refuse_other_user("it", &owner)?;
         // The current administrator has just created the directory. Change its owner, because the
         // service runs as SYSTEM and would reject a directory owned by that user.
-        what |= SecurityInformation::Owner;
+        changed_parts |= SecurityInformation::Owner;
     }
-    let old =
-        ConvertSecurityDescriptorToStringSecurityDescriptor(&found, SecurityInformation::Dacl)?;
+
+    let old_sddl = ConvertSecurityDescriptorToStringSecurityDescriptor(
+        &old_descriptor,
+        SecurityInformation::Dacl,
+    )?;
     let access: LocalBox<SecurityDescriptor> = ACCESS.parse()?;
-    SetSecurityInfo(&mut opened, kind, what, access.owner(), None, access.dacl(), None)?;
-    if old.to_string_lossy().starts_with("D:P") {
+    SetSecurityInfo(&mut opened, kind, changed_parts, access.owner(), None, access.dacl(), None)?;
+
+    if old_sddl.to_string_lossy().starts_with("D:P") {
         return Ok(());
     }
+
     // The contents are checked only now, when no user can add to them.
     check_contents(directory).or_else(|error| {
         // With the old ACL, the next attempt checks them again.
-        let what = SecurityInformation::Dacl | SecurityInformation::UnprotectedDacl;
-        SetSecurityInfo(&mut opened, kind, what, None, None, found.dacl(), None)?;
+        let changed_parts = SecurityInformation::Dacl | SecurityInformation::UnprotectedDacl;
+        SetSecurityInfo(&mut opened, kind, changed_parts, None, None, old_descriptor.dacl(), None)?;
         Err(error)
     })
 }
@@ -85,6 +93,7 @@ pub(super) fn restrict(directory: &Path) -> io::Result<()> {
 fn check_contents(directory: &Path) -> io::Result<()> {
     let mut options = File::options();
     options.access_mode(READ_OWNER).custom_flags(DIRECTORY_ITSELF);
+
     for entry in directory.read_dir()? {
         let path = entry?.path();
         let owner = match options.open(&path) {
@@ -96,13 +105,15 @@ fn check_contents(directory: &Path) -> io::Result<()> {
             refuse_other_user(&path.to_string_lossy(), &owner)?;
         }
     }
+
     Ok(())
 }
 
 /// Returns the SID of the file's owner, as text.
 fn owner_of(file: &File) -> io::Result<OsString> {
-    let found = GetSecurityInfo(file, SeObjectType::SE_FILE_OBJECT, SecurityInformation::Owner)?;
-    Ok(found.owner().map(ConvertSidToStringSid).transpose()?.unwrap_or_default())
+    let descriptor =
+        GetSecurityInfo(file, SeObjectType::SE_FILE_OBJECT, SecurityInformation::Owner)?;
+    Ok(descriptor.owner().map(ConvertSidToStringSid).transpose()?.unwrap_or_default())
 }
 
 fn is_master(owner: &OsStr) -> bool {
@@ -111,16 +122,17 @@ fn is_master(owner: &OsStr) -> bool {
 
 /// Fails unless the owner is the user of this process.
 fn refuse_other_user(name: &str, owner: &OsStr) -> io::Result<()> {
-    let own = current_process_sid()?;
-    if ConvertSidToStringSid(&own)? == owner {
+    let process_sid = current_process_sid()?;
+    if ConvertSidToStringSid(&process_sid)? == owner {
         return Ok(());
     }
+
     let owner = owner.display();
     Err(refused(format!(
         "{name} belongs to {owner}, who could have put anything there: check it, then remove it"
     )))
 }
 
-fn refused(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::PermissionDenied, why.into())
+fn refused(reason: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::PermissionDenied, reason.into())
 }

@@ -19,18 +19,22 @@ pub(super) fn check(path: &Path, user: u32) -> Result<(), OwnerError> {
             }
             read => read.map_err(|error| with_path(nearest, "get the owner of", error))?,
         };
-        let (owner, exists) = (metadata.uid(), nearest == path);
+
+        let owner = metadata.uid();
+        let exists = nearest == path;
         if owner != user && (exists || owner != ROOT_UID) {
             return Err(OwnerError::OtherUser { path: nearest.to_owned(), owner, user });
         }
+
         if exists && metadata.is_dir() {
-            let found = foreign_file(nearest, user);
-            if let Some((file, owner)) = found.map_err(|e| with_path(nearest, "list", e))? {
+            let foreign = foreign_file(nearest, user);
+            if let Some((file, owner)) = foreign.map_err(|e| with_path(nearest, "list", e))? {
                 return Err(OwnerError::Mixed { dir: nearest.to_owned(), file, owner, user });
             }
         }
         break;
     }
+
     Ok(())
 }
 
@@ -38,7 +42,7 @@ pub(super) fn check(path: &Path, user: u32) -> Result<(), OwnerError> {
 fn foreign_file(dir: &Path, user: u32) -> io::Result<Option<(PathBuf, u32)>> {
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        let found = std::fs::symlink_metadata(entry.path()).and_then(|metadata| {
+        let foreign = std::fs::symlink_metadata(entry.path()).and_then(|metadata| {
             // A link's owner has no effect, and root owns `lost+found` on every mount point.
             if metadata.is_symlink() || entry.file_name() == "lost+found" {
                 Ok(None)
@@ -50,12 +54,14 @@ fn foreign_file(dir: &Path, user: u32) -> io::Result<Option<(PathBuf, u32)>> {
                 Ok(None)
             }
         });
-        match found {
+
+        match foreign {
             Ok(None) => {}
             // A running server has removed the file since it was listed.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            found => return found,
+            foreign => return foreign,
         }
     }
+
     Ok(None)
 }

@@ -20,6 +20,7 @@ pub(super) fn read_exact_at(file: &File, mut buf: &mut [u8], mut offset: u64) ->
             Err(error) => return Err(error),
         }
     }
+
     Ok(())
 }
 
@@ -35,6 +36,7 @@ pub(super) fn write_all_at(file: &File, mut buf: &[u8], mut offset: u64) -> io::
             Err(error) => return Err(error),
         }
     }
+
     Ok(())
 }
 
