@@ -102,8 +102,14 @@ impl Directory {
     }
 
     fn with_tls(rules: DirectoryRules, tls: Arc<ClientConfig>) -> Self {
-        let (failed_at, refusal, failed_lookup) = Default::default();
-        Self { rules, tls, preferred: AtomicUsize::new(0), failed_at, refusal, failed_lookup }
+        Self {
+            rules,
+            tls,
+            preferred: AtomicUsize::new(0),
+            failed_at: Mutex::default(),
+            refusal: Mutex::default(),
+            failed_lookup: Mutex::default(),
+        }
     }
 
     /// Checks periodically that every controller answers, and records the result in `fault`. Never
@@ -122,12 +128,14 @@ impl Directory {
                 });
                 faults.extend(answer.await.err().map(|error| format!("{controller}: {error}")));
             }
+
             // Requests of existing sessions need not find out about an outage by waiting.
             let is_down = faults.len() == self.rules.controllers.len();
             if is_down || was_down {
                 *self.failed_at.lock() = is_down.then(Instant::now);
             }
             was_down = is_down;
+
             faults.extend(self.refusal.lock().clone());
             let pause = if faults.is_empty() {
                 fault.clear();
@@ -143,17 +151,20 @@ impl Directory {
     /// Connects to a controller as the service account.
     async fn connect(&self, controller: &str) -> Result<Connection, String> {
         let mut connection = Connection::open(controller, &self.tls).await?;
-        let why = match connection.bind(&self.rules.user, &self.rules.password).await? {
+        let reason = match connection.bind(&self.rules.user, &self.rules.password).await? {
             PasswordCheck::Accepted => None,
             PasswordCheck::MustChange => Some("its password has expired"),
             PasswordCheck::Refused => {
                 Some("its name or password is wrong, or it is disabled or locked")
             }
         };
+
         let user = &self.rules.user;
-        let refusal =
-            why.map(|why| format!("the service account {user} (directory.user) is refused: {why}"));
+        let refusal = reason.map(|reason| {
+            format!("the service account {user} (directory.user) is refused: {reason}")
+        });
         self.refusal.lock().clone_from(&refusal);
+
         refusal.map_or(Ok(connection), Err)
     }
 
@@ -169,28 +180,37 @@ impl Directory {
         query: AccountQuery<'_>,
         now: Timestamp,
     ) -> Result<Option<FoundAccount>, DirectoryError> {
-        let (controllers, mut faults) = (&self.rules.controllers, Vec::new());
+        let controllers = &self.rules.controllers;
+        let mut faults = Vec::new();
         let first = self.preferred.load(Ordering::Relaxed);
+
         for turn in first..first + controllers.len() {
             let index = turn % controllers.len();
             let Some(controller) = controllers.get(index) else { continue };
             match self.at_controller(controller, self.find_at(controller, query, now)).await {
-                Ok(found) => {
+                Ok(account) => {
                     self.preferred.store(index, Ordering::Relaxed);
                     *self.failed_at.lock() = None;
-                    return Ok(found);
+                    return Ok(account);
                 }
                 Err(error) => {
-                    tracing::warn!(%controller, %error, event = "directory.controller_failed", "a domain controller did not answer a login; the next one is tried");
+                    tracing::warn!(
+                        %controller,
+                        %error,
+                        event = "directory.controller_failed",
+                        "a domain controller did not answer a login; the next one is tried"
+                    );
                     faults.push(format!("{controller}: {error}"));
                 }
             }
         }
+
         // Anybody can send a name, such as that of an account that may not be read. That must not
         // suspend the refresh that ends the sessions of disabled accounts.
         if matches!(query, AccountQuery::Sid(_)) {
             *self.failed_at.lock() = Some(Instant::now());
         }
+
         Err(DirectoryError(faults.join("; ")))
     }
 
@@ -265,6 +285,7 @@ impl Directory {
             begin(format!("Connection to {controller}"));
             let opened = self.at_controller(controller, Connection::open(controller, &self.tls));
             let mut connection = opened.await?;
+
             begin(format!("Login of the service account at {controller}"));
             let problem = match connection.bind(&self.rules.user, &self.rules.password).await {
                 Ok(PasswordCheck::Accepted) => continue,
@@ -278,6 +299,7 @@ impl Directory {
             };
             return Err(problem.to_owned());
         }
+
         Ok(())
     }
 

@@ -139,10 +139,15 @@ impl Fetcher {
         options: FetchOptions,
         proxy: Option<ProxySettings>,
     ) -> Result<Self, TlsError> {
-        let proxy_is_invalid = proxy.as_ref().is_some_and(|own| proxy::parse(own).is_err());
+        let proxy_is_invalid =
+            proxy.as_ref().is_some_and(|settings| proxy::parse(settings).is_err());
         let resolver = SharedResolver::default();
+
         let mut fetcher = Self { client: None, options, proxy_is_invalid, proxy, resolver };
-        fetcher.client = tls.map(|tls| fetcher.build_client(tls)).transpose()?;
+        if let Some(tls) = tls {
+            fetcher.client = Some(fetcher.build_client(tls)?);
+        }
+
         Ok(fetcher)
     }
 
@@ -162,6 +167,7 @@ impl Fetcher {
         if let Some(Ok(parsed)) = self.proxy.as_ref().map(proxy::parse) {
             builder = builder.proxy(parsed);
         }
+
         Ok(builder.build().map_err(|error| rustls::Error::General(with_causes(&error)))?)
     }
 
@@ -169,8 +175,10 @@ impl Fetcher {
         if let Some(client) = &self.client {
             return Ok(client.clone());
         }
+
         let roots = TrustedCas::System.certificates().await;
         let roots = roots.map_err(|error| FetchError::Connect(error.to_string()))?;
+
         let client = provider_config(&roots).and_then(|tls| self.build_client(&tls));
         client.map_err(|error| FetchError::Connect(with_causes(&error)))
     }
@@ -208,9 +216,11 @@ impl Fetcher {
         if !Self::accepts_url(url) {
             return Err(FetchError::Url(url.to_owned()));
         }
+
         let request = request.uri(url).body(Full::new(body));
         let request = request.map_err(|error| FetchError::Http(error.to_string()))?;
         self.resolve(request.uri()).await?;
+
         self.with_timeout(async {
             let (head, body) = self.execute(request).await?.into_parts();
             match Limited::new(body, max_bytes).collect().await {
@@ -246,8 +256,10 @@ impl Fetcher {
         if self.proxy_is_invalid && url.scheme_str() == Some("https") && !proxy::is_loopback(host) {
             return Err(FetchError::Proxy);
         }
+
         let proxy = self.proxy.as_ref().and_then(|settings| settings.proxy_for(url));
         let host = proxy.as_ref().and_then(|proxy| proxy.uri().host()).unwrap_or(host);
+
         let resolved = net::resolve(host).await.map(drop);
         resolved.map_err(|error| FetchError::Connect(error.context(host).to_string()))
     }
@@ -266,14 +278,16 @@ impl Fetcher {
     {
         let request = reqwest::Request::try_from(request.map(reqwest::Body::wrap));
         let request = request.map_err(|error| FetchError::Http(describe(&error)))?;
+
         let url = request.url();
         let host = url.host_str().unwrap_or_default();
         let address = format!("{host}:{}", url.port_or_known_default().unwrap_or_default());
+
         let client = self.client().await?;
         match client.execute(request).await {
             Ok(response) => {
-                let from = response.remote_addr().filter(|_| !response.status().is_server_error());
-                *self.resolver.preferred.lock() = from.map(|from| from.ip());
+                let peer = response.remote_addr().filter(|_| !response.status().is_server_error());
+                *self.resolver.preferred.lock() = peer.map(|peer| peer.ip());
                 Ok(response.into())
             }
             Err(error) if error.is_connect() => {
@@ -308,6 +322,7 @@ mod tests {
         for good in ["https://idp.example/keys?a=1", "https://[::1]:8443"] {
             assert!(Fetcher::accepts_url(good), "{good}");
         }
+
         let bad = ["http://idp.example/", "file:///etc/passwd", "/keys", "", "https://u@h/"];
         for bad in bad.into_iter().chain(["https://h:99999/", "https://[::1]:x/"]) {
             assert!(!Fetcher::accepts_url(bad), "{bad}");
@@ -329,6 +344,7 @@ mod tests {
             let url = listener.local_addr().unwrap().to_string();
             let settings = ProxySettings { url, no_proxy: String::new() };
             let fetcher = Fetcher::with_proxy(Some(&*tls), options, Some(settings)).unwrap();
+
             let (accepted, mut has_accepted) = tokio::sync::oneshot::channel();
             let proxy = tokio::spawn(async move {
                 let (mut stream, _) = listener.accept().await.unwrap();
@@ -341,11 +357,14 @@ mod tests {
                     tokio::time::sleep(WAIT_TIMEOUT / 10).await;
                 }
             });
+
             let request = fetcher.get("https://idp.example/keys", 1);
             let ended = tokio::time::timeout(WAIT_TIMEOUT * 3, request).await;
             let error = ended.unwrap().unwrap_err();
+
             assert!(matches!(error, FetchError::Connect(_) | FetchError::Timeout(_)), "{error}");
             assert_eq!(has_accepted.try_recv(), Ok(()), "the request bypassed the proxy: {error}");
+
             proxy.abort();
             tokio::time::resume();
         }
@@ -355,8 +374,10 @@ mod tests {
     async fn connection_error_names_the_address_but_not_the_query() {
         let provider = TestProvider::start(&[]).await;
         let fetcher = provider.fetcher();
+
         let error = fetcher.get("https://127.0.0.1:1/in?token=secret", 1).await.unwrap_err();
         let message = with_causes(&error);
+
         assert!(message.starts_with("no connection: 127.0.0.1:1: "), "{message}");
         assert!(!message.contains("secret"), "{message}");
     }

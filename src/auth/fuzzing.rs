@@ -15,17 +15,20 @@ pub fn certificate(bytes: &[u8]) -> bool {
     let chain: Vec<Vec<u8>> = parts(bytes).into_iter().map(<[u8]>::to_vec).collect();
     // Code that stores evidence calls this on unverified chains.
     drop(chain_not_before(&chain));
-    let first = chain.first().map(|first| Leaf::read(first));
+
+    let leaf = chain.first().map(|der| Leaf::read(der));
     let peer = PeerCertificates::new(chain, SocketAddr::from(([127, 0, 0, 1], 1)));
     let Ok(caller) = identify(&peer, authorities(), CLUSTER, NOW) else { return false };
+
     let name = caller.actor().spiffe_uri(CLUSTER);
-    assert!(first.is_some_and(|first| first.is_ok_and(|leaf| leaf.uri == name)), "{name}");
+    assert!(leaf.is_some_and(|leaf| leaf.is_ok_and(|leaf| leaf.uri == name)), "{name}");
     true
 }
 
 /// Parses a certificate's URI. An accepted URI must be in canonical form.
 pub(crate) fn certificate_name(bytes: &[u8]) -> bool {
     let Ok(uri) = std::str::from_utf8(bytes) else { return false };
+
     let actor = Actor::from_spiffe_uri(uri, CLUSTER);
     actor.is_ok_and(|actor| {
         assert_eq!(actor.spiffe_uri(CLUSTER), uri);
@@ -44,6 +47,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         ("agent", Actor::Agent(DeviceId::from_bytes([0xd1; 16]))),
         ("operator", Actor::Operator("alice".parse().unwrap())),
     ];
+
     let mut seeds = Vec::new();
     for (kind, actor) in actors {
         let uri = actor.spiffe_uri(CLUSTER);
@@ -51,6 +55,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         seeds.push(("certificate", kind.to_owned(), chain));
         seeds.push(("certificate_name", kind.to_owned(), uri.into_bytes()));
     }
+
     seeds
 }
 
@@ -59,7 +64,8 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
 fn authorities() -> &'static crate::Authorities {
     static CAS: std::sync::OnceLock<crate::Authorities> = std::sync::OnceLock::new();
     CAS.get_or_init(|| {
-        let (agent, operator) = (authority(("agent", 2)), authority(("operator", 3)));
+        let agent = authority(("agent", 2));
+        let operator = authority(("operator", 3));
         crate::Authorities::new(node_ca().clone(), agent, operator).expect("three CAs")
     })
 }

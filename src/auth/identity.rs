@@ -48,6 +48,7 @@ impl AuthoritySet {
         if agents.overlaps(&self.node) || agents.overlaps(&self.operator) {
             return Err(IdentityError::SharedCa);
         }
+
         Ok(Self { agents, own_agents, ..self })
     }
 }
@@ -66,10 +67,11 @@ impl Authorities {
         if node.overlaps(&agent) || node.overlaps(&operator) || agent.overlaps(&operator) {
             return Err(IdentityError::SharedCa);
         }
+
         let agents = agent.clone();
-        let kinds =
+        let cas =
             AuthoritySet { node, agent, own_agents: Vec::new(), agents, operator, generation: 0 };
-        Ok(Self(Arc::new(RwLock::new(kinds))))
+        Ok(Self(Arc::new(RwLock::new(cas))))
     }
 
     /// Replaces the configured CAs with those of `others`, and keeps the cluster's own agent CAs.
@@ -80,9 +82,10 @@ impl Authorities {
     /// CAs is among the new node or operator CAs.
     pub fn replace(&self, others: &Self) -> Result<(), IdentityError> {
         let others = others.0.read().clone();
-        let mut kinds = self.0.write();
-        let generation = kinds.generation.saturating_add(1);
-        *kinds = AuthoritySet { generation, ..others.with_own_agents(kinds.own_agents.clone())? };
+
+        let mut cas = self.0.write();
+        let generation = cas.generation.saturating_add(1);
+        *cas = AuthoritySet { generation, ..others.with_own_agents(cas.own_agents.clone())? };
         Ok(())
     }
 
@@ -96,9 +99,12 @@ impl Authorities {
     /// # Errors
     /// Fails, and changes nothing, if a certificate is not a CA's or is also the node CA or the
     /// operator CA.
-    pub fn set_own_agents(&self, own: Vec<CertificateDer<'static>>) -> Result<(), IdentityError> {
-        let mut kinds = self.0.write();
-        *kinds = kinds.clone().with_own_agents(own)?;
+    pub fn set_own_agents(
+        &self,
+        own_agents: Vec<CertificateDer<'static>>,
+    ) -> Result<(), IdentityError> {
+        let mut cas = self.0.write();
+        *cas = cas.clone().with_own_agents(own_agents)?;
         Ok(())
     }
 
@@ -130,8 +136,8 @@ impl Authorities {
     /// a configured CA.
     fn agent_ca_number(&self, anchor_index: usize) -> u32 {
         let configured = self.0.read().agent.certificates().len();
-        let own = anchor_index.saturating_add(1).saturating_sub(configured);
-        u32::try_from(own).unwrap_or(u32::MAX)
+        let number = anchor_index.saturating_add(1).saturating_sub(configured);
+        u32::try_from(number).unwrap_or(u32::MAX)
     }
 
     /// Returns the CA that may certify `actor`, or `None` for a login or a service account, which
@@ -183,7 +189,8 @@ pub struct Caller {
     accounts: Vec<User>,
     /// Whether the person who has logged in had a role when their groups were last asserted.
     has_role: bool,
-    /// The description of the groups in a verified token, for a person who turns out to have no role.
+    /// The description of the groups in a verified token, for a person who turns out to have no
+    /// role.
     no_role_error: Option<Arc<TokenError>>,
 }
 
@@ -207,21 +214,17 @@ impl Caller {
     /// Creates a caller that was authenticated without a certificate, as in a simulation. For
     /// certificates, the server uses only [`identify`].
     pub fn authenticated(actor: Actor, not_after: Timestamp, serial: impl Into<String>) -> Self {
-        let not_before = Timestamp::default();
-        let (certificate, address, claims) = (None, None, LoginClaims::default());
-        let serial = serial.into();
-        let (accounts, renewal) = (Vec::new(), None);
         Self {
             actor,
-            not_before,
+            not_before: Timestamp::default(),
             not_after,
-            serial,
-            certificate,
-            renewal,
+            serial: serial.into(),
+            certificate: None,
+            renewal: None,
             issuer: None,
-            address,
-            claims,
-            accounts,
+            address: None,
+            claims: LoginClaims::default(),
+            accounts: Vec::new(),
             has_role: false,
             no_role_error: None,
         }
@@ -279,7 +282,8 @@ impl Caller {
     /// Returns the facts about a user's certificate; `None` for all other callers.
     pub fn user_certificate(&self) -> Option<UserCertificate> {
         let Self { renewal, not_before, not_after, .. } = *self;
-        let (first, issuer) = (self.certificate?.fingerprint, self.issuer?);
+        let first = self.certificate?.fingerprint;
+        let issuer = self.issuer?;
         Some(UserCertificate { first, renewal, issuer, not_before, not_after })
     }
 
@@ -416,23 +420,27 @@ pub fn identify(
     let claimed = Actor::from_spiffe_uri(&Leaf::read(first)?.uri, cluster)?;
     let authority = authorities.for_actor(&claimed).ok_or(SpiffeError::Malformed)?;
     let (leaf, anchor_index) = authority.verify_with_anchor(peer.chain(), Purpose::Client, now)?;
+
     let agent_ca =
         matches!(claimed, Actor::Agent(_)).then(|| authorities.agent_ca_number(anchor_index));
-    let own = Fingerprint::of(first);
+
+    let presented = Fingerprint::of(first);
     // A device's fingerprint proves which keys are its own. The holder of a stolen agent CA must
     // not be able to claim the fingerprint of another certificate.
     let renews = leaf.renews.filter(|_| agent_ca.is_none());
-    let fingerprint = renews.unwrap_or(own);
+    let fingerprint = renews.unwrap_or(presented);
+
     let anchor = authority.certificates().get(anchor_index);
     let issuer =
         anchor.filter(|_| matches!(claimed, Actor::Operator(_))).map(|der| Fingerprint::of(der));
+
     let caller = Caller {
         actor: claimed,
         not_before: leaf.not_before,
         not_after: leaf.not_after,
         serial: leaf.serial,
         certificate: Some(PresentedCertificate { fingerprint, agent_ca }),
-        renewal: renews.map(|_| own),
+        renewal: renews.map(|_| presented),
         issuer,
         address: None,
         claims: LoginClaims::default(),

@@ -58,7 +58,8 @@ impl Denied {
     /// may exist outside the scope, or not at all.
     pub fn outside_groups(actor: &Actor) -> Self {
         let message = format!(
-            "nothing matches this id or name in the device groups that the grants of {actor} are limited to"
+            "nothing matches this id or name in the device groups that the grants of {actor} are \
+             limited to"
         );
         Self::new("OUTSIDE_GROUPS", message)
     }
@@ -101,7 +102,7 @@ impl Permit {
 
     /// Repeats the authorisation with the caller's current roles.
     pub fn check(&self, roles: &BTreeSet<Role>) -> Result<(), Denied> {
-        decide(self.actor(), (self.operation, self.device), roles)
+        decide(self.actor(), self.operation, self.device, roles)
     }
 }
 
@@ -113,17 +114,22 @@ pub fn authorize(
     (operation, device): (Operation, Option<DeviceId>),
     roles: &BTreeSet<Role>,
 ) -> Result<Permit, Denied> {
-    decide(caller.actor(), (operation, device), roles)?;
+    decide(caller.actor(), operation, device, roles)?;
+
     if caller.claims().lacks_second_factor && operation.needs_second_factor() {
         let message = if caller.claims().is_from_login_link {
-            "a login link is no second factor: log in with your second factor, or use your certificate on the command line"
+            "a login link is no second factor: log in with your second factor, or use your \
+             certificate on the command line"
         } else if caller.claims().service_token.is_some() {
-            "the login settings require a second factor for recovery keys, and the token of a service account is none: a person has to disclose the key"
+            "the login settings require a second factor for recovery keys, and the token of a \
+             service account is none: a person has to disclose the key"
         } else {
-            "recovery keys, approvals and changes need a login with a second factor: log out, and log in again with your second factor"
+            "recovery keys, approvals and changes need a login with a second factor: log out, and \
+             log in again with your second factor"
         };
         return Err(Denied::new("SECOND_FACTOR_REQUIRED", message.to_owned()));
     }
+
     Ok(Permit { caller: caller.clone(), operation, device })
 }
 
@@ -145,15 +151,18 @@ fn describe_operation(operation: Operation) -> String {
 
 fn decide(
     actor: &Actor,
-    (operation, device): (Operation, Option<DeviceId>),
+    operation: Operation,
+    device: Option<DeviceId>,
     roles: &BTreeSet<Role>,
 ) -> Result<(), Denied> {
-    let denied = |reason, what: &dyn fmt::Display| {
-        let (action, requirement) = (describe_operation(operation), what.to_string());
+    let denied = |reason, requirement: &dyn fmt::Display| {
+        let action = describe_operation(operation);
+        let requirement = requirement.to_string();
         let message = format!("{actor} may not {action}: {requirement}");
         Denied { reason, message, forbidden: Some(Box::new(Forbidden { action, requirement })) }
     };
-    let missing = |what: &dyn fmt::Display| Err(denied("ROLE_MISSING", what));
+    let missing = |requirement: &dyn fmt::Display| Err(denied("ROLE_MISSING", requirement));
+
     match (operation.rule(), actor) {
         (Rule::AnyAgent | Rule::AnyAgentOr(_), Actor::Agent(_))
         | (Rule::AnyOperator, Actor::Operator(_) | Actor::Oidc(_))
@@ -162,7 +171,9 @@ fn decide(
         (Rule::Person, Actor::Operator(_) | Actor::Agent(_) | Actor::Node(_)) => {
             Err(denied("NOT_A_PERSON", &"this requires an identity provider login"))
         }
-        (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(own)) if device == Some(*own) => Ok(()),
+        (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(agent)) if device == Some(*agent) => {
+            Ok(())
+        }
         (Rule::OwnAgent | Rule::OwnAgentOr(_), Actor::Agent(_)) => {
             Err(denied("FOREIGN_DEVICE", &"an agent may act only for its own device"))
         }
@@ -173,14 +184,15 @@ fn decide(
             | Rule::OwnServerOr(right),
             _,
         ) if actor.can_hold(right) => {
-            let any = right.roles();
-            let named = any.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(" or ");
-            if any.iter().any(|role| roles.contains(role))
+            let accepted = right.roles();
+            let role_names =
+                accepted.iter().map(|role| role.as_str()).collect::<Vec<_>>().join(" or ");
+            if accepted.iter().any(|role| roles.contains(role))
                 || bug_injection::is(InjectedBug::RolesUnchecked)
             {
                 Ok(())
             } else {
-                missing(&format_args!("this requires the role {named}"))
+                missing(&format_args!("this requires the role {role_names}"))
             }
         }
         (Rule::AnyAgent | Rule::OwnAgent, Actor::Node(_) | Actor::Operator(_) | Actor::Oidc(_))

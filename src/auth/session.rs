@@ -78,6 +78,7 @@ impl SessionKey {
         if self.kind != KeyKind::CommandLine {
             return Sha256::digest(self.secret.as_ref()).into();
         }
+
         let (code, verifier) = self.secret.split_at(CODE_BYTES);
         command_line_digest(code, &Sha256::digest(verifier))
     }
@@ -102,6 +103,7 @@ impl FromStr for SessionKey {
         let (number, digits) = text.split_once('.').ok_or_else(bad)?;
         let mut secret = Zeroizing::new([0; 32]);
         hex::decode_to_slice(digits, secret.as_mut()).map_err(|_| bad())?;
+
         // Number 0 would start a new session with a secret that an attacker has chosen.
         let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(bad)?;
         Ok(Self { number, secret, kind: KeyKind::Internal })

@@ -8,7 +8,8 @@ use holdfast_core::domain::FieldError;
 pub enum TokenError {
     /// OIDC is not configured on this server, so it accepts only certificates and no access tokens.
     #[error(
-        "this server takes no access tokens of a provider: oidc.audience is not in its configuration"
+        "this server takes no access tokens of a provider: oidc.audience is not in its \
+         configuration"
     )]
     Off,
     /// The call does not have exactly one `authorization: Bearer <JWT>` header, or the token is not
@@ -20,7 +21,8 @@ pub enum TokenError {
     TooLarge(usize),
     /// The token is unsigned, or signed with an algorithm that is not allowed.
     #[error(
-        "the access token is signed with the algorithm {0}, which is not in oidc.algorithms or does not fit the provider's key"
+        "the access token is signed with the algorithm {0}, which is not in oidc.algorithms or \
+         does not fit the provider's key"
     )]
     Algorithm(String),
     /// The provider has no key with the token's key id.
@@ -54,8 +56,8 @@ pub enum TokenError {
     NotYetValid,
     /// The access token lacks the claim that is configured to identify the user.
     #[error(
-        "the access token doesn't say whose it is: it has no claim {0:?}. The provider has to add it, or oidc.subject_claim on the servers \
-         has to name another one"
+        "the access token doesn't say whose it is: it has no claim {0:?}. The provider has to add \
+         it, or oidc.subject_claim on the servers has to name another one"
     )]
     NoSubject(String),
     /// The access token's subject is not 1 to 255 bytes of visible ASCII, so it cannot be recorded.
@@ -66,7 +68,9 @@ pub enum TokenError {
     Binding,
     /// The token has the form of a service account's, but the cluster has no such valid token.
     #[error(
-        "the token of the service account is unknown, is not approved yet, has expired or was revoked, possibly by a restore: an administrator can create one with `holdfast user token create`"
+        "the token of the service account is unknown, is not approved yet, has expired or was \
+         revoked, possibly by a restore: an administrator can create one with `holdfast user \
+         token create`"
     )]
     ServiceToken,
     /// The access token is rejected because it arrived on a connection with a device's or a
@@ -80,8 +84,9 @@ pub enum TokenError {
     NoRole(String),
     /// The provider omitted the groups from the token.
     #[error(
-        "the provider has left the groups out of the token, because there are too many (Entra ID: more than 200). Have it include only \
-         those that are assigned to the application, or roles of the application instead"
+        "the provider has left the groups out of the token, because there are too many (Entra ID: \
+         more than 200). Have it include only those that are assigned to the application, or roles \
+         of the application instead"
     )]
     GroupsOmitted,
 }

@@ -38,6 +38,7 @@ impl TrustedCas {
     /// Fails if the system's CAs are needed, and none can be read.
     pub async fn certificates(&self) -> io::Result<Certificates> {
         static THREAD: LazyLock<Bulkhead> = LazyLock::new(|| Bulkhead::new("system-cas", 1));
+
         match self {
             Self::Only(certificates) => Ok(Arc::clone(certificates)),
             Self::System => THREAD.run(READ_TIMEOUT, read_system_cas).await.map_err(|error| {
@@ -52,22 +53,25 @@ impl TrustedCas {
 
 fn read_system_cas() -> io::Result<Certificates> {
     static CACHE: Mutex<Option<(Instant, Certificates)>> = Mutex::new(None);
+
     let mut cache = CACHE.lock();
     if let Some((_, cached)) = cache.as_ref().filter(|(at, _)| at.elapsed() < CACHE_TTL) {
         return Ok(Arc::clone(cached));
     }
-    let found = rustls_native_certs::load_native_certs();
-    let certificates = usable(found.certs);
+
+    let loaded = rustls_native_certs::load_native_certs();
+    let certificates = usable(loaded.certs);
     if certificates.is_empty() {
-        let cause = found.errors.first().map(ToString::to_string);
+        let cause = loaded.errors.first().map(ToString::to_string);
         return Err(io::Error::other(cause.unwrap_or_else(|| "there are none".to_owned())));
     }
+
     *cache = Some((Instant::now(), Arc::clone(&certificates)));
     Ok(certificates)
 }
 
 /// Drops the certificates that rustls cannot parse, so that one does not invalidate a whole bundle.
 fn usable(mut certificates: Vec<CertificateDer<'static>>) -> Certificates {
-    certificates.retain(|one| RootCertStore::empty().add(one.clone()).is_ok());
+    certificates.retain(|der| RootCertStore::empty().add(der.clone()).is_ok());
     certificates.into()
 }

@@ -95,6 +95,7 @@ impl Lockout {
             Some(threshold) => ((threshold - 1).max(1), domain_window_ms),
             None => (ATTEMPTS_UNDER_UNREADABLE_POLICY, domain_window_ms.max(DEFAULT_WINDOW_MS)),
         };
+
         Self {
             threshold,
             limit: domain_limit.min(MAX_ATTEMPTS),
@@ -121,6 +122,7 @@ pub(super) async fn read(
 ) -> Result<Option<Account>, String> {
     let root = connection.read("", &["defaultNamingContext"]).await?;
     let base = root.text("defaultNamingContext").ok_or("it is not a domain controller")?;
+
     let mut matches = Vec::new();
     for filter in filters(query, base) {
         if matches.is_empty() {
@@ -128,30 +130,37 @@ pub(super) async fn read(
         }
     }
     let [Entry { dn, .. }] = matches.as_slice() else { return Ok(None) };
+
     // A controller computes `tokenGroups` only when a single object is read.
     let entry = connection.read(dn, ACCOUNT_ATTRIBUTES).await?;
     let hidden = |attribute: &str| {
         format!(
-            "directory.user may not read {attribute} of {dn}: see \"Set up login with Active Directory\" in the manual"
+            "directory.user may not read {attribute} of {dn}: see \"Set up login with Active \
+             Directory\" in the manual"
         )
     };
     let sid = entry.all("objectSid").find_map(sid_text).ok_or_else(|| hidden("objectSid"))?;
     let name = entry.text("sAMAccountName").ok_or_else(|| hidden("sAMAccountName"))?;
     let flags = entry.number("userAccountControl").ok_or_else(|| hidden("userAccountControl"))?;
+
     // Every account is in its primary group at least.
     let member_of: BTreeSet<_> = entry.all("tokenGroups").filter_map(sid_text).collect();
     if member_of.is_empty() {
         return Err(hidden("tokenGroups"));
     }
+
     let names = group_names(connection, base, &member_of).await?;
     let groups = member_of.iter().chain(&names).map(String::as_str);
     let claims = LoginClaims::new(entry.text("displayName").unwrap_or_default(), name, groups);
     let claims = LoginClaims { login_digest: rules.login_digest, ..claims };
+
     let accounts = rules.account_domains.iter().map(|domain| User::new(domain.as_str(), name));
     let accounts = accounts.collect::<Result<_, _>>().map_err(|error| error.to_string())?;
     let subject = OidcSubject::of_directory(&sid).map_err(|error| error.to_string())?;
+
     let end = now.as_millis().saturating_add(limits::MAX_ACCESS_TOKEN_AGE_S * 1000);
     let caller = Caller::from_token(subject, Timestamp::from_millis(end), claims, None);
+
     let has_expired = time_ms(&entry, "accountExpires").is_some_and(|at| at <= now.as_millis());
     Ok(Some(Account {
         dn: dn.clone(),
@@ -169,10 +178,12 @@ fn filters(query: AccountQuery<'_>, base: &str) -> Vec<String> {
         AccountQuery::Name(text) => text.trim(),
     };
     let Ok(user) = text.parse::<User>() else { return Vec::new() };
+
     let by_account_name = equals("sAMAccountName", user.name());
     if text.contains('\\') || user.domain().is_empty() {
         return vec![by_account_name];
     }
+
     // An account can log in as `name@dns.domain` even if its user principal name differs.
     let is_own_domain =
         format!("DC={}", user.domain().replace('.', ",DC=")).eq_ignore_ascii_case(base);
@@ -187,12 +198,14 @@ async fn group_names(
     sids: &BTreeSet<String>,
 ) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
-    for some in Vec::from_iter(sids).chunks(GROUPS_PER_SEARCH) {
-        let any_sid: String = some.iter().map(|sid| format!("(objectSid={sid})")).collect();
+    for chunk in Vec::from_iter(sids).chunks(GROUPS_PER_SEARCH) {
+        let any_sid: String = chunk.iter().map(|sid| format!("(objectSid={sid})")).collect();
         let filter = format!("(&(objectClass=group)(|{any_sid}))");
-        let found = connection.search(base, &filter, &["sAMAccountName"]).await?;
-        names.extend(found.iter().filter_map(|one| one.text("sAMAccountName")).map(str::to_owned));
+        let groups = connection.search(base, &filter, &["sAMAccountName"]).await?;
+        let account_names = groups.iter().filter_map(|group| group.text("sAMAccountName"));
+        names.extend(account_names.map(str::to_owned));
     }
+
     // A group must not be able to take the place of a SID by having it as its name.
     names.retain(|name| OidcSubject::of_directory(&name.to_uppercase()).is_err());
     Ok(names)
@@ -210,22 +223,32 @@ async fn lockout(
         let window_ms = entry.number(window)?.unsigned_abs() / 10_000;
         Some((u32::try_from(entry.number(threshold)?).ok()?, window_ms))
     };
+
     let domain = values(connection.read(base, &DOMAIN_POLICY).await?, DOMAIN_POLICY);
     let domain = domain.ok_or("directory.user may not read the domain's lockout policy")?;
     let policy = match account.text("msDS-ResultantPSO") {
         Some(dn) => values(connection.read(dn, &ACCOUNT_POLICY).await?, ACCOUNT_POLICY),
         None => Some(domain),
     };
+
     let (threshold, window_ms) = policy.unzip();
     let window_ms = window_ms.unwrap_or(domain.1);
+
     let is_recent = |at: u64| now.as_millis() < at.saturating_add(window_ms);
-    let wrong = account.number("badPwdCount").unwrap_or_default();
-    let wrong = if time_ms(account, "badPasswordTime").is_some_and(is_recent) { wrong } else { 0 };
+    let wrong_passwords = account.number("badPwdCount").unwrap_or_default();
+    let wrong_passwords = if time_ms(account, "badPasswordTime").is_some_and(is_recent) {
+        wrong_passwords
+    } else {
+        0
+    };
+
     let flags = account.number("msDS-User-Account-Control-Computed").unwrap_or_default();
     let is_exhausted = flags & LOCKED != 0
-        || threshold.is_some_and(|threshold| threshold > 1 && wrong >= i64::from(threshold - 1));
+        || threshold
+            .is_some_and(|threshold| threshold > 1 && wrong_passwords >= i64::from(threshold - 1));
     // Without a known threshold and window, the controller's count has no meaning.
-    let domain_count = threshold.and_then(|_| u32::try_from(wrong).ok()).unwrap_or_default();
+    let domain_count =
+        threshold.and_then(|_| u32::try_from(wrong_passwords).ok()).unwrap_or_default();
     Ok(Lockout { is_exhausted, domain_count, ..Lockout::new(threshold, window_ms) })
 }
 
@@ -239,7 +262,8 @@ fn time_ms(entry: &Entry, attribute: &str) -> Option<u64> {
 pub(super) fn sid_text(bytes: &[u8]) -> Option<String> {
     let ([1, count, authority @ ..], rest) = bytes.split_first_chunk::<8>()? else { return None };
     let (parts, []) = rest.as_chunks::<4>() else { return None };
-    let authority = authority.iter().fold(0_u64, |all, byte| (all << 8) | u64::from(*byte));
+
+    let authority = authority.iter().fold(0_u64, |value, byte| (value << 8) | u64::from(*byte));
     let numbers: String =
         parts.iter().map(|part| format!("-{}", u32::from_le_bytes(*part))).collect();
     (parts.len() == usize::from(*count)).then(|| format!("S-1-{authority}{numbers}"))
@@ -251,23 +275,26 @@ mod tests {
 
     #[test]
     fn names_are_escaped_and_only_the_own_dns_domain_is_implicit() {
-        let of = |text: &str| filters(AccountQuery::Name(text), "DC=corp,DC=example");
+        let filters_for = |text: &str| filters(AccountQuery::Name(text), "DC=corp,DC=example");
+
         for text in ["hugo", " hugo ", "CORP\\hugo"] {
-            assert_eq!(of(text), ["(sAMAccountName=hugo)"]);
+            assert_eq!(filters_for(text), ["(sAMAccountName=hugo)"]);
         }
+
         let both = ["(userPrincipalName=hugo@Corp.Example)", "(sAMAccountName=hugo)"];
-        assert_eq!(of("hugo@Corp.Example"), both);
-        assert_eq!(of("hugo@other.example"), ["(userPrincipalName=hugo@other.example)"]);
-        assert_eq!(of("*)(cn=*"), ["(sAMAccountName=\\2a\\29\\28cn=\\2a)"]);
+        assert_eq!(filters_for("hugo@Corp.Example"), both);
+        assert_eq!(filters_for("hugo@other.example"), ["(userPrincipalName=hugo@other.example)"]);
+
+        assert_eq!(filters_for("*)(cn=*"), ["(sAMAccountName=\\2a\\29\\28cn=\\2a)"]);
         for text in ["", "hugo\0", "CORP\\", &"x".repeat(257)] {
-            assert!(of(text).is_empty(), "{text:?}");
+            assert!(filters_for(text).is_empty(), "{text:?}");
         }
     }
 
     #[test]
     fn limit_is_below_the_threshold_and_at_most_five() {
         let limit = |threshold| Lockout::new(threshold, 1_800_000).limit;
-        assert_eq!([0, 1, 2, 3, 6, 50].map(|one| limit(Some(one))), [5, 1, 1, 2, 5, 5]);
+        assert_eq!([0, 1, 2, 3, 6, 50].map(|threshold| limit(Some(threshold))), [5, 1, 1, 2, 5, 5]);
         assert_eq!(limit(None), 2);
         assert_eq!(Lockout::new(Some(3), 1_800_000).window_ms, 1_860_000);
         assert_eq!(Lockout::new(Some(0), 0).window_ms, 960_000);
@@ -279,8 +306,9 @@ mod tests {
             let lockout = Lockout::new(threshold, 1_800_000);
             (lockout.self_service_limit(), lockout.reserve)
         };
-        let found = [0, 1, 2, 3, 4, 5, 10, 50].map(|one| shares(Some(one)));
-        assert_eq!(found, [(5, 5), (0, 1), (0, 1), (1, 1), (1, 2), (2, 2), (4, 5), (5, 5)]);
+
+        let by_threshold = [0, 1, 2, 3, 4, 5, 10, 50].map(|threshold| shares(Some(threshold)));
+        assert_eq!(by_threshold, [(5, 5), (0, 1), (0, 1), (1, 1), (1, 2), (2, 2), (4, 5), (5, 5)]);
         assert_eq!(shares(None), (1, 1));
     }
 

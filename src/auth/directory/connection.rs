@@ -40,6 +40,7 @@ impl Entry {
     fn parse(raw: ResultEntry) -> Option<Self> {
         let mut parts = raw.0.expect_constructed()?.into_iter();
         let dn = String::from_utf8(parts.next()?.expect_primitive()?).ok()?;
+
         let mut values = Vec::new();
         for attribute in parts.next()?.expect_constructed()? {
             let mut attribute = attribute.expect_constructed()?.into_iter();
@@ -48,12 +49,14 @@ impl Entry {
                 values.push((name.clone(), value.expect_primitive()?));
             }
         }
+
         Some(Self { dn, values })
     }
 
     pub(super) fn all<'a>(&'a self, attribute: &'a str) -> impl Iterator<Item = &'a [u8]> {
-        let own = self.values.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(attribute));
-        own.map(|(_, value)| value.as_slice())
+        let matching =
+            self.values.iter().filter(move |(name, _)| name.eq_ignore_ascii_case(attribute));
+        matching.map(|(_, value)| value.as_slice())
     }
 
     pub(super) fn text<'a>(&'a self, attribute: &'a str) -> Option<&'a str> {
@@ -77,8 +80,10 @@ impl Connection {
         let (host, port) = host_and_port(url);
         let tcp = net::connect(&host, port).await.map_err(|error| error.to_string())?;
         let tcp = StdStream::Tcp(tcp.into_std().map_err(|error| error.to_string())?);
+
         let settings = LdapConnSettings::new().set_config(Arc::clone(tls)).set_std_stream(tcp);
         let (io, ldap) = LdapConnAsync::with_settings(settings, url).await.map_err(describe)?;
+
         let mut driver = JoinSet::new();
         // An I/O error also fails the pending operation, which reports it.
         driver.spawn(async move { drop(io.drive().await) });
@@ -95,6 +100,7 @@ impl Connection {
         if password.is_empty() || password.contains('\0') {
             return Ok(PasswordCheck::Refused);
         }
+
         let result = self.ldap.simple_bind(name, password).await.map_err(describe)?;
         let must_change = ["data 532", "data 773"].iter().any(|code| result.text.contains(code));
         match result.rc {
@@ -117,8 +123,8 @@ impl Connection {
 
     /// Returns one object. It has no attributes if it does not exist or may not be read.
     pub(super) async fn read(&mut self, dn: &str, attributes: &[&str]) -> Result<Entry, String> {
-        let mut found = self.entries(dn, Scope::Base, "(objectClass=*)", attributes).await?;
-        Ok(found.pop().unwrap_or_default())
+        let mut entries = self.entries(dn, Scope::Base, "(objectClass=*)", attributes).await?;
+        Ok(entries.pop().unwrap_or_default())
     }
 
     async fn entries(
@@ -128,11 +134,12 @@ impl Connection {
         filter: &str,
         attributes: &[&str],
     ) -> Result<Vec<Entry>, String> {
-        let found = self.ldap.search(base, scope, filter, attributes).await.map_err(describe)?;
-        if found.1.rc == NO_SUCH_OBJECT {
+        let response = self.ldap.search(base, scope, filter, attributes).await.map_err(describe)?;
+        if response.1.rc == NO_SUCH_OBJECT {
             return Ok(Vec::new());
         }
-        let entries = found.success().map_err(describe)?.0.into_iter().map(Entry::parse);
+
+        let entries = response.success().map_err(describe)?.0.into_iter().map(Entry::parse);
         entries.collect::<Option<_>>().ok_or_else(|| "a search result is malformed".to_owned())
     }
 }
@@ -145,11 +152,13 @@ pub(super) fn host_and_port(url: &str) -> (String, u16) {
 
 fn describe(error: LdapError) -> String {
     if let LdapError::Io { source } = &error
-        && let Some((why, fingerprint)) = rejected_certificate(source)
+        && let Some((reason, fingerprint)) = rejected_certificate(source)
     {
         return format!(
-            "its certificate ({fingerprint}) is refused: {why}. Add its CA, or the certificate itself, to directory.ca_file"
+            "its certificate ({fingerprint}) is refused: {reason}. Add its CA, or the certificate \
+             itself, to directory.ca_file"
         );
     }
+
     error.to_string().replace(char::is_control, "")
 }

@@ -64,8 +64,9 @@ impl Condition {
 
     fn matches(&self, entry: &Entry) -> bool {
         let has = |attribute, name: &str| {
-            entry.text(attribute).is_some_and(|own| own.to_lowercase() == name.to_lowercase())
+            entry.text(attribute).is_some_and(|value| value.to_lowercase() == name.to_lowercase())
         };
+
         match self {
             Self::Sid(sid) => entry.all("objectSid").find_map(sid_text).as_ref() == Some(sid),
             Self::AccountName(name) => has("sAMAccountName", name),
@@ -98,9 +99,12 @@ pub(super) async fn read(
     let distinct: BTreeSet<_> = wanted.iter().flatten().collect();
     let mut entries = Vec::new();
     for chunk in Vec::from_iter(distinct).chunks(NAMES_PER_SEARCH) {
-        let any: String = chunk.iter().map(|condition| condition.filter()).collect();
-        entries.extend(connection.search(base, &format!("(&{class}(|{any}))"), ATTRIBUTES).await?);
+        let any_condition: String = chunk.iter().map(|condition| condition.filter()).collect();
+        entries.extend(
+            connection.search(base, &format!("(&{class}(|{any_condition}))"), ATTRIBUTES).await?,
+        );
     }
+
     entries.sort_by(|first, second| first.dn.cmp(&second.dn));
     entries.dedup_by(|first, second| first.dn == second.dn);
 
@@ -129,13 +133,15 @@ fn conditions(
     kind: PrincipalKind,
     own_domains: &[String],
 ) -> Vec<Condition> {
-    let is_own = |domain: &str| own_domains.iter().any(|own| own.eq_ignore_ascii_case(domain));
+    let is_own =
+        |domain: &str| own_domains.iter().any(|own_domain| own_domain.eq_ignore_ascii_case(domain));
     let account = |name: &str| Condition::AccountName(name.to_owned());
 
     let text = match name {
         PrincipalName::Typed(text) => text.trim(),
         PrincipalName::Reported(user, domains) => {
-            let mut spellings = own_domains.iter().flat_map(|own| User::new(own, user.name()));
+            let mut spellings =
+                own_domains.iter().flat_map(|domain| User::new(domain, user.name()));
             return if spellings.any(|spelling| domains.is_same_person(&spelling, user)) {
                 vec![account(user.name())]
             } else if user.domain().contains('.') {
@@ -149,6 +155,7 @@ fn conditions(
     if let Ok(sid) = OidcSubject::of_directory(&text.to_uppercase()) {
         return vec![Condition::Sid(sid.subject().to_owned())];
     }
+
     let mut conditions = Vec::new();
     match (text.split_once('\\'), text.rsplit_once('@')) {
         (Some((domain, name)), _) => conditions.extend(is_own(domain).then(|| account(name))),
@@ -161,6 +168,7 @@ fn conditions(
         }
         (None, None) => conditions.push(account(text)),
     }
+
     // A controller rejects a filter with an empty value.
     conditions.retain(|condition| *condition != account(""));
     conditions

@@ -26,6 +26,7 @@ pub(super) fn is_loopback(host: &str) -> bool {
 fn parse_url(value: &str) -> Option<Url> {
     let default_scheme = if value.contains("://") { "" } else { "http://" };
     let url = Url::parse(&format!("{default_scheme}{value}")).ok()?;
+
     // `reqwest` parses the URL again as a `Uri`, and connects directly if that fails.
     let uri: Uri = url.as_str().parse().ok()?;
     matches!(uri.scheme_str(), Some("http" | "https")).then_some(url)

@@ -39,8 +39,12 @@ impl KeyRefreshTimes {
     /// Creates the key refresh schedule from the configured times and two fixed ones: at least ten
     /// seconds between refreshes, and a wait of at most two seconds per call.
     pub const fn new(refresh: Duration, max_age: Duration) -> Self {
-        let (pause, wait_timeout) = (Duration::from_secs(10), Duration::from_secs(2));
-        Self { refresh, max_age, min_interval: pause, wait_timeout }
+        Self {
+            refresh,
+            max_age,
+            min_interval: Duration::from_secs(10),
+            wait_timeout: Duration::from_secs(2),
+        }
     }
 }
 
@@ -111,6 +115,7 @@ impl TokenVerifier {
         if self.keys_age().is_none_or(|age| age > self.times.min_interval) {
             self.wait_for_refresh().await;
         }
+
         let cached = self.cached.read();
         cached
             .as_ref()
@@ -174,6 +179,7 @@ impl TokenVerifier {
         if !self.request_refresh() {
             return false;
         }
+
         let changed = tokio::time::timeout(self.times.wait_timeout, rounds.changed()).await;
         matches!(changed, Ok(Ok(())))
     }
@@ -188,6 +194,7 @@ impl TokenVerifier {
         if refresh_state.began.is_some_and(|began| began.elapsed() < self.times.min_interval) {
             return false;
         }
+
         self.refresh_requested.notify_one();
         true
     }
@@ -198,6 +205,7 @@ impl TokenVerifier {
         loop {
             let refreshed = self.refresh().await;
             fault.record(&refreshed);
+
             let pause = match refreshed {
                 Ok(()) => self.times.refresh,
                 Err(_) => self.times.min_interval.min(self.times.refresh),
@@ -217,10 +225,12 @@ impl TokenVerifier {
             refresh_state.running = true;
             refresh_state.began = Some(Instant::now());
         }
-        let found = self.fetch().await;
-        let outcome = match found {
+
+        let fetched = self.fetch().await;
+        let outcome = match fetched {
             Ok((metadata, signer)) => {
-                let (signer, at) = (signer.map(Arc::new), Instant::now());
+                let signer = signer.map(Arc::new);
+                let at = Instant::now();
                 *self.cached.write() = Some(CachedProvider { metadata, signer, at });
                 Ok(())
             }
@@ -229,12 +239,14 @@ impl TokenVerifier {
                 Err(error)
             }
         };
+
         {
             let mut refresh_state = self.refresh_state.lock();
             refresh_state.running = false;
             refresh_state.failed = outcome.is_err();
         }
         self.rounds.send_modify(|rounds| *rounds = rounds.wrapping_add(1));
+
         outcome
     }
 

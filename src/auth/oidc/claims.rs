@@ -21,6 +21,7 @@ pub(super) fn quoted<'a>(values: impl IntoIterator<Item = &'a str>) -> String {
     let quote =
         |text: &str| format!("{:?}", text.chars().take(MAX_QUOTED_CHARS).collect::<String>());
     let first: Vec<_> = values.by_ref().take(MAX_QUOTED_VALUES).map(quote).collect();
+
     match values.count() {
         _ if first.is_empty() => "no value".to_owned(),
         0 => first.join(", "),
@@ -39,8 +40,8 @@ impl Claims {
     /// Returns a claim that is a string or an array of strings, or `None` for any other type.
     pub(super) fn texts(&self, name: &str) -> Option<Vec<&str>> {
         match self.0.get(name)? {
-            Value::String(one) => Some(vec![one]),
-            Value::Array(several) => several.iter().map(Value::as_str).collect(),
+            Value::String(text) => Some(vec![text]),
+            Value::Array(values) => values.iter().map(Value::as_str).collect(),
             Value::Null | Value::Bool(_) | Value::Number(_) | Value::Object(_) => None,
         }
     }
@@ -56,14 +57,15 @@ impl Claims {
     /// Returns a time claim in seconds since the Unix epoch, with fractions truncated.
     pub(super) fn seconds(&self, name: &'static str) -> Result<Option<u64>, TokenError> {
         let Some(value) = self.0.get(name) else { return Ok(None) };
+
         let whole = value.as_u64().or_else(|| {
-            let parts = value.as_f64().filter(|parts| (0.0..1e15).contains(parts))?;
+            let seconds = value.as_f64().filter(|seconds| (0.0..1e15).contains(seconds))?;
             #[allow(
                 clippy::cast_possible_truncation,
                 clippy::cast_sign_loss,
                 reason = "within the range just checked"
             )]
-            Some(parts as u64)
+            Some(seconds as u64)
         });
         whole.map(Some).ok_or(TokenError::Claim(name))
     }
@@ -72,6 +74,7 @@ impl Claims {
     /// cannot be checked here is rejected.
     pub(super) fn binding(&self) -> Result<Option<Fingerprint>, TokenError> {
         let Some(confirmation) = self.0.get("cnf") else { return Ok(None) };
+
         let thumbprint = confirmation.get("x5t#S256").and_then(Value::as_str);
         let bytes = thumbprint.and_then(|text| URL_SAFE_NO_PAD.decode(text).ok());
         let bound = bytes.and_then(|bytes| Fingerprint::from_slice(&bytes).ok());

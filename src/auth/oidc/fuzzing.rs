@@ -32,6 +32,7 @@ fn fixed() -> &'static (TokenRules, Signer) {
             max_age_s: 900,
             leeway_s: 30,
         };
+
         let keys = KeySet::parse(KEYS.as_bytes()).unwrap();
         (rules, Signer { issuer: ISSUER.to_owned(), keys })
     })
@@ -58,6 +59,7 @@ pub fn access_token(bytes: &[u8]) -> bool {
         Value::Object(claims) => rules.check_claims(ISSUER, &Claims(claims), NOW).ok(),
         _ => None,
     });
+
     token.or(claims).is_some_and(check_caller)
 }
 
@@ -81,6 +83,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         "iat": now, "nbf": now, "exp": now + 600,
         "cnf": { "x5t#S256": URL_SAFE_NO_PAD.encode([7; 32]) },
     });
+
     let key = EncodingKey::from_ed_der(&pkcs8);
     let token = |header: Value| {
         let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
@@ -90,12 +93,14 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
     };
     let by_id = token(json!({ "alg": "EdDSA", "kid": "k1", "typ": "at+jwt" }));
     let without_id = token(json!({ "alg": "EdDSA", "x5t": "t1", "typ": "JWT" }));
+
     let metadata = json!({
         "issuer": ISSUER, "jwks_uri": "https://idp.example/keys",
         "authorization_endpoint": "https://idp.example/authorize",
         "token_endpoint": "https://idp.example/token",
         "access_token_issuer": "http://idp.example/services/trust",
     });
+
     vec![
         ("access_token", "token".to_owned(), by_id),
         ("access_token", "token-without-id".to_owned(), without_id),

@@ -145,6 +145,7 @@ impl ValidatedToken {
         if binding.is_some() && binding != certificate {
             return refused(TokenError::Binding);
         }
+
         let caller = Caller::from_token(subject, not_after, claims, certificate);
         Ok(caller.with_accounts(accounts).with_no_role_error(no_role_error))
     }
@@ -184,9 +185,11 @@ impl TokenRules {
     ) -> Result<ValidatedToken, TokenRejection> {
         self.check_issuer_audience_and_type(issuer, claims)?;
         let subject = self.subject(claims)?;
+
         let refused = |error| TokenRejection { error, subject: Some(subject.clone()) };
         let not_after = self.check_time(claims, now).map_err(refused)?;
         let binding = claims.binding().map_err(refused)?;
+
         Ok(ValidatedToken { binding, ..self.interpret(subject, claims, not_after) })
     }
 
@@ -208,6 +211,7 @@ impl TokenRules {
                 TokenError::NoRole(format!("the claim {name:?} is not among the claims {others}"))
             }
         };
+
         let account = ACCOUNT_NAME_CLAIMS.iter().find_map(|name| claims.text(name));
         let full_name = claims.text("name").unwrap_or_default();
         let groups = claims.texts(name).unwrap_or_default();
@@ -217,6 +221,7 @@ impl TokenRules {
             ..LoginClaims::new(full_name, account.unwrap_or_default(), groups)
         };
         let accounts = self.accounts_of(claims);
+
         ValidatedToken {
             subject,
             claims: asserted,
@@ -231,8 +236,9 @@ impl TokenRules {
         let required = [("acr", &self.second_factor_acr), ("amr", &self.second_factor_amr)];
         let is_proven = |(name, accepted): &(&str, &Vec<String>)| {
             let values = claims.texts(name).unwrap_or_default();
-            accepted.iter().any(|one| values.contains(&one.as_str()))
+            accepted.iter().any(|value| values.contains(&value.as_str()))
         };
+
         required.iter().any(|(_, accepted)| !accepted.is_empty()) && !required.iter().any(is_proven)
     }
 
@@ -245,23 +251,26 @@ impl TokenRules {
         if token.len() > limits::MAX_ACCESS_TOKEN_BYTES {
             return Err(TokenError::TooLarge(token.len()));
         }
+
         let header = header_of(token)?;
         let wrong_algorithm = || TokenError::Algorithm(quoted([header.alg.as_str()]));
         let pinned = header.alg.parse::<SigningAlgorithm>().ok();
         let algorithm = pinned.filter(|alg| self.algorithms.contains(alg));
         let algorithm = algorithm.ok_or_else(wrong_algorithm)?.jwt();
+
         if header.crit.is_some() {
             return Err(TokenError::Malformed("it has critical extensions"));
         }
         if !header.typ.as_deref().is_none_or(is_type_of_access_tokens) {
             return Err(TokenError::NotAnAccessToken);
         }
+
         let candidates = signer.keys.candidates(header.kid.as_deref());
-        let mut refused =
+        let mut refusal =
             if candidates.is_empty() { TokenError::UnknownKey } else { wrong_algorithm() };
         for key in candidates.into_iter().filter(|key| key.supports(algorithm)) {
             let decoded = jsonwebtoken::decode(token, &key.decoding, &signature_only(algorithm));
-            refused = match decoded {
+            refusal = match decoded {
                 Ok(decoded) => return Ok(decoded.claims),
                 Err(error) => match error.kind() {
                     // The token may be signed by a key that is newer than the cached ones.
@@ -272,7 +281,8 @@ impl TokenRules {
                 },
             };
         }
-        Err(refused)
+
+        Err(refusal)
     }
 
     /// Checks that the token is an access token from this provider for this service.
@@ -284,10 +294,12 @@ impl TokenRules {
         if claims.text("iss").ok_or(TokenError::Claim("iss"))? != issuer {
             return Err(TokenError::Issuer);
         }
+
         let audience = claims.texts("aud").ok_or(TokenError::Claim("aud"))?;
         if !audience.contains(&self.audience.as_deref().ok_or(TokenError::Off)?) {
             return Err(TokenError::Audience(quoted(audience)));
         }
+
         // These claims mark an ID token, which describes a login to a client. The client may pass
         // it on to anyone, so it must not grant access. Keycloak before 25 puts the nonce into all
         // tokens, but marks access tokens with `typ: Bearer`.
@@ -297,6 +309,7 @@ impl TokenRules {
         if id_token_claims.iter().any(|name| claims.0.contains_key(*name)) {
             return Err(TokenError::NotAnAccessToken);
         }
+
         Ok(())
     }
 
@@ -315,17 +328,20 @@ impl TokenRules {
         let latest = now.saturating_add(self.leeway_s);
         let expires = claims.seconds("exp")?.ok_or(TokenError::Claim("exp"))?;
         let issued = claims.seconds("iat")?.ok_or(TokenError::Claim("iat"))?;
+
         if claims.seconds("nbf")?.is_some_and(|from| from > latest) || issued > latest {
             return Err(TokenError::NotYetValid);
         }
         if expires.saturating_add(self.leeway_s) <= now {
             return Err(TokenError::Expired);
         }
+
         // No leeway here: the maximum age is the cluster's own limit, measured by its own clock.
         let oldest = issued.saturating_add(self.max_age_s);
         if oldest < now {
             return Err(TokenError::TooOld);
         }
+
         let until = expires.saturating_add(self.leeway_s).min(oldest);
         Ok(Timestamp::from_millis(until.saturating_mul(1000)))
     }
@@ -340,6 +356,7 @@ impl TokenRules {
             let is_own = value.domain().is_empty() || value.domain().eq_ignore_ascii_case(domain);
             User::new(domain, value.name()).ok().filter(|_| is_plain && is_own)
         };
+
         self.accounts.iter().filter_map(account).collect()
     }
 }
@@ -351,6 +368,7 @@ pub(super) fn header_of(token: &str) -> Result<Header, TokenError> {
     if header.is_empty() || payload.is_empty() {
         return Err(malformed);
     }
+
     let bytes = URL_SAFE_NO_PAD.decode(header);
     let bytes = bytes.map_err(|_| TokenError::Malformed("its header is not base64url"))?;
     serde_json::from_slice(&bytes).map_err(|_| TokenError::Malformed("its header can't be read"))

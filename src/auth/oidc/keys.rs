@@ -38,8 +38,9 @@ pub(super) struct Key {
 impl Key {
     /// Returns true if the key can be used with `algorithm`.
     pub(super) fn supports(&self, algorithm: Algorithm) -> bool {
-        let other = self.algorithm.is_some_and(|only| only != KeyAlgorithm::from(algorithm));
-        !other && self.family == algorithm.family()
+        let is_for_another =
+            self.algorithm.is_some_and(|only| only != KeyAlgorithm::from(algorithm));
+        !is_for_another && self.family == algorithm.family()
     }
 }
 
@@ -61,10 +62,12 @@ impl KeySet {
         struct Set {
             keys: Vec<Value>,
         }
+
         let set: Set = serde_json::from_slice(bytes)?;
         if set.keys.len() > MAX_KEYS {
             return Err(KeySetError::TooMany(set.keys.len()));
         }
+
         let keys: Vec<_> = set.keys.into_iter().filter_map(usable).collect();
         if keys.is_empty() { Err(KeySetError::NoneUsable) } else { Ok(Self { keys }) }
     }
@@ -82,8 +85,8 @@ impl KeySet {
     /// AD FS omits `kid` in access tokens, and a provider with a single key may do so too (OpenID
     /// Connect Core 10.1).
     pub(super) fn candidates(&self, id: Option<&str>) -> Vec<&Key> {
-        let candidates = |key: &&Key| id.is_none() || key.id.as_deref() == id;
-        self.keys.iter().filter(candidates).collect()
+        let is_candidate = |key: &&Key| id.is_none() || key.id.as_deref() == id;
+        self.keys.iter().filter(is_candidate).collect()
     }
 }
 
@@ -92,10 +95,12 @@ fn usable(value: Value) -> Option<Key> {
     if !matches!(jwk.common.public_key_use, None | Some(PublicKeyUse::Signature)) {
         return None;
     }
+
     let decoding = match &jwk.algorithm {
         AlgorithmParameters::RSA(key) => rsa(key)?,
         _ => DecodingKey::from_jwk(&jwk).ok()?,
     };
+
     let family = decoding.family();
     let key = Key { id: jwk.common.key_id, decoding, family, algorithm: jwk.common.key_algorithm };
     (family != AlgorithmFamily::Hmac).then_some(key)

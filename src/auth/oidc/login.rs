@@ -65,7 +65,8 @@ pub struct LoginClient {
     pub client_id: String,
     /// The client secret; `None` for a public client.
     pub secret: Option<Zeroizing<String>>,
-    /// The scopes to request, separated by spaces; `None` selects them from the provider's metadata.
+    /// The scopes to request, separated by spaces; `None` selects them from the provider's
+    /// metadata.
     pub scope: Option<String>,
     /// The resource indicator (RFC 8707), if the provider requires one.
     pub resource: Option<String>,
@@ -175,13 +176,16 @@ impl Login<'_> {
         let endpoint = &self.metadata.authorization_endpoint;
         let endpoint = parse_url("authorization_endpoint", endpoint, AuthUrl::new)?;
         let client = self.oidc_client(CoreJsonWebKeySet::default())?.set_auth_uri(endpoint);
-        let (state, nonce) = (CsrfToken::new(self.secret.state()), self.secret.nonce());
+
+        let state = CsrfToken::new(self.secret.state());
+        let nonce = self.secret.nonce();
         let mut request = client
             .authorize_url(CoreAuthenticationFlow::AuthorizationCode, || state, || nonce)
             .add_scopes(self.scopes().into_iter().map(|scope| Scope::new(scope.to_owned())))
             .set_pkce_challenge(PkceCodeChallenge::from_code_verifier_sha256(
                 &self.secret.verifier(),
             ));
+
         if self.client.reauthentication.sends_max_age() {
             request = request.set_max_age(Duration::from_secs(self.max_age_s(kind)));
         }
@@ -198,6 +202,7 @@ impl Login<'_> {
         if let Some(resource) = &self.client.resource {
             request = request.add_extra_param("resource", resource);
         }
+
         Ok(request.url().0.into())
     }
 
@@ -212,6 +217,7 @@ impl Login<'_> {
                 return Err(LoginError::Foreign("a field came twice"));
             }
         }
+
         let state = fields.get("state").map_or("", String::as_str);
         if !bool::from(state.as_bytes().ct_eq(self.secret.state().as_bytes())) {
             return Err(LoginError::Foreign("another state"));
@@ -220,6 +226,7 @@ impl Login<'_> {
         if fields.get("iss").is_some_and(|issuer| issuer != self.rules.issuer.as_str()) {
             return Err(LoginError::Foreign("another issuer"));
         }
+
         if let Some(error) = fields.get("error") {
             let description = fields.get("error_description");
             let advice = self.client.reauthentication.advice_for_refusal(
@@ -230,12 +237,13 @@ impl Login<'_> {
             let description = description.map(|text| format!(": {text}")).unwrap_or_default();
             return Err(refused(&(plain(error) + &description), advice));
         }
+
         let code = fields.remove("code").filter(|code| !code.is_empty());
         code.map(Zeroizing::new).ok_or(LoginError::Foreign("no code"))
     }
 
-    /// Checks that the person authenticated recently enough, unless `portal.reauthentication` waives
-    /// that. A provider may ignore `max_age`, and the browser's user can remove it from the
+    /// Checks that the person authenticated recently enough, unless `portal.reauthentication`
+    /// waives that. A provider may ignore `max_age`, and the browser's user can remove it from the
     /// authorization URL.
     ///
     /// # Errors
@@ -251,22 +259,34 @@ impl Login<'_> {
         if !reauthentication.sends_max_age() {
             return Ok(());
         }
-        let (now_s, leeway_s) = (now.as_millis() / 1000, self.rules.leeway_s);
+
+        let now_s = now.as_millis() / 1000;
+        let leeway_s = self.rules.leeway_s;
         let allowed = self.max_age_s(kind);
         let fault = match login.claims.seconds("auth_time") {
-            Err(_) | Ok(None) => "the ID token has no auth_time, although max_age was sent. If the provider cannot add that claim".to_owned(),
-            Ok(Some(0)) => "the ID token's auth_time is 0, so the provider does not report when you authenticated. To log in with this provider".to_owned(),
+            Err(_) | Ok(None) => "the ID token has no auth_time, although max_age was sent. If \
+                 the provider cannot add that claim"
+                .to_owned(),
+            Ok(Some(0)) => "the ID token's auth_time is 0, so the provider does not report when \
+                 you authenticated. To log in with this provider"
+                .to_owned(),
             // A time in the future, such as one in milliseconds, would count as recent permanently.
             Ok(Some(time)) if time > now_s.saturating_add(leeway_s) => format!(
-                "the ID token's auth_time is {} seconds in the future. Synchronise the clocks of the provider and the servers. If they are correct",
+                "the ID token's auth_time is {} seconds in the future. Synchronise the clocks of \
+                 the provider and the servers. If they are correct",
                 time - now_s
             ),
-            Ok(Some(time)) if now_s.saturating_sub(time) > allowed.saturating_add(leeway_s) => format!(
-                "you authenticated at the provider {} seconds ago (auth_time), and at most {allowed} are allowed. Log out at the provider, and log in again. If this happens at every login although the clocks are correct",
-                now_s - time
-            ),
+            Ok(Some(time)) if now_s.saturating_sub(time) > allowed.saturating_add(leeway_s) => {
+                format!(
+                    "you authenticated at the provider {} seconds ago (auth_time), and at most \
+                 {allowed} are allowed. Log out at the provider, and log in again. If this \
+                 happens at every login although the clocks are correct",
+                    now_s - time
+                )
+            }
             Ok(Some(_)) => return Ok(()),
         };
+
         let remedy = reauthentication.remedy_for_auth_time();
         Err(LoginError::Answer(format!("{fault}, an administrator can {remedy}")))
     }
@@ -293,7 +313,7 @@ impl Login<'_> {
         let reauthentication = self.client.reauthentication;
         let no_logout =
             "the provider lists no end_session_endpoint, so a logout leaves its session open";
-        let all = [
+        let warnings = [
             login.userinfo_error.as_ref().map(|error| format!("userinfo failed: {error}")),
             self.client.logout_url(self.metadata, None).is_none().then(|| no_logout.to_owned()),
             self.metadata.advice_without_pkce(),
@@ -304,7 +324,8 @@ impl Login<'_> {
                 )
             }),
         ];
-        all.into_iter().flatten().collect()
+
+        warnings.into_iter().flatten().collect()
     }
 
     const fn max_age_s(&self, kind: LoginKind) -> u64 {
@@ -317,9 +338,9 @@ impl Login<'_> {
     /// Returns the scopes to request besides `openid`.
     fn scopes(&self) -> Vec<&str> {
         match (&self.client.scope, &self.metadata.scopes_supported) {
-            (Some(scope), _) => scope.split_whitespace().filter(|one| *one != "openid").collect(),
+            (Some(scope), _) => scope.split_whitespace().filter(|name| *name != "openid").collect(),
             (None, Some(listed)) => {
-                let is_listed = |scope: &&str| listed.iter().any(|one| one == scope);
+                let is_listed = |scope: &&str| listed.iter().any(|name| name == scope);
                 DEFAULT_SCOPES.into_iter().filter(is_listed).collect()
             }
             (None, None) => vec!["profile"],
@@ -330,6 +351,7 @@ impl Login<'_> {
         let issuer = parse_url("issuer", self.rules.issuer.as_str(), IssuerUrl::new)?;
         let client = CoreClient::new(ClientId::new(self.client.client_id.clone()), issuer, keys)
             .set_redirect_uri(parse_url("redirect URI", &self.redirect_uri, RedirectUrl::new)?);
+
         Ok(match &self.client.secret {
             Some(secret) => client.set_client_secret(ClientSecret::new(secret.as_str().to_owned())),
             None => client,
@@ -344,11 +366,13 @@ impl LoginClient {
     pub fn logout_url(&self, metadata: &Metadata, id_token: Option<&str>) -> Option<String> {
         let endpoint = metadata.end_session_endpoint.as_deref()?;
         let endpoint = parse_url("end_session_endpoint", endpoint, EndSessionUrl::new).ok()?;
+
         let mut request =
             LogoutRequest::from(endpoint).set_client_id(ClientId::new(self.client_id.clone()));
         if let Some(token) = id_token.and_then(|token| token.parse::<CoreIdToken>().ok()) {
             request = request.set_id_token_hint(&token);
         }
+
         Some(request.http_get_url().into())
     }
 }
@@ -373,6 +397,6 @@ fn refused(text: &str, advice: Option<String>) -> LoginError {
 
 /// Sanitises untrusted text for display on a terminal.
 fn plain(text: &str) -> String {
-    let plain = |c: &char| c.is_ascii_graphic() || *c == ' ';
-    text.chars().filter(plain).take(MAX_DISPLAYED_CHARS).collect()
+    let is_printable = |c: &char| c.is_ascii_graphic() || *c == ' ';
+    text.chars().filter(is_printable).take(MAX_DISPLAYED_CHARS).collect()
 }

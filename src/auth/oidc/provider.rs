@@ -65,15 +65,15 @@ impl Metadata {
             Ok(bytes) => bytes,
             Err(source) => return Err(ProviderError::Fetch { url, source }),
         };
-        let read: Result<Self, _> = serde_json::from_slice(&bytes);
-        let what = match read {
+
+        let problem = match serde_json::from_slice::<Self>(&bytes) {
             // Compare exactly: another spelling would be another issuer, so each of its tokens
             // would identify another user.
-            Ok(read) if read.issuer == issuer.as_str() => return Ok(read),
-            Ok(read) => format!("its issuer is {:?}, not {issuer}", read.issuer),
+            Ok(metadata) if metadata.issuer == issuer.as_str() => return Ok(metadata),
+            Ok(metadata) => format!("its issuer is {:?}, not {issuer}", metadata.issuer),
             Err(error) => error.to_string(),
         };
-        Err(ProviderError::Metadata { url, what })
+        Err(ProviderError::Metadata { url, what: problem })
     }
 
     /// Fetches the keys that access tokens are verified with. Taking the issuer name from this
@@ -83,8 +83,10 @@ impl Metadata {
         let url = || self.jwks_uri.clone();
         let bytes = fetcher.get(&self.jwks_uri, MAX_KEY_SET_BYTES).await;
         let bytes = bytes.map_err(|source| ProviderError::Fetch { url: url(), source })?;
+
         let keys = KeySet::parse(&bytes);
         let keys = keys.map_err(|source| ProviderError::Keys { url: url(), source })?;
+
         let issuer = self.access_token_issuer.as_ref().unwrap_or(&self.issuer).clone();
         Ok(Signer { issuer, keys })
     }

@@ -181,6 +181,7 @@ impl TestProvider {
         let mut file = std::fs::File::create(&ca_file).unwrap();
         let pem = certificate_pem(&ca.authority().certificates()[0]);
         std::io::Write::write_all(&mut file, pem.as_bytes()).unwrap();
+
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let issuer = format!("https://localhost:{}", listener.local_addr().unwrap().port());
         let keys = keys.iter().map(|key| key.jwk()).collect();
@@ -190,9 +191,10 @@ impl TestProvider {
             keys,
             metadata_requests: 0,
         }));
+
         let mut server = JoinSet::new();
-        let (shared, own) = (Arc::clone(&state), issuer.clone());
-        server.spawn(serve(listener, acceptor(&ca), shared, own));
+        server.spawn(serve(listener, acceptor(&ca), Arc::clone(&state), issuer.clone()));
+
         Self { issuer, ca_file, state, _dir: dir, _server: server }
     }
 
@@ -205,10 +207,10 @@ impl TestProvider {
     }
 
     /// Makes the provider imitate a real product.
-    pub fn imitate(&self, shape: &profiles::ProviderProfile) {
+    pub fn imitate(&self, profile: &profiles::ProviderProfile) {
         let mut state = self.state.lock();
-        state.metadata = shape.metadata.clone();
-        state.keys = shape.keys.clone();
+        state.metadata = profile.metadata.clone();
+        state.keys = profile.keys.clone();
     }
 
     /// Adds a field to the provider's metadata.
@@ -277,22 +279,27 @@ async fn serve(
     let mut connections = JoinSet::new();
     loop {
         let (stream, _) = listener.accept().await.unwrap();
-        let (acceptor, state, issuer) = (acceptor.clone(), Arc::clone(&state), issuer.clone());
+        let acceptor = acceptor.clone();
+        let state = Arc::clone(&state);
+        let issuer = issuer.clone();
+
         connections.spawn(async move {
             let Ok(stream) = acceptor.accept(stream).await else { return };
             let service = service_fn(|request: Request<Incoming>| {
-                let (state, issuer) = (Arc::clone(&state), issuer.clone());
-                let describes = request.uri().path().ends_with("/openid-configuration");
-                let redeems =
+                let state = Arc::clone(&state);
+                let issuer = issuer.clone();
+                let is_discovery = request.uri().path().ends_with("/openid-configuration");
+                let is_token_request =
                     request.uri().path() == "/token" && state.lock().behaviour == Behaviour::Normal;
+
                 async move {
                     if request.uri().path() == "/userinfo" {
                         return Ok(userinfo(&request));
                     }
-                    if redeems {
+                    if is_token_request {
                         return Ok::<_, Infallible>(redeemed(request).await);
                     }
-                    Ok(answer(describes, &state, &issuer).await)
+                    Ok(answer(is_discovery, &state, &issuer).await)
                 }
             });
             drop(http1::Builder::new().serve_connection(TokioIo::new(stream), service).await);
@@ -313,15 +320,17 @@ fn userinfo(request: &Request<Incoming>) -> Response<Full<Bytes>> {
     Response::new(Full::new(URL_SAFE_NO_PAD.decode(token).unwrap().into()))
 }
 
-async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response<Full<Bytes>> {
+async fn answer(is_discovery: bool, state: &Mutex<State>, issuer: &str) -> Response<Full<Bytes>> {
     let (behaviour, mut metadata, keys) = {
         let mut state = state.lock();
-        state.metadata_requests += u64::from(describes);
+        state.metadata_requests += u64::from(is_discovery);
         (state.behaviour.clone(), state.metadata.clone(), state.keys.clone())
     };
-    let named = if behaviour == Behaviour::WrongIssuer { "https://localhost:1" } else { issuer };
-    let body = if describes {
-        metadata["issuer"] = named.into();
+
+    let named_issuer =
+        if behaviour == Behaviour::WrongIssuer { "https://localhost:1" } else { issuer };
+    let body = if is_discovery {
+        metadata["issuer"] = named_issuer.into();
         metadata["jwks_uri"] = format!("{issuer}/keys").into();
         for (field, path) in [
             ("authorization_endpoint", "authorize"),
@@ -334,6 +343,7 @@ async fn answer(describes: bool, state: &Mutex<State>, issuer: &str) -> Response
     } else {
         json!({ "keys": keys }).to_string()
     };
+
     let body = match behaviour {
         Behaviour::Normal | Behaviour::WrongIssuer => body,
         Behaviour::OversizedResponse => " ".repeat(1024 * 1024),

@@ -73,13 +73,13 @@ fn good() -> Value {
     claims(ISSUER, "alice", &["help-desk", "strangers"])
 }
 
-/// Merges `changed` into `over`; a null value removes the field.
-fn merge(over: &mut Value, changed: Value) {
+/// Merges `changed` into `object`; a null value removes the field.
+fn merge(object: &mut Value, changed: Value) {
     let Value::Object(changed) = changed else { panic!() };
     for (name, value) in changed {
         match value {
-            Value::Null => drop(over.as_object_mut().unwrap().remove(&name)),
-            value => over[name] = value,
+            Value::Null => drop(object.as_object_mut().unwrap().remove(&name)),
+            value => object[name] = value,
         }
     }
 }
@@ -93,11 +93,13 @@ fn with(changed: Value) -> Value {
 #[test]
 fn valid_token_yields_its_subject_and_its_groups() {
     let bench = Bench::new();
+
     let caller = bench.check(&bench.key.token(&good())).unwrap();
     assert_eq!(caller.actor().to_string(), "oidc/https://idp.example#alice");
     assert!(matches!(caller.actor(), Actor::Oidc(_)));
     assert_eq!(groups_of(&caller), ["help-desk", "strangers"]);
     assert_eq!(caller.certificate(), None);
+
     // A single group may be a string, and the audience may be a list.
     let other = with(json!({ "groups": "auditor", "aud": ["x", AUDIENCE] }));
     let caller = bench.check(&bench.key.token(&other)).unwrap();
@@ -107,12 +109,14 @@ fn valid_token_yields_its_subject_and_its_groups() {
 #[test]
 fn a_token_that_is_not_signed_by_a_pinned_algorithm_is_refused() {
     let bench = Bench::new();
+
     // Unsigned, in each spelling of `none`.
     for alg in ["none", "None", ""] {
         let header = json!({ "alg": alg, "kid": "k1" });
         let token = format!("{}.", unsigned(&header, &good()));
         assert_eq!(bench.check(&token).unwrap_err().error, algorithm(alg), "{alg}");
     }
+
     // Algorithm confusion: signed with the public key as an HMAC secret.
     let public = bench.key.jwk().to_string();
     for secret in [public.as_bytes(), bench.key.jwk()["x"].as_str().unwrap().as_bytes()] {
@@ -124,11 +128,13 @@ fn a_token_that_is_not_signed_by_a_pinned_algorithm_is_refused() {
         let token = format!("{message}.{}", signed.unwrap());
         assert_eq!(bench.check(&token).unwrap_err().error, algorithm("HS256"));
     }
+
     // An algorithm that matches the provider's key but is not allowed here.
     let mut narrow = Bench::new();
     narrow.rules.algorithms = [SigningAlgorithm::Es256].into();
     let refused = narrow.check(&narrow.key.token(&good())).unwrap_err();
     assert_eq!(refused.error, algorithm("EdDSA"));
+
     // A secure algorithm that does not match the key.
     assert_eq!(bench.refusal_of_header(json!({ "alg": "RS256" })), algorithm("RS256"));
     assert_eq!(bench.refusal_of_header(json!({ "alg": "ES256" })), algorithm("ES256"));
@@ -140,6 +146,7 @@ fn rsa_modulus_may_have_a_leading_zero_or_padding() {
     let key = TestKey::rsa("k1");
     let modulus = URL_SAFE_NO_PAD.decode(key.jwk()["n"].as_str().unwrap()).unwrap();
     let longer = [&[0], modulus.as_slice()].concat();
+
     for n in [URL_SAFE_NO_PAD.encode(&longer), URL_SAFE.encode(&longer), URL_SAFE.encode(&modulus)]
     {
         let mut jwk = key.jwk();
@@ -156,6 +163,7 @@ fn token_verifies_only_with_the_key_that_it_names() {
     for kid in ["k3", ""] {
         assert_eq!(bench.refusal_of_header(json!({ "kid": kid })), TokenError::UnknownKey);
     }
+
     // A foreign key that uses the id of the provider's key.
     let foreign = TestKey::ed("k1");
     let refused = bench.check(&foreign.token(&good())).unwrap_err();
@@ -167,10 +175,12 @@ fn a_token_that_was_tampered_with_is_refused() {
     let bench = Bench::new();
     let token = bench.key.token(&good());
     let parts: Vec<&str> = token.split('.').collect();
+
     let other = bench.key.token(&with(json!({ "groups": ["administrator"] })));
     let payload = other.split('.').nth(1).unwrap();
     let forged = format!("{}.{payload}.{}", parts[0], parts[2]);
     assert_eq!(bench.check(&forged).unwrap_err().error, TokenError::Signature);
+
     let cut = &token[..token.len() - 2];
     assert_eq!(bench.check(cut).unwrap_err().error, TokenError::Signature);
 }
@@ -184,8 +194,10 @@ fn malformed_and_oversized_tokens_are_rejected() {
         let error = bench.check(bad).unwrap_err().error;
         assert!(matches!(error, TokenError::Malformed(_)), "{bad}: {error}");
     }
+
     let crit = bench.refusal_of_header(json!({ "crit": ["x"] }));
     assert!(matches!(crit, TokenError::Malformed(_)), "{crit}");
+
     let long = bench.key.token(&with(json!({ "x": "x".repeat(13_000) })));
     assert_eq!(bench.check(&long).unwrap_err().error, TokenError::TooLarge(long.len()));
 }
@@ -196,11 +208,13 @@ fn token_with_another_issuer_or_audience_is_rejected() {
     for other in ["https://idp.example/", "https://evil.example", "HTTPS://IDP.EXAMPLE"] {
         assert_eq!(bench.refusal(json!({ "iss": other })), TokenError::Issuer);
     }
+
     for other in
         [json!("holdfast-cli"), json!([]), json!(["x", "y"]), json!(format!("{AUDIENCE}/"))]
     {
         assert_eq!(bench.refusal(json!({ "aud": other })).reason(), "OIDC_AUDIENCE");
     }
+
     let named = bench.refusal(json!({ "aud": ["x", "y"] })).to_string();
     assert!(named.contains(r#"audience "x", "y""#), "{named}");
     assert_eq!(bench.refusal(json!({ "aud": 7 })), TokenError::Claim("aud"));
@@ -212,12 +226,14 @@ fn an_id_token_is_no_access_token() {
     let bench = Bench::new();
     assert_eq!(bench.refusal(json!({ "nonce": "n" })), TokenError::NotAnAccessToken);
     assert_eq!(bench.refusal(json!({ "at_hash": "h" })), TokenError::NotAnAccessToken);
+
     // Keycloak before 25 puts the nonce of a login into all tokens.
     bench.check(&bench.key.token(&with(json!({ "nonce": "n", "typ": "Bearer" })))).unwrap();
     for other in [json!({ "nonce": "n", "typ": "ID" }), json!({ "at_hash": "h", "typ": "Bearer" })]
     {
         assert_eq!(bench.refusal(other), TokenError::NotAnAccessToken);
     }
+
     assert_eq!(
         bench.refusal_of_header(json!({ "typ": "logout+jwt" })),
         TokenError::NotAnAccessToken
@@ -231,11 +247,14 @@ fn token_is_valid_within_its_lifetime_and_for_at_most_15_minutes() {
     let at = |s: u64| Timestamp::from_millis(s * 1000);
     let times =
         |iat: u64, exp: u64| bench.key.token(&with(json!({ "iat": iat, "nbf": null, "exp": exp })));
-    let outcome = |token: &str, s: u64| bench.check_at(token, at(s), None).map_err(|r| r.error);
+    let outcome = |token: &str, s: u64| {
+        bench.check_at(token, at(s), None).map_err(|rejection| rejection.error)
+    };
 
     let short = times(second, second + 60);
     assert!(outcome(&short, second + 60 + 29).is_ok(), "the clocks may differ by 30 seconds");
     assert_eq!(outcome(&short, second + 60 + 30).unwrap_err(), TokenError::Expired);
+
     let long = times(second, second + 86_400);
     let caller = outcome(&long, second + 900).unwrap();
     assert_eq!(caller.not_after(), at(second + 900));
@@ -245,6 +264,7 @@ fn token_is_valid_within_its_lifetime_and_for_at_most_15_minutes() {
     assert_eq!(outcome(&long, second - 31).unwrap_err(), TokenError::NotYetValid);
     let later = bench.key.token(&with(json!({ "nbf": second + 31 })));
     assert_eq!(outcome(&later, second).unwrap_err(), TokenError::NotYetValid);
+
     // A clock that is ten years off, in either direction.
     let decade = 10 * 365 * 86_400;
     assert_eq!(outcome(&long, second + decade).unwrap_err(), TokenError::Expired);
@@ -255,8 +275,9 @@ fn token_is_valid_within_its_lifetime_and_for_at_most_15_minutes() {
         assert_eq!(bench.refusal(json!({ name: "soon" })), TokenError::Claim(name));
         assert_eq!(bench.refusal(json!({ name: -1 })), TokenError::Claim(name));
     }
-    let parts = bench.key.token(&with(json!({ "iat": second as f64 + 0.5 })));
-    assert!(outcome(&parts, second).is_ok());
+
+    let fractional = bench.key.token(&with(json!({ "iat": second as f64 + 0.5 })));
+    assert!(outcome(&fractional, second).is_ok());
 }
 
 #[test]
@@ -267,11 +288,13 @@ fn a_token_needs_a_subject_that_can_be_recorded() {
     let refused = bench.refusal(without.clone());
     assert_eq!(refused, TokenError::NoSubject("sub".to_owned()));
     assert!(refused.to_string().contains("oidc.subject_claim"), "{refused}");
+
     let mut by_upn = Bench::new();
     by_upn.rules.subject_claim = "upn".to_owned();
     let caller = by_upn.check(&by_upn.key.token(&with(without))).unwrap();
     assert_eq!(caller.actor().to_string(), "oidc/https://idp.example#alice@corp.example");
     assert_eq!(by_upn.refusal(json!({})), TokenError::NoSubject("upn".to_owned()));
+
     for bad in ["", "a b", "a\nb", &"x".repeat(256)] {
         let error = bench.refusal(json!({ "sub": bad }));
         assert!(matches!(error, TokenError::Subject(_)), "{bad:?}: {error}");
@@ -292,21 +315,27 @@ fn token_gives_no_role_by_its_own_claims_and_describes_its_groups() {
 #[test]
 fn bound_token_is_valid_only_with_its_certificate() {
     use base64::Engine as _;
+
     let bench = Bench::new();
     let own = Fingerprint::of(b"certificate");
     let other = Fingerprint::of(b"other");
     let thumbprint = base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(own.as_bytes());
     let bound = bench.key.token(&with(json!({ "cnf": { "x5t#S256": thumbprint } })));
-    let shown = |certificate| bench.check_at(&bound, now(), certificate).map_err(|r| r.error);
-    assert_eq!(shown(Some(own)).unwrap().certificate(), Some(own.into()));
-    assert_eq!(shown(Some(other)).unwrap_err(), TokenError::Binding);
-    assert_eq!(shown(None).unwrap_err(), TokenError::Binding);
+    let check_with = |certificate| {
+        bench.check_at(&bound, now(), certificate).map_err(|rejection| rejection.error)
+    };
+
+    assert_eq!(check_with(Some(own)).unwrap().certificate(), Some(own.into()));
+    assert_eq!(check_with(Some(other)).unwrap_err(), TokenError::Binding);
+    assert_eq!(check_with(None).unwrap_err(), TokenError::Binding);
+
     // Bindings that are not supported here.
     for cnf in [json!({ "jkt": "x" }), json!({}), json!("x"), json!({ "x5t#S256": "x" })] {
         let token = bench.key.token(&with(json!({ "cnf": cnf })));
         let refused = bench.check_at(&token, now(), Some(own)).unwrap_err();
         assert_eq!(refused.error, TokenError::Binding);
     }
+
     // An unbound token may come with a certificate, which is passed on for the deny-list check.
     let free = bench.key.token(&good());
     let caller = bench.check_at(&free, now(), Some(other)).unwrap();
@@ -328,14 +357,17 @@ fn key_set_keeps_only_asymmetric_signature_keys() {
         changed(json!({ "kty": "new", "crv": "newer" })),
         json!(7),
     ];
+
     for jwk in &useless {
         let text = json!({ "keys": [jwk] }).to_string();
-        let found = KeySet::parse(text.as_bytes());
-        assert!(matches!(found, Err(KeySetError::NoneUsable)), "{jwk}");
+        let parsed = KeySet::parse(text.as_bytes());
+        assert!(matches!(parsed, Err(KeySetError::NoneUsable)), "{jwk}");
     }
-    let mut all = useless.to_vec();
-    all.push(key.jwk());
-    assert_eq!(signer(&all).keys.len(), 1, "what is useless does no harm");
+
+    let mut keys = useless.to_vec();
+    keys.push(key.jwk());
+    assert_eq!(signer(&keys).keys.len(), 1, "what is useless does no harm");
+
     assert!(matches!(KeySet::parse(b"[]"), Err(KeySetError::Json(_))));
     let many = json!({ "keys": vec![key.jwk(); 101] }).to_string();
     assert!(matches!(KeySet::parse(many.as_bytes()), Err(KeySetError::TooMany(101))));
@@ -343,15 +375,21 @@ fn key_set_keeps_only_asymmetric_signature_keys() {
 
 #[test]
 fn all_keys_that_share_an_id_are_tried() {
-    let (rules, good) = (rules(ISSUER), good());
-    let (ed, ec, next) = (TestKey::ed("k1"), TestKey::ec("k1"), TestKey::ed("k1"));
+    let rules = rules(ISSUER);
+    let good = good();
+    let ed = TestKey::ed("k1");
+    let ec = TestKey::ec("k1");
+    let next = TestKey::ed("k1");
     let jwks = [ec.jwk(), ed.jwk(), ed.jwk(), next.jwk()];
-    let shown = signer(&jwks);
+    let published = signer(&jwks);
+
     for key in [&ed, &ec, &next] {
-        rules.check(&shown, &key.token(&good), now()).unwrap();
+        rules.check(&published, &key.token(&good), now()).unwrap();
     }
+
     let foreign = TestKey::ed("k1").token(&good);
-    assert_eq!(rules.check(&shown, &foreign, now()).unwrap_err().error, TokenError::Signature);
+    assert_eq!(rules.check(&published, &foreign, now()).unwrap_err().error, TokenError::Signature);
+
     // The same key, restricted to another algorithm, must not verify.
     let mut other = ed.jwk();
     other["alg"] = "ES256".into();
@@ -361,13 +399,16 @@ fn all_keys_that_share_an_id_are_tried() {
 
 #[test]
 fn token_without_a_key_id_is_tried_with_every_key() {
-    let (rules, key) = (rules(ISSUER), TestKey::ed("k1"));
+    let rules = rules(ISSUER);
+    let key = TestKey::ed("k1");
     let mut jwk = key.jwk();
     merge(&mut jwk, json!({ "kid": null, "alg": null }));
     let header = json!({ "alg": "EdDSA" });
-    let shown = signer(&[jwk]);
-    rules.check(&shown, &key.sign(&header, &good()), now()).unwrap();
+    let published = signer(&[jwk]);
+
+    rules.check(&published, &key.sign(&header, &good()), now()).unwrap();
+
     // The token may be signed by a newer key; this error triggers a refresh.
     let newer = TestKey::ed("k2").sign(&header, &good());
-    assert_eq!(rules.check(&shown, &newer, now()).unwrap_err().error, TokenError::UnknownKey);
+    assert_eq!(rules.check(&published, &newer, now()).unwrap_err().error, TokenError::UnknownKey);
 }

@@ -4,6 +4,7 @@ use super::*;
 
 const DEVICE: DeviceId = DeviceId::from_bytes([1; 16]);
 const OTHER: DeviceId = DeviceId::from_bytes([2; 16]);
+
 fn caller(actor: Actor) -> Caller {
     Caller::authenticated(actor, Timestamp::from_millis(u64::MAX), "01")
 }
@@ -132,14 +133,16 @@ fn each_role_permits_exactly_its_operations() {
         "GiveShare",
         "ListCompliancePolicies",
     ];
-    let expect = |roles: &[Role], own: &[&str]| {
-        let mut expected: Vec<&str> = own.iter().chain(&common).copied().collect();
+    let expect = |roles: &[Role], specific: &[&str]| {
+        let mut expected: Vec<&str> = specific.iter().chain(&common).copied().collect();
         expected.extend(["InitCluster", "GetRenewalKey", "CreateLoginLink"]);
-        let mut found = allowed(&alice(), roles);
+        let mut permitted = allowed(&alice(), roles);
+
         expected.sort_unstable();
-        found.sort_unstable();
-        assert_eq!(found, expected, "{roles:?}");
+        permitted.sort_unstable();
+        assert_eq!(permitted, expected, "{roles:?}");
     };
+
     let devices = [
         "GetDevice",
         "ListDevices",
@@ -152,12 +155,14 @@ fn each_role_permits_exactly_its_operations() {
         "RunReport",
         "ExportReports",
     ];
+
     let help_desk =
         ["FindKeys", "DiscloseKey", "RequestApproval", "ListApprovals", "RequestExemption"];
     let help_desk = [&help_desk[..], &devices].concat();
     expect(&[Role::HelpDesk], &help_desk);
     expect(&[Role::AdvancedHelpDesk], &[&help_desk[..], &["DecideApproval"]].concat());
     expect(&[Role::ReportReader], &devices);
+
     let auditor = [
         "ListRecords",
         "RunRecoveryAudit",
@@ -179,6 +184,7 @@ fn each_role_permits_exactly_its_operations() {
         "ListErasures",
         "ListDeletions",
     ];
+
     let imports =
         ["GetEscrowKey", "EscrowRecoveryKey", "ImportKeys", "ListMissingImports", "ReportSync"];
     expect(&[Role::Administrator], &[&ADMINISTRATOR[..], &imports].concat());
@@ -205,6 +211,7 @@ fn data_migration_role_escrows_for_any_device_and_reads_nothing() {
         "InitCluster",
     ];
     assert_eq!(allowed(&alice(), &[Role::DataMigration]), expected);
+
     let roles = BTreeSet::from([Role::DataMigration]);
     let report = (Operation::ReportCompliance, Some(DEVICE));
     assert_eq!(authorize(&alice(), report, &roles).unwrap_err().reason, "NOT_AN_AGENT");
@@ -226,6 +233,7 @@ fn an_agent_acts_for_its_own_device_only_whatever_is_granted() {
     let agent = caller(Actor::Agent(DEVICE));
     assert_eq!(allowed(&agent, &[]), expected);
     assert_eq!(allowed(&agent, &Role::ALL), expected, "roles are for operators");
+
     for request in
         [(Operation::EscrowRecoveryKey, Some(OTHER)), (Operation::ReportCompliance, Some(OTHER))]
     {
@@ -247,11 +255,14 @@ fn denial_names_the_caller_the_operation_and_the_reason() {
     assert_eq!(denied.reason, "ROLE_MISSING");
     assert_eq!(
         denied.to_string(),
-        "operator/alice may not disclose recovery keys: this requires the role help-desk or advanced-help-desk"
+        "operator/alice may not disclose recovery keys: this requires the role help-desk or \
+         advanced-help-desk"
     );
+
     let agent = caller(Actor::Agent(DEVICE));
     let denied = authorize(&agent, (Operation::DiscloseKey, None), &roles).unwrap_err();
     assert_eq!(denied.reason, "NOT_AN_OPERATOR");
+
     let denied =
         authorize(&alice(), (Operation::EscrowRecoveryKey, Some(DEVICE)), &roles).unwrap_err();
     assert_eq!(denied.reason, "ROLE_MISSING");
@@ -259,6 +270,7 @@ fn denial_names_the_caller_the_operation_and_the_reason() {
         denied.to_string().ends_with("this requires the role administrator or data-migration"),
         "{denied}"
     );
+
     let report = (Operation::ReportCompliance, Some(DEVICE));
     let denied = authorize(&alice(), report, &roles).unwrap_err();
     assert_eq!(denied.reason, "NOT_AN_AGENT");
@@ -276,6 +288,7 @@ fn without_the_second_factor_only_operations_that_read_are_permitted() {
     let Ok(Actor::Oidc(subject)) = "oidc/https://idp.example#alice".parse() else { panic!() };
     let claims = LoginClaims { lacks_second_factor: true, ..LoginClaims::default() };
     let person = Caller::from_token(subject, Timestamp::from_millis(u64::MAX), claims, None);
+
     let mut others = allowed(&person, &Role::ALL);
     others.retain(|name| !["List", "Get", "Run"].iter().any(|verb| name.starts_with(verb)));
     // A cluster that is not initialised has no settings, and so no logins. The state machine
@@ -295,12 +308,14 @@ fn without_the_second_factor_only_operations_that_read_are_permitted() {
 
 #[test]
 fn service_account_only_reads_devices_and_discloses_whatever_its_roles() {
-    let (name, end) = ("tickets".parse().unwrap(), Timestamp::from_millis(u64::MAX));
+    let name = "tickets".parse().unwrap();
+    let end = Timestamp::from_millis(u64::MAX);
     let account = Caller::from_service_token(name, end, LoginClaims::default());
-    let mut found = allowed(&account, &Role::ALL);
-    found.sort_unstable();
+
+    let mut permitted = allowed(&account, &Role::ALL);
+    permitted.sort_unstable();
     assert_eq!(
-        found.join(" "),
+        permitted.join(" "),
         "DiscloseKey ExportReports FindKeys GetDevice GetSealStatus GetStatus ListDeviceGroups \
          ListDeviceUsers ListDevices ListExemptions ListGroups ListKeys ListNames ListReasons \
          ResolveDevice RunReport"

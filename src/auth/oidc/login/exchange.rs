@@ -51,6 +51,7 @@ impl<'c> AsyncHttpClient<'c> for Fetcher {
             for (name, value) in &head.headers {
                 request = request.header(name, value);
             }
+
             let url = head.uri.to_string();
             let response = self.send(&url, request, body.into(), MAX_RESPONSE_BYTES).await?;
             match response.status() {
@@ -77,18 +78,24 @@ impl Login<'_> {
             });
             refused(&text, advice_if_pkce_is_named(&text).or(advice))
         })?;
+
         let id_token = tokens.extra_fields().id_token();
         let id_token =
             id_token.ok_or_else(|| unusable("it has no ID token: allow the scope openid"))?;
         let text = Zeroizing::new(id_token.to_string());
         let algorithm = header_of(&text).map_err(|_| unusable("the ID token is malformed"))?.alg;
+
         // The client secret verifies these algorithms, and such a provider may publish no keys.
         let is_symmetric = algorithm.starts_with("HS");
         let keys =
             if is_symmetric { CoreJsonWebKeySet::default() } else { self.keys(fetcher).await? };
-        let subject = self.verify(id_token, keys.clone(), now).map_err(|what| {
-            unusable(&format!("the ID token (algorithm {}): {what}", quoted([algorithm.as_str()])))
+        let subject = self.verify(id_token, keys.clone(), now).map_err(|problem| {
+            unusable(&format!(
+                "the ID token (algorithm {}): {problem}",
+                quoted([algorithm.as_str()])
+            ))
         })?;
+
         let mut claims = payload(&text).ok_or_else(|| unusable("the ID token is malformed"))?;
         let mut userinfo_error = None;
         if let Some(endpoint) = &self.metadata.userinfo_endpoint
@@ -108,6 +115,7 @@ impl Login<'_> {
                 Err(error) => userinfo_error = Some(plain(&with_causes(&error))),
             }
         }
+
         self.check_one_identity(&claims, tokens.access_token().secret())?;
         Ok(ProviderLogin { claims, id_token: text, algorithm, userinfo_error })
     }
@@ -125,12 +133,20 @@ impl Login<'_> {
         let (Some(audience), Some(token)) = (&self.rules.audience, payload(access_token)) else {
             return Ok(());
         };
-        let is_for_api = token.texts("aud").is_some_and(|all| all.contains(&audience.as_str()));
+
+        let is_for_api =
+            token.texts("aud").is_some_and(|audiences| audiences.contains(&audience.as_str()));
         let name = &self.rules.subject_claim;
         match (claims.text(name), token.text(name)) {
-            (Some(own), Some(other)) if is_for_api && own != other => Err(unusable(&format!(
-                "the ID token and the access token differ in the claim {name:?}, so one person would have two identities: set oidc.subject_claim to a claim that is the same in both"
-            ))),
+            (Some(in_id_token), Some(in_access_token))
+                if is_for_api && in_id_token != in_access_token =>
+            {
+                Err(unusable(&format!(
+                    "the ID token and the access token differ in the claim {name:?}, so one person \
+                 would have two identities: set oidc.subject_claim to a claim that is the same in \
+                 both"
+                )))
+            }
             _ => Ok(()),
         }
     }
@@ -144,20 +160,24 @@ impl Login<'_> {
     ) -> Result<Result<CoreTokenResponse, StandardErrorResponse<CoreErrorResponseType>>, LoginError>
     {
         let listed = self.metadata.token_endpoint_auth_methods_supported.as_ref();
-        let has_basic = listed.is_none_or(|all| all.iter().any(|one| one == "client_secret_basic"));
+        let has_basic = listed
+            .is_none_or(|methods| methods.iter().any(|method| method == "client_secret_basic"));
         let mut uses_basic = has_basic && self.client.secret.is_some();
+
         loop {
             let endpoint =
                 parse_url("token_endpoint", &self.metadata.token_endpoint, TokenUrl::new)?;
             let method = if uses_basic { AuthType::BasicAuth } else { AuthType::RequestBody };
             let client = self.oidc_client(CoreJsonWebKeySet::default())?;
             let client = client.set_token_uri(endpoint).set_auth_type(method);
+
             let mut request = client
                 .exchange_code(AuthorizationCode::new(code.to_owned()))
                 .set_pkce_verifier(self.secret.verifier());
             if let Some(resource) = &self.client.resource {
                 request = request.add_extra_param("resource", resource);
             }
+
             let refusal = match request.request_async(fetcher).await {
                 Ok(tokens) => return Ok(Ok(tokens)),
                 Err(RequestTokenError::ServerResponse(refusal)) => refusal,
@@ -167,8 +187,9 @@ impl Login<'_> {
                     let field = error.path();
                     return Err(unusable(&format!("the token response is malformed at `{field}`")));
                 }
-                Err(RequestTokenError::Other(what)) => return Err(unusable(&what)),
+                Err(RequestTokenError::Other(problem)) => return Err(unusable(&problem)),
             };
+
             if !uses_basic || !is_about_client(&refusal) {
                 return Ok(Err(refusal));
             }
@@ -191,6 +212,7 @@ impl Login<'_> {
     ) -> Result<SubjectIdentifier, String> {
         let earliest = now.as_millis().saturating_sub(self.rules.leeway_s.saturating_mul(1000));
         let client = self.oidc_client(keys).map_err(|error| error.to_string())?;
+
         let verifier = client
             .id_token_verifier()
             // An unsigned token is still refused.
@@ -199,15 +221,17 @@ impl Login<'_> {
             .set_time_fn(move || (UNIX_EPOCH + Duration::from_millis(earliest)).into());
         let claims = id_token.claims(&verifier, &self.secret.nonce());
         let claims = claims.map_err(|error| with_causes(&error))?;
+
         let audiences = claims.audiences();
         let is_ours = match claims.authorized_party() {
             Some(party) => party.as_str() == self.client.client_id,
             None => audiences.len() == 1,
         };
         if !is_ours {
-            let audiences = quoted(audiences.iter().map(|one| one.as_str()));
+            let audiences = quoted(audiences.iter().map(|audience| audience.as_str()));
             return Err(format!("its audience is {audiences}, and azp is not portal.client_id"));
         }
+
         Ok(claims.subject().clone())
     }
 
@@ -234,11 +258,13 @@ fn supplement(
     let Ok(Value::Object(userinfo)) = serde_json::to_value(userinfo) else {
         return Err(unusable("userinfo is not a JSON object"));
     };
+
     for (name, value) in userinfo {
         if !AUTHENTICATION_CLAIMS.contains(&name.as_str()) {
             claims.0.entry(name).or_insert(value);
         }
     }
+
     Ok(())
 }
 
@@ -248,6 +274,6 @@ fn payload(token: &str) -> Option<Claims> {
     serde_json::from_slice(&bytes).ok().map(Claims)
 }
 
-fn unusable(what: &str) -> LoginError {
-    LoginError::Answer(plain(what))
+fn unusable(problem: &str) -> LoginError {
+    LoginError::Answer(plain(problem))
 }

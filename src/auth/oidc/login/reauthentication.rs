@@ -3,7 +3,8 @@
 
 use crate::oidc::provider::Metadata;
 
-const ENABLE_PKCE: &str = "enable PKCE with the method S256 at the provider (in Glewlwyd, \"PKCE allowed\" in the OpenID Connect plugin)";
+const ENABLE_PKCE: &str = "enable PKCE with the method S256 at the provider (in Glewlwyd, \"PKCE \
+     allowed\" in the OpenID Connect plugin)";
 
 holdfast_core::named_enum! {
     /// The value of the setting `portal.reauthentication`: which of the parameters `prompt=login`
@@ -27,13 +28,18 @@ impl Reauthentication {
         match self {
             Self::Strict => None,
             Self::MaxAge => Some(
-                "for 5 minutes after a password was typed, the next user of that browser can log in without it",
+                "for 5 minutes after a password was typed, the next user of that browser can log \
+                 in without it",
             ),
             Self::Prompt => Some(
-                "while the provider's session lasts, the next user of that browser can avoid the password by editing the address, a disabled account may stay logged in, and portal.max_login_age_s has no effect",
+                "while the provider's session lasts, the next user of that browser can avoid the \
+                 password by editing the address, a disabled account may stay logged in, and \
+                 portal.max_login_age_s has no effect",
             ),
             Self::Off => Some(
-                "while the provider's session lasts, the next user of that browser is logged in without a password, a disabled account may stay logged in, and portal.max_login_age_s has no effect",
+                "while the provider's session lasts, the next user of that browser is logged in \
+                 without a password, a disabled account may stay logged in, and \
+                 portal.max_login_age_s has no effect",
             ),
         }
     }
@@ -43,7 +49,8 @@ impl Reauthentication {
     pub fn advice_without_callback(self) -> Option<String> {
         let remedy = self.without_prompt().or(self.without_max_age())?.remedy();
         Some(format!(
-            "If the provider asks for the password again and again, or ends at an error page of its own, an administrator can {remedy}"
+            "If the provider asks for the password again and again, or ends at an error page of \
+             its own, an administrator can {remedy}"
         ))
     }
 
@@ -62,22 +69,26 @@ impl Reauthentication {
         description: &str,
     ) -> Option<String> {
         let description = description.to_ascii_lowercase();
-        let (prompt, max_age) = (self.without_prompt(), self.without_max_age());
+        let prompt = self.without_prompt();
+        let max_age = self.without_max_age();
         let named = [("prompt", prompt), ("max_age", max_age)]
             .into_iter()
             .find_map(|(name, weaker)| weaker.filter(|_| description.contains(name)));
+
         if let Some(advice) = advice_if_pkce_is_named(&description) {
             return Some(advice);
         }
         if let Some(weaker) = named {
             return Some(format!("An administrator can {}", weaker.remedy()));
         }
+
         let mut candidates = Vec::new();
         match error {
             "invalid_request" => candidates.extend(metadata.advice_without_pkce()),
             "login_required" | "interaction_required" => {}
             _ => return None,
         }
+
         for (name, weaker) in [("prompt=login", prompt), ("max_age", max_age)] {
             let start = if candidates.is_empty() { "If" } else { "If instead" };
             candidates.extend(weaker.map(|weaker| {
@@ -87,6 +98,7 @@ impl Reauthentication {
                 )
             }));
         }
+
         (!candidates.is_empty()).then(|| candidates.join(".\n\n"))
     }
 
@@ -125,9 +137,13 @@ impl Metadata {
     /// Returns advice if the provider does not list PKCE with S256. That does not refuse the login,
     /// because some providers support PKCE without listing it.
     pub fn advice_without_pkce(&self) -> Option<String> {
-        let is_listed = self.code_challenge_methods_supported.iter().flatten().any(|m| m == "S256");
+        let is_listed =
+            self.code_challenge_methods_supported.iter().flatten().any(|method| method == "S256");
         (!is_listed).then(|| {
-            format!("The provider does not list PKCE, which the portal always uses, so an administrator should {ENABLE_PKCE}")
+            format!(
+                "The provider does not list PKCE, which the portal always uses, so an \
+                 administrator should {ENABLE_PKCE}"
+            )
         })
     }
 }
@@ -136,6 +152,6 @@ impl Metadata {
 pub(super) fn advice_if_pkce_is_named(description: &str) -> Option<String> {
     let description = description.to_ascii_lowercase().replace('_', " ");
     let is_named =
-        ["pkce", "code challenge", "code verifier"].iter().any(|n| description.contains(n));
+        ["pkce", "code challenge", "code verifier"].iter().any(|name| description.contains(name));
     is_named.then(|| format!("An administrator must {ENABLE_PKCE}"))
 }

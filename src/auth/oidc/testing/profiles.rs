@@ -24,10 +24,10 @@ pub struct ProviderProfile {
 }
 
 /// Merges `fields` into an object.
-fn with(mut over: Value, fields: Value) -> Value {
+fn with(mut object: Value, fields: Value) -> Value {
     let Value::Object(fields) = fields else { panic!("{fields}") };
-    over.as_object_mut().unwrap().extend(fields);
-    over
+    object.as_object_mut().unwrap().extend(fields);
+    object
 }
 
 /// Entra ID with version 2.0 tokens, which it backdates by five minutes. With more than 200 groups,
@@ -38,17 +38,24 @@ pub fn entra(issuer: &str, key: &TestKey, groups: usize) -> ProviderProfile {
     let claims = json!({
         "aud": APP, "iss": issuer, "iat": since, "nbf": since, "exp": since + 4500,
         "aio": "A".repeat(150), "azp": APP, "azpacr": "0", "name": "Alice Example", "oid": PERSON,
-        "preferred_username": "alice_example.com#EXT#@corp.onmicrosoft.example", "rh": "1.AXk".repeat(12),
-        "scp": "Keys.Use", "sid": PERSON, "sub": "3OBtLXUC2ZrN_ADLNjW9X4o0lcd61py7lgHw3Skh77s", "tid": PERSON, "uti": "q0JhbmFuYQ", "ver": "2.0",
+        "preferred_username": "alice_example.com#EXT#@corp.onmicrosoft.example",
+        "rh": "1.AXk".repeat(12), "scp": "Keys.Use", "sid": PERSON,
+        "sub": "3OBtLXUC2ZrN_ADLNjW9X4o0lcd61py7lgHw3Skh77s", "tid": PERSON,
+        "uti": "q0JhbmFuYQ", "ver": "2.0",
         "xms_ftd": "x".repeat(60),
     });
+
     let group = ids.first().unwrap().clone();
     let group_claims = if groups <= 200 {
         json!({ "groups": ids })
     } else {
         let endpoint = format!("https://graph.example/v1.0/users/{PERSON}/getMemberObjects");
-        json!({ "_claim_names": { "groups": "src1" }, "_claim_sources": { "src1": { "endpoint": endpoint } } })
+        json!({
+            "_claim_names": { "groups": "src1" },
+            "_claim_sources": { "src1": { "endpoint": endpoint } }
+        })
     };
+
     let header = json!({ "typ": "JWT", "alg": "RS256", "kid": key.id });
     ProviderProfile {
         metadata: json!({}),
@@ -68,10 +75,12 @@ pub fn ad_fs(issuer: &str, key: &TestKey) -> ProviderProfile {
     let own_name = issuer.replacen("https", "http", 1) + "/services/trust";
     let audience = format!("microsoft:identityserver:{APP}");
     let claims = json!({
-        "aud": audience, "iss": own_name, "iat": now, "exp": now + 3600, "primarysid": SID, "groups": "Help Desk",
-        "apptype": "Public", "appid": APP, "authmethod": "urn:oasis:names:tc:SAML:2.0:ac:classes:PasswordProtectedTransport",
+        "aud": audience, "iss": own_name, "iat": now, "exp": now + 3600, "primarysid": SID,
+        "groups": "Help Desk", "apptype": "Public", "appid": APP,
+        "authmethod": "urn:oasis:names:tc:SAML:2.0:ac:classes:PasswordProtectedTransport",
         "auth_time": "2026-12-21T03:00:00.000Z", "ver": "1.0", "scp": "openid",
     });
+
     ProviderProfile {
         metadata: json!({ "access_token_issuer": own_name, "capabilities": ["kdf_ver2"] }),
         keys: vec![with(key.jwk(), json!({ "x5t": key.id, "x5c": ["MIIC"] }))],
@@ -86,10 +95,13 @@ pub fn ad_fs(issuer: &str, key: &TestKey) -> ProviderProfile {
 pub fn keycloak(issuer: &str, key: &TestKey) -> ProviderProfile {
     let now = now_s();
     let claims = json!({
-        "exp": now + 300, "iat": now, "auth_time": now, "jti": format!("onrtac:{PERSON}"), "iss": issuer, "aud": ["holdfast", "account"],
-        "sub": PERSON, "typ": "Bearer", "azp": "holdfast-cli", "nonce": "n", "sid": PERSON, "acr": "1",
-        "realm_access": { "roles": ["offline_access"] }, "scope": "openid", "groups": ["/staff", "/staff/help-desk"],
+        "exp": now + 300, "iat": now, "auth_time": now, "jti": format!("onrtac:{PERSON}"),
+        "iss": issuer, "aud": ["holdfast", "account"], "sub": PERSON, "typ": "Bearer",
+        "azp": "holdfast-cli", "nonce": "n", "sid": PERSON, "acr": "1",
+        "realm_access": { "roles": ["offline_access"] }, "scope": "openid",
+        "groups": ["/staff", "/staff/help-desk"],
     });
+
     let for_algorithm =
         |name: &str| with(key.jwk(), json!({ "alg": name, "x5t": "x", "x5t#S256": "y" }));
     ProviderProfile {
@@ -107,9 +119,10 @@ pub fn keycloak(issuer: &str, key: &TestKey) -> ProviderProfile {
 pub fn ping_federate(issuer: &str, key: &TestKey) -> ProviderProfile {
     let now = now_s();
     let claims = json!({
-        "scope": "openid", "client_id": "holdfast-cli", "iss": issuer, "aud": "holdfast", "sub": "alice", "groups": "Help Desk",
-        "iat": now, "exp": now + 7199,
+        "scope": "openid", "client_id": "holdfast-cli", "iss": issuer, "aud": "holdfast",
+        "sub": "alice", "groups": "Help Desk", "iat": now, "exp": now + 7199,
     });
+
     ProviderProfile {
         metadata: json!({}),
         keys: vec![

@@ -26,10 +26,10 @@ fn long_times() -> KeyRefreshTimes {
     }
 }
 
-async fn until(what: &str, mut done: impl AsyncFnMut() -> bool) {
+async fn until(description: &str, mut done: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !done().await {
-        assert!(Instant::now() < deadline, "{what}");
+        assert!(Instant::now() < deadline, "{description}");
         tokio::time::sleep(millis(10)).await;
     }
 }
@@ -45,24 +45,29 @@ async fn the_keys_come_from_the_provider_and_the_first_call_waits_for_them() {
     let tokens = provider.tokens(long_times());
     let token = key.token(&provider.claims("alice", &["auditor"]));
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
+
     let caller = tokens.caller(&token, None, now()).await.unwrap();
     assert_eq!(groups_of(&caller), ["auditor"]);
     assert!(tokens.keys_age().unwrap() < WAIT_TIMEOUT);
+
     refresher.abort();
 }
 
 #[tokio::test]
 async fn unknown_key_triggers_a_refresh_that_is_rate_limited() {
-    let (old, new) = (TestKey::ed("old"), TestKey::ed("new"));
+    let old = TestKey::ed("old");
+    let new = TestKey::ed("new");
     let provider = TestProvider::start(&[&old]).await;
     let tokens = provider.tokens(KeyRefreshTimes { min_interval: millis(200), ..long_times() });
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let token = |key: &TestKey| key.token(&provider.claims("alice", &["auditor"]));
     until("the first keys", async || tokens.keys_age().is_some()).await;
+
     provider.publish_keys(&[&new]);
     until("the new key", async || tokens.caller(&token(&new), None, now()).await.is_ok()).await;
     // A key that the provider no longer publishes is no longer accepted.
     assert_eq!(refusal(&tokens, &token(&old)).await, TokenError::UnknownKey);
+
     // A different key under the same id.
     let next = TestKey::ed("new");
     provider.publish_keys(&[&next]);
@@ -74,12 +79,14 @@ async fn unknown_key_triggers_a_refresh_that_is_rate_limited() {
     for _ in 0..50 {
         assert_eq!(refusal(&tokens, &token(&invented)).await, TokenError::UnknownKey);
     }
+
     let max = began.elapsed().as_millis() / 200 + 2;
     assert!(
         u128::from(provider.metadata_requests() - requests_before) <= max,
         "{} questions",
         provider.metadata_requests() - requests_before
     );
+
     refresher.abort();
 }
 
@@ -92,12 +99,15 @@ async fn cached_keys_outlast_an_outage_until_their_maximum_age() {
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     let token = key.token(&provider.claims("alice", &["auditor"]));
     until("the first keys", async || tokens.keys_age().is_some()).await;
+
     provider.set(Behaviour::Fails);
     let failures = tokens.failures();
     until("a failed question", async || tokens.failures() > failures).await;
     assert!(tokens.caller(&token, None, now()).await.is_ok(), "the keys are young enough");
+
     skip(times.max_age).await;
     assert_eq!(refusal(&tokens, &token).await, TokenError::NoKeys);
+
     provider.set(Behaviour::Normal);
     until("new keys", async || tokens.caller(&token, None, now()).await.is_ok()).await;
     refresher.abort();
@@ -113,6 +123,7 @@ async fn hung_provider_delays_only_unknown_keys_and_only_briefly() {
     let tokens = provider.tokens(times);
     let refresher = tokio::spawn(std::sync::Arc::clone(&tokens).refresh_loop(reporter()));
     until("the first keys", async || tokens.keys_age().is_some()).await;
+
     provider.set(Behaviour::Hangs);
     let invented = TestKey::ed("invented").token(&provider.claims("alice", &["auditor"]));
     with_paused_clock(async {
@@ -121,6 +132,7 @@ async fn hung_provider_delays_only_unknown_keys_and_only_briefly() {
         assert!(began.elapsed() < Duration::from_secs(2), "{:?}", began.elapsed());
     })
     .await;
+
     let good = key.token(&provider.claims("alice", &["auditor"]));
     assert!(tokens.caller(&good, None, now()).await.is_ok());
     refresher.abort();
@@ -131,6 +143,7 @@ async fn discovery_fails_for_a_faulty_or_untrusted_provider() {
     let key = TestKey::ed("k1");
     let provider = TestProvider::start(&[&key]).await;
     let issuer = provider.issuer.parse().unwrap();
+
     for (behaviour, word) in [
         (Behaviour::OversizedResponse, "more than"),
         (Behaviour::Fails, "500"),
@@ -155,6 +168,7 @@ async fn discovery_fails_for_a_faulty_or_untrusted_provider() {
     let other = TestProvider::start(&[&key]).await;
     let error = Metadata::discover(&other.fetcher(), &issuer).await.unwrap_err();
     assert!(error.to_string().contains("by none of the CAs"), "{error}");
-    let read = Metadata::discover(&provider.fetcher(), &issuer).await.unwrap();
-    assert_eq!(read.signer(&provider.fetcher()).await.unwrap().keys.len(), 1);
+
+    let metadata = Metadata::discover(&provider.fetcher(), &issuer).await.unwrap();
+    assert_eq!(metadata.signer(&provider.fetcher()).await.unwrap().keys.len(), 1);
 }
