@@ -47,15 +47,18 @@ impl FromStr for Address {
         let bad = || FieldError::new("addr", format!("{text:?} is not host:port"));
         let bare = text.strip_prefix("https://").unwrap_or(text);
         let (host, port) = bare.rsplit_once(':').ok_or_else(bad)?;
+
         let host = match host.strip_prefix('[') {
             Some(rest) => rest.strip_suffix(']').ok_or_else(bad)?,
             None if host.contains(':') => return Err(bad()),
             None => host,
         };
-        let plain = |b: u8| b.is_ascii_alphanumeric() || b".-_:".contains(&b);
-        if host.is_empty() || !host.bytes().all(plain) {
+
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_:".contains(&byte);
+        if host.is_empty() || !host.bytes().all(is_allowed) {
             return Err(bad());
         }
+
         let port = port.parse().ok().filter(|port| *port != 0).ok_or_else(bad)?;
         Ok(Self { host: host.to_owned(), port })
     }

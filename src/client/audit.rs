@@ -79,6 +79,7 @@ impl Client {
             stale: filter.stale,
             ..Default::default()
         };
+
         let client = self.clone();
         AuditListing {
             client,
@@ -103,9 +104,10 @@ impl Client {
     /// # Errors
     /// Fails if the signature does not verify.
     pub async fn audit_checkpoint(&self, stale: bool) -> Result<Checkpoint, ClientError> {
-        let answer = self.audit_head(stale).await?;
-        let message = wire::present(answer.checkpoint, "checkpoint")?;
+        let response = self.audit_head(stale).await?;
+        let message = wire::present(response.checkpoint, "checkpoint")?;
         let checkpoint = wire::well_formed(Checkpoint::from_message(message))?;
+
         let verified = checkpoint.verify(&self.inner.anchors, self.inner.clock.now());
         verified.map_err(|error| {
             ClientError::BadResponse(format!(
@@ -113,6 +115,7 @@ impl Client {
                 with_causes(&error)
             ))
         })?;
+
         Ok(checkpoint)
     }
 }
@@ -133,6 +136,7 @@ impl AuditListing {
     /// archived records.
     pub fn verifier(&self) -> Result<ChainVerifier, ClientError> {
         let Some(archived) = &self.archived else { return Ok(ChainVerifier::new()) };
+
         let hash = archived.hash.as_ref().try_into().map_err(|_| {
             ClientError::BadResponse("the hash of the archived record is malformed".to_owned())
         })?;
@@ -147,6 +151,7 @@ impl AuditListing {
                 Some(stream) => stream,
                 None => self.open().await?,
             };
+
             match stream.try_next().await {
                 Ok(None) => return Ok(None),
                 Ok(Some(page)) => {
@@ -168,6 +173,7 @@ impl AuditListing {
             self.request.first_sequence = last.sequence.saturating_add(1);
             self.reopens_without_progress = 0;
         }
+
         if self.head.is_none()
             && let Some(head) = page.head.clone()
         {
@@ -180,9 +186,10 @@ impl AuditListing {
 
     fn handle_stream_error(&mut self, status: &tonic::Status) -> Result<(), ClientError> {
         let error = self.client.pool().stream_error(status);
-        let again = matches!(error, ClientError::Unreachable { .. });
+        let can_reopen = matches!(error, ClientError::Unreachable { .. });
+
         self.reopens_without_progress = self.reopens_without_progress.saturating_add(1);
-        if again && self.reopens_without_progress <= MAX_REOPENS_WITHOUT_PROGRESS {
+        if can_reopen && self.reopens_without_progress <= MAX_REOPENS_WITHOUT_PROGRESS {
             Ok(())
         } else {
             Err(error)

@@ -70,11 +70,14 @@ impl Pool {
         self.endpoints.get(self.preferred.lock().index)
     }
 
-    /// Returns the preferred endpoint with its index and its connection. A server that a search has
-    /// `found` becomes the preferred one.
-    fn connection(&self, found: Option<OtherServer>) -> Option<(usize, &Endpoint, Connection)> {
+    /// Returns the preferred endpoint with its index and its connection. An `other_server` that a
+    /// search has found becomes the preferred one.
+    fn connection(
+        &self,
+        other_server: Option<OtherServer>,
+    ) -> Option<(usize, &Endpoint, Connection)> {
         let mut preferred = self.preferred.lock();
-        if let Some(OtherServer { index, connection }) = found {
+        if let Some(OtherServer { index, connection }) = other_server {
             *preferred = Preferred { index, connection: Some(connection) };
         }
 
@@ -100,6 +103,7 @@ impl Pool {
         let mut preferred = self.preferred.lock();
         let is_current =
             preferred.connection.as_ref().is_some_and(|current| current.is_same(&failed));
+
         if is_current {
             self.advance(&mut preferred);
         }
@@ -121,12 +125,12 @@ impl Pool {
         let mut preferred = self.preferred.lock();
         let Some(endpoint) = self.endpoints.get(preferred.index) else { return no_endpoint() };
 
-        classify(status, endpoint).unwrap_or_else(|(what, _, retry_after)| {
+        classify(status, endpoint).unwrap_or_else(|Retryable { problem, retry_after, .. }| {
             self.advance(&mut preferred);
             ClientError::Unreachable {
                 waited: Duration::ZERO,
                 attempts: 1,
-                answers: format!("{}: {what}", endpoint.address()),
+                answers: format!("{}: {problem}", endpoint.address()),
                 outcome_unknown: false,
                 retry_after,
             }
@@ -134,19 +138,22 @@ impl Pool {
     }
 
     /// Formats each server's last error, grouping servers that returned the same error.
-    fn summarise_errors(&self, reported: &LastErrors) -> String {
+    fn summarise_errors(&self, last_errors: &LastErrors) -> String {
         let mut summary: Vec<(&str, Vec<String>)> = Vec::new();
-        for (index, ServerError { what, .. }) in reported {
+        for (index, ServerError { what: problem, .. }) in last_errors {
             let address = self.endpoints.get(*index).map(|endpoint| endpoint.address().to_string());
-            match summary.iter_mut().find(|(before, _)| before == what) {
+            match summary.iter_mut().find(|(listed, _)| listed == problem) {
                 Some((_, addresses)) => {
-                    let new = address.filter(|address| !addresses.contains(address));
-                    addresses.extend(new);
+                    let unlisted = address.filter(|address| !addresses.contains(address));
+                    addresses.extend(unlisted);
                 }
-                None => summary.push((what, address.into_iter().collect())),
+                None => summary.push((problem, address.into_iter().collect())),
             }
         }
-        let summary = summary.iter().map(|(what, who)| format!("{}: {what}", who.join(", ")));
+
+        let summary = summary
+            .iter()
+            .map(|(problem, addresses)| format!("{}: {problem}", addresses.join(", ")));
         summary.collect::<Vec<_>>().join("; ")
     }
 
@@ -171,13 +178,14 @@ impl Pool {
         let mut retry_state = RetryState::new(self.endpoints.len());
         let mut backoff = RetrySchedule::new(self.endpoints.len());
         let remaining = || end.saturating_duration_since(Instant::now());
-        let mut found = None;
+        let mut other_server = None;
 
         loop {
             let (index, endpoint, connection) =
-                self.connection(found.take()).ok_or_else(no_endpoint)?;
+                self.connection(other_server.take()).ok_or_else(no_endpoint)?;
             let limit = timeouts.attempt.min(remaining());
             attempts = attempts.saturating_add(1);
+
             let mut request = Request::new(message.clone());
             if let Some(bearer) = &self.bearer {
                 request.metadata_mut().insert(AUTHORIZATION, bearer.clone());
@@ -199,13 +207,14 @@ impl Pool {
                 server.is_none() && attempted_at.elapsed() >= FAILOVER_TIMEOUT.min(limit);
             let is_final = matches!(failure, Failure::Final(_));
             let is_first_failure = retry_state.record_server(index, server, &failure);
+
             let has_failed_over = !is_final && self.fail_over_from(connection);
             let after = match retry_state.record_failure(index, failure, remaining().is_zero()) {
                 Ok(after) => after,
                 Err(error) if is_final => return Err(error),
                 Err(error) => {
                     let search = self.search_before_giving_up(&retry_state, remaining());
-                    found = Some(search.await.ok_or(error)?);
+                    other_server = Some(search.await.ok_or(error)?);
                     continue;
                 }
             };
@@ -213,13 +222,15 @@ impl Pool {
             // Of the calls that have shared the connection, only one searches.
             if endpoint.is_shared() && has_failed_over && is_first_failure && !is_silent {
                 let failed = &retry_state.failed_servers;
-                found = Search::SHORT.run(&self.endpoints, &[index], failed, remaining()).await;
+                other_server =
+                    Search::SHORT.run(&self.endpoints, &[index], failed, remaining()).await;
             }
 
-            let pause = if found.is_some() { Duration::ZERO } else { backoff.next(after) };
+            let pause = if other_server.is_some() { Duration::ZERO } else { backoff.next(after) };
             if pause >= remaining() {
                 return Err(self.deadline_error(&retry_state, started.elapsed(), attempts));
             }
+
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
@@ -254,8 +265,8 @@ impl Pool {
         remaining: Duration,
     ) -> bool {
         visited.extend(self.preferred.lock().connection.as_ref().and_then(Connection::server));
-        let found = Search::SURVEY.run(&self.endpoints, &[0], visited, remaining).await;
-        found.is_some() && self.connection(found).is_some()
+        let other_server = Search::SURVEY.run(&self.endpoints, &[0], visited, remaining).await;
+        other_server.is_some() && self.connection(other_server).is_some()
     }
 
     fn deadline_error(
@@ -270,7 +281,7 @@ impl Pool {
             attempts,
             answers: self.summarise_errors(errors),
             outcome_unknown: retry_state.outcome_unknown,
-            retry_after: errors.values().filter_map(|reported| reported.retry_after).max(),
+            retry_after: errors.values().filter_map(|error| error.retry_after).max(),
         }
     }
 }
@@ -289,12 +300,12 @@ async fn attempt_once<R>(
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(failure_of(&status, endpoint)),
         Err(_) => {
-            let (what, connection) = match endpoint.unfinished_step(connection) {
+            let (problem, connection) = match endpoint.unfinished_step(connection) {
                 Some(step) => (step, ConnectionState::Unreachable),
                 None => (format!("no answer within {limit:.1?}"), ConnectionState::Healthy),
             };
             let outcome_unknown = connection == ConnectionState::Healthy;
-            Err(Failure::Retry { what, outcome_unknown, after: None, connection })
+            Err(Failure::Retry { what: problem, outcome_unknown, after: None, connection })
         }
     }
 }
@@ -311,62 +322,69 @@ fn failure_of(status: &Status, endpoint: &Endpoint) -> Failure {
             return Failure::SkipServer(ClientError::Refused(refusal), after);
         }
     }
+
     match classify(status, endpoint) {
         Ok(
             error @ (ClientError::IdentityRefused { .. } | ClientError::ServerNotTrusted { .. }),
         ) => Failure::SkipServer(error, None),
         Ok(error) => Failure::Final(error),
-        Err((what, outcome_unknown, after)) => {
-            let line = match local {
+        Err(Retryable { problem, outcome_unknown, retry_after }) => {
+            let connection = match local {
                 Some(LocalFailure::Transport { sent: false, .. }) => ConnectionState::Unreachable,
                 Some(LocalFailure::Transport { sent: true, .. }) => ConnectionState::Dropped,
                 _ => ConnectionState::Healthy,
             };
-            Failure::Retry { what, outcome_unknown, after, connection: line }
+            Failure::Retry { what: problem, outcome_unknown, after: retry_after, connection }
         }
     }
 }
 
-/// Classifies a status as a final error (`Ok`) or as retryable (`Err`: the description, whether the
-/// outcome is unknown, and the requested delay).
-fn classify(
-    status: &Status,
-    endpoint: &Endpoint,
-) -> Result<ClientError, (String, bool, Option<Duration>)> {
+/// A failure after which another attempt may succeed.
+struct Retryable {
+    problem: String,
+    /// Whether the server may have executed the request.
+    outcome_unknown: bool,
+    /// The retry delay that the server requested, if any.
+    retry_after: Option<Duration>,
+}
+
+/// Classifies a status as a final error (`Ok`) or as retryable (`Err`).
+fn classify(status: &Status, endpoint: &Endpoint) -> Result<ClientError, Retryable> {
     match local_failure(status) {
-        Some(LocalFailure::Untrusted(what)) => {
+        Some(LocalFailure::Untrusted(problem)) => {
             let endpoint = endpoint.address().to_string();
-            Ok(ClientError::ServerNotTrusted { endpoint, what, outcome_unknown: false })
+            Ok(ClientError::ServerNotTrusted { endpoint, what: problem, outcome_unknown: false })
         }
-        Some(LocalFailure::IdentityRefused(what)) => {
+        Some(LocalFailure::IdentityRefused(problem)) => {
             let endpoint = endpoint.address().to_string();
-            Ok(ClientError::IdentityRefused { endpoint, what, outcome_unknown: false })
+            Ok(ClientError::IdentityRefused { endpoint, what: problem, outcome_unknown: false })
         }
-        Some(LocalFailure::Transport { what, sent }) => Err((what, sent, None)),
+        Some(LocalFailure::Transport { what: problem, sent }) => {
+            Err(Retryable { problem, outcome_unknown: sent, retry_after: None })
+        }
         None => {
             let refusal = Refusal::from_status(status);
-            match status.code() {
-                Code::Unavailable => {
-                    // The node may have stopped after it executed the request.
-                    let has_stopped = refusal.has_reason(ErrorReason::NodeStopped);
-                    Err((refusal.to_string(), has_stopped, refusal.retry_after))
-                }
-                Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => {
-                    Err((refusal.to_string(), true, refusal.retry_after))
-                }
+            let outcome_unknown = match status.code() {
+                // The node may have stopped after it executed the request.
+                Code::Unavailable => refusal.has_reason(ErrorReason::NodeStopped),
+                Code::DeadlineExceeded | Code::Cancelled | Code::Aborted => true,
                 // Only a server that is waiting to be added returns this. The others are already in
                 // the cluster.
                 Code::FailedPrecondition
                     if refusal.has_reason(ErrorReason::ClusterNotInitialised) =>
                 {
-                    Err((refusal.to_string(), false, refusal.retry_after))
+                    false
                 }
                 // Overload is not a fault of the request, and another node may have capacity.
-                Code::ResourceExhausted if refusal.has_reason(ErrorReason::Overloaded) => {
-                    Err((refusal.to_string(), false, refusal.retry_after))
-                }
-                _ => Ok(ClientError::Refused(refusal)),
-            }
+                Code::ResourceExhausted if refusal.has_reason(ErrorReason::Overloaded) => false,
+                _ => return Ok(ClientError::Refused(refusal)),
+            };
+
+            Err(Retryable {
+                problem: refusal.to_string(),
+                outcome_unknown,
+                retry_after: refusal.retry_after,
+            })
         }
     }
 }
@@ -412,9 +430,11 @@ mod tests {
             let status = Status::with_error_details(code, "not now", details);
             std::future::ready(Err::<Response<()>, _>(status))
         };
-        let failed = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
-        assert!(matches!(failed, ClientError::Unreachable { .. }), "{failed}");
-        assert_eq!(failed.retry_after(), Some(Duration::from_secs(30)));
+
+        let error = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
+
+        assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
+        assert_eq!(error.retry_after(), Some(Duration::from_secs(30)));
     }
 
     #[tokio::test]
@@ -428,14 +448,17 @@ mod tests {
                     if is_first && first_is_down {
                         return EscrowServiceClient::new(channel).get_escrow_key(request).await;
                     }
+
                     let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(5)));
                     details.set_error_info("SEALED", "holdfast", [] as [(String, String); 0]);
                     Err(Status::with_error_details(Code::Unavailable, "give it shares", details))
                 }
             };
+
             let message = v1::GetEscrowKeyRequest {};
-            let failed = pool(&[closed, 2, 3]).call(TIMEOUTS, &message, true, attempt).await;
-            assert_eq!(failed.unwrap_err().reason(), "SEALED");
+            let result = pool(&[closed, 2, 3]).call(TIMEOUTS, &message, true, attempt).await;
+
+            assert_eq!(result.unwrap_err().reason(), "SEALED");
             assert_eq!(tries.load(Ordering::Relaxed), 3, "each is asked once");
         }
     }
@@ -453,11 +476,13 @@ mod tests {
                 let served = others_have_quota && !is_first;
                 std::future::ready(if served { Ok(Response::new(())) } else { Err(refusal) })
             };
-            let called = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await;
+
+            let result = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await;
+
             if others_have_quota {
-                called.unwrap();
+                result.unwrap();
             } else {
-                let error = called.unwrap_err();
+                let error = result.unwrap_err();
                 assert_eq!(
                     (error.kind(), error.reason()),
                     (ErrorKind::Exhausted, "TOO_MANY_RECORDS")
@@ -478,14 +503,17 @@ mod tests {
                 if is_first {
                     return EscrowServiceClient::new(channel).get_escrow_key(request).await;
                 }
+
                 let alert = std::io::Error::other("received fatal alert: DecryptError");
                 Err(Status::from_error(Box::new(alert)))
             }
         };
+
         let message = v1::GetEscrowKeyRequest {};
-        let failed = pool(&[closed, 2, 3]).call(TIMEOUTS, &message, true, attempt).await;
-        let failed = failed.unwrap_err();
-        assert!(matches!(failed, ClientError::IdentityRefused { .. }), "{failed}");
+        let result = pool(&[closed, 2, 3]).call(TIMEOUTS, &message, true, attempt).await;
+
+        let error = result.unwrap_err();
+        assert!(matches!(error, ClientError::IdentityRefused { .. }), "{error}");
         assert_eq!(tries.load(Ordering::Relaxed), 3, "each is asked once");
     }
 
@@ -495,23 +523,27 @@ mod tests {
         let attempt = |_, _: Request<()>| {
             let turn = tries.fetch_add(1, Ordering::Relaxed);
             // In each round, a different one of the three servers gets its alert through.
-            let (round, server) = (turn / 3, turn % 3);
+            let round = turn / 3;
+            let server = turn % 3;
             let reported = if round % 3 == server {
                 "received fatal alert: CertificateExpired"
             } else {
                 "broken pipe"
             };
+
             let error = Status::from_error(Box::new(std::io::Error::other(reported)));
             std::future::ready(Err::<Response<()>, _>(error))
         };
-        let failed = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
-        assert_eq!(failed.kind(), ErrorKind::Denied, "{failed}");
+
+        let error = pool(&[1, 2, 3]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
         assert_eq!(tries.load(Ordering::Relaxed), 9);
     }
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_server_costs_one_attempt_before_failover() {
-        let (begun, tries) = (Instant::now(), AtomicUsize::new(0));
+        let started = Instant::now();
+        let tries = AtomicUsize::new(0);
         let attempt = |_, _: Request<()>| {
             let is_first = tries.fetch_add(1, Ordering::Relaxed) == 0;
             async move {
@@ -521,9 +553,11 @@ mod tests {
                 Ok(Response::new(()))
             }
         };
+
         let pool = pool(&[1, 2]);
         pool.call(TIMEOUTS, &(), true, attempt).await.unwrap();
-        assert_eq!(begun.elapsed(), TIMEOUTS.attempt);
+
+        assert_eq!(started.elapsed(), TIMEOUTS.attempt);
         assert_eq!(pool.preferred().unwrap().address().port(), 2);
     }
 
@@ -535,8 +569,9 @@ mod tests {
             let status = Status::with_error_details(Code::Unavailable, "it failed", details);
             std::future::ready(Err::<Response<()>, _>(status))
         };
-        let failed = pool(&[1]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
-        assert!(failed.outcome_unknown(), "{failed}");
+
+        let error = pool(&[1]).call(TIMEOUTS, &(), true, attempt).await.unwrap_err();
+        assert!(error.outcome_unknown(), "{error}");
     }
 
     #[tokio::test]
@@ -547,6 +582,7 @@ mod tests {
         let attempt = |channel, request| async move {
             EscrowServiceClient::new(channel).get_escrow_key(request).await
         };
+
         let message = v1::GetEscrowKeyRequest {};
         let expire_attempts = async {
             let mut connections = Vec::new();
@@ -559,7 +595,7 @@ mod tests {
         };
 
         let call = pool.call(TIMEOUTS, &message, true, attempt);
-        let failed = tokio::join!(call, expire_attempts).0.unwrap_err();
-        assert_eq!(failed.kind(), ErrorKind::Unavailable, "{failed}");
+        let error = tokio::join!(call, expire_attempts).0.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     }
 }

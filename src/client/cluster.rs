@@ -69,12 +69,11 @@ impl Client {
         signer: &SigningMaterial,
         split: Option<(&RootKey, ShareSet)>,
     ) -> Result<v1::InitClusterResponse, ClientError> {
-        let (root_key, share_set) = match split {
-            Some((root, set)) => {
-                (zeroizing_bytes(root.expose_secret()), Some(wire::share_set(&set)))
-            }
-            None => (Bytes::new(), None),
-        };
+        let root_key = split
+            .as_ref()
+            .map_or_else(Bytes::new, |(root, _)| zeroizing_bytes(root.expose_secret()));
+        let share_set = split.as_ref().map(|(_, set)| wire::share_set(set));
+
         let message = v1::InitClusterRequest {
             request_id: new_request_id(),
             nodes,
@@ -156,11 +155,13 @@ impl Client {
             request_id: new_request_id(),
             node_id: to.map_or(0, NodeId::get),
         };
+
         // A transfer waits only for an election, so the caller's own deadline applies.
         let deadline = self.timeouts().deadline;
         let timeouts = CallTimeouts { deadline, attempt: deadline };
-        let answer = self.call_with(timeouts, message).await?;
-        Ok(NodeId::new(answer.leader_id))
+
+        let response = self.call_with(timeouts, message).await?;
+        Ok(NodeId::new(response.leader_id))
     }
 
     /// Activates the servers' new state version, after which older programs no longer start.

@@ -142,6 +142,7 @@ impl Client {
                 page_token,
                 ..Default::default()
             };
+
             let page = self.read(message).await?;
             Ok((page.exemptions, page.next_page_token))
         })

@@ -36,8 +36,8 @@ pub fn parse_args<T: clap::Parser>(line: impl IntoIterator<Item = OsString>) -> 
 
 /// Returns the exit code for a command's result. An error is printed as the last line on stderr, as
 /// text or as JSON.
-pub fn finish(done: CommandResult, printer: Printer) -> u8 {
-    match done {
+pub fn finish(result: CommandResult, printer: Printer) -> u8 {
+    match result {
         Ok(exit) => exit.into(),
         Err(error) => {
             match printer.format() {

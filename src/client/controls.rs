@@ -17,7 +17,8 @@ use super::{Client, new_request_id, wire};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApprovalRequest {
     pub protector: ProtectorId,
-    /// The version of the key to disclose; [`KeyVersion::NONE`] for the newest or an earlier import.
+    /// The version of the key to disclose; [`KeyVersion::NONE`] for the newest or an earlier
+    /// import.
     pub version: KeyVersion,
     pub reason: Reason,
     /// The user who needs the key. Required for the help-desk role.

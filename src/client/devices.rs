@@ -15,10 +15,12 @@ impl Client {
     /// Returns the signed evidence about a device, which the caller must verify. The request is
     /// audited.
     pub async fn device_evidence(&self, device: DeviceId) -> Result<DeviceEvidence, ClientError> {
-        let (request_id, device_id) = (new_request_id(), device.to_string());
+        let request_id = new_request_id();
+        let device_id = device.to_string();
         let message = v1::GetDeviceEvidenceRequest { request_id, device_id };
-        let response = self.read(message);
-        DeviceEvidence::from_message(device, response.await?)
+
+        let response = self.read(message).await?;
+        DeviceEvidence::from_message(device, response)
             .map_err(|error| ClientError::BadResponse(error.to_string()))
     }
 

@@ -102,11 +102,12 @@ impl Endpoint {
         address: Address,
         tls: Arc<rustls::ClientConfig>,
     ) -> Result<Self, FieldError> {
-        let bad = |what: String| FieldError::new("addr", what);
+        let bad = |problem: String| FieldError::new("addr", problem);
         ServerName::try_from(address.host().to_owned())
             .map_err(|_| bad(format!("{address} has no valid host name")))?;
         let grpc = super::rpc::endpoint(format!("http://{address}"))
             .map_err(|_| bad(format!("{address} is not an address")))?;
+
         Ok(Self {
             address,
             grpc,
@@ -135,16 +136,19 @@ impl Endpoint {
 
     /// Makes the endpoint connect through `proxy`, unless its settings exempt this server.
     pub(super) fn through(self, proxy: Option<&ProxySettings>) -> Result<Self, FieldError> {
-        let route = proxy.map(|proxy| ProxyRoute::new(proxy, &self.address)).transpose()?;
-        Ok(Self { route: route.flatten(), ..self })
+        let route = match proxy {
+            Some(proxy) => ProxyRoute::new(proxy, &self.address)?,
+            None => None,
+        };
+        Ok(Self { route, ..self })
     }
 
     pub(super) const fn address(&self) -> &Address {
         &self.address
     }
 
-    /// Starts to resolve the server's name if its addresses are unknown, so that a failover does not
-    /// have to wait for the name servers, and does not depend on them later.
+    /// Starts to resolve the server's name if its addresses are unknown, so that a failover does
+    /// not have to wait for the name servers, and does not depend on them later.
     pub(super) fn prefetch(&self) {
         if self.route.is_none() {
             net::prefetch(self.address.host());
@@ -186,13 +190,18 @@ impl Endpoint {
         let stage = Arc::<AtomicU8>::default();
         let server = Arc::<Mutex<Option<ServerCertificate>>>::default();
 
-        let shared = (self.clone(), Arc::clone(&stage), Arc::clone(&server));
+        let endpoint = self.clone();
+        let shared_stage = Arc::clone(&stage);
+        let shared_server = Arc::clone(&server);
         let connect = tower::service_fn(move |_: Uri| {
-            let (endpoint, stage, server) = shared.clone();
+            let endpoint = endpoint.clone();
+            let stage = Arc::clone(&shared_stage);
+            let server = Arc::clone(&shared_server);
             let established = established.take();
             async move {
                 stage.fetch_max(CONNECTING, Ordering::SeqCst);
                 *server.lock() = None;
+
                 let stream = match established {
                     Some(stream) => stream,
                     None => endpoint.stream().await?,
@@ -242,10 +251,11 @@ impl Endpoint {
                 connecting.await
             })
         });
+
         Box::pin(async move {
             tokio::select! {
                 biased;
-                ended = first => ended,
+                result = first => result,
                 Ok((stream, _)) = select_ok(parallel) => Ok(stream),
             }
         })
@@ -271,6 +281,7 @@ async fn connect(
                 .await?
         }
     };
+
     if stream.get_ref().1.alpn_protocol() == Some(b"h2") {
         Ok(stream)
     } else {
@@ -289,26 +300,29 @@ fn via(route: Option<&ProxyRoute>, error: ConnectError) -> ConnectError {
 /// Describes why the server's certificate is not trusted; `None` if the error has another cause.
 fn distrust(error: &ConnectError) -> Option<String> {
     match error.io_error()?.get_ref()?.downcast_ref::<rustls::Error>()? {
-        rustls::Error::InvalidCertificate(why) => Some(describe_certificate_error(why)),
+        rustls::Error::InvalidCertificate(cause) => Some(describe_certificate_error(cause)),
         rustls::Error::NoCertificatesPresented => Some("it presented no certificate".to_owned()),
         _ => None,
     }
 }
 
 /// Describes what is wrong with a server's certificate and what to check.
-fn describe_certificate_error(why: &CertificateError) -> String {
-    let by_clock = |is: &str| {
+fn describe_certificate_error(error: &CertificateError) -> String {
+    let by_clock = |state: &str| {
         let now = format_time(SystemClock.now());
         format!(
-            "its certificate {is} by this machine's clock, which says {now}: correct the clock if it is wrong"
+            "its certificate {state} by this machine's clock, which says {now}: correct the clock \
+             if it is wrong"
         )
     };
-    match why {
+
+    match error {
         CertificateError::ExpiredContext { time, not_after } => {
             let [now, end] = [time, not_after].map(|time| time.as_secs().saturating_mul(1000));
             let [now, end] = [now, end].map(|ms| format_time(Timestamp::from_millis(ms)));
             format!(
-                "its certificate has expired: it was valid until {end}, and this machine's clock shows {now}. If that time is right, the server's certificate has to be renewed"
+                "its certificate has expired: it was valid until {end}, and this machine's clock \
+                 shows {now}. If that time is right, the server's certificate has to be renewed"
             )
         }
         CertificateError::Expired => by_clock("has expired"),
@@ -329,25 +343,29 @@ pub(super) fn local_failure(status: &Status) -> Option<LocalFailure> {
     let mut cause: Option<&(dyn Error + 'static)> = Some(Error::source(status)?);
     let mut connecting = false;
     let mut texts: Vec<String> = Vec::new();
+
     while let Some(error) = cause {
         if let Some(failure) = error.downcast_ref::<ConnectError>() {
             connecting = true;
-            if let Some(what) = distrust(failure) {
-                return Some(LocalFailure::Untrusted(what));
+            if let Some(problem) = distrust(failure) {
+                return Some(LocalFailure::Untrusted(problem));
             }
         }
+
         let text = error.to_string();
         if let Some(alert) = text.split("received fatal alert: ").nth(1)
             && is_identity_alert(alert)
         {
             return Some(LocalFailure::IdentityRefused(describe_alert(alert)));
         }
+
         texts.push(text);
         cause = error.source();
     }
+
     // The innermost error is the most specific. The outer ones are "transport error" and similar.
-    let what = texts.pop().unwrap_or_else(|| status.message().to_owned());
-    Some(LocalFailure::Transport { what, sent: !connecting })
+    let problem = texts.pop().unwrap_or_else(|| status.message().to_owned());
+    Some(LocalFailure::Transport { what: problem, sent: !connecting })
 }
 
 /// Returns true for the TLS 1.3 alerts with which a server rejects the client's certificate. After
@@ -374,8 +392,8 @@ fn is_identity_alert(alert: &str) -> bool {
 fn describe_alert(alert: &str) -> String {
     if alert.starts_with("CertificateExpired") {
         format!(
-            "{alert}: by the server's clock the certificate has expired or is not valid yet. If `holdfast cert show` reports that it is valid \
-             today, that server's clock is wrong"
+            "{alert}: by the server's clock the certificate has expired or is not valid yet. If \
+             `holdfast cert show` reports that it is valid today, that server's clock is wrong"
         )
     } else {
         alert.to_owned()

@@ -56,8 +56,8 @@ impl Client {
     /// Obtains the key that decrypts the calling user's certificate for the current period.
     pub async fn renewal_key(&self) -> Result<RenewalKey, ClientError> {
         let message = v1::GetRenewalKeyRequest { request_id: new_request_id() };
-        let answer = self.call(message).await?;
-        RenewalKey::from_parts(answer.period, &answer.key)
+        let response = self.call(message).await?;
+        RenewalKey::from_parts(response.period, &response.key)
             .ok_or_else(|| ClientError::BadResponse("key must have 32 bytes".to_owned()))
     }
 
@@ -79,8 +79,10 @@ impl Client {
             token: token.expose_text().to_string(),
             csr: key.csr(None)?.into(),
         };
-        let answer = self.call(message).await?;
-        let (chain, device) = (answer.chain, DeviceId::assigned(token.id(), key.public_key()));
+
+        let response = self.call(message).await?;
+        let chain = response.chain;
+        let device = DeviceId::assigned(token.id(), key.public_key());
         let not_after_ms = check(&chain, device, key)?;
         Ok(NewCertificate { chain, not_after_ms, device })
     }
@@ -96,8 +98,10 @@ impl Client {
         old: Fingerprint,
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
-        let (request_id, csr) = (derived_id(old.as_bytes(), key), key.csr(None)?.into());
+        let request_id = derived_id(old.as_bytes(), key);
+        let csr = key.csr(None)?.into();
         let message = v1::RenewCertificateRequest { request_id, csr, ..Default::default() };
+
         let chain = self.call(message).await?.chain;
         let not_after_ms = check(&chain, device, key)?;
         Ok(NewCertificate { chain, not_after_ms, device })
@@ -115,7 +119,8 @@ impl Client {
         (expired, expired_key): (&[u8], &DeviceKey),
         key: &DeviceKey,
     ) -> Result<NewCertificate, ClientError> {
-        let (old, csr) = (Fingerprint::of(expired), key.csr(None)?);
+        let old = Fingerprint::of(expired);
+        let csr = key.csr(None)?;
         let message = v1::RenewExpiredCertificateRequest {
             request_id: derived_id(old.as_bytes(), key),
             device_id: device.to_string(),
@@ -123,9 +128,10 @@ impl Client {
             signature: expired_key.sign_renewal(old, &csr)?.into(),
             csr: csr.into(),
         };
-        let answer = self.call(message).await?;
-        let not_after_ms = check(&answer.chain, device, key)?;
-        Ok(NewCertificate { chain: answer.chain, not_after_ms, device })
+
+        let response = self.call(message).await?;
+        let not_after_ms = check(&response.chain, device, key)?;
+        Ok(NewCertificate { chain: response.chain, not_after_ms, device })
     }
 
     /// Creates the device CA with this number.
@@ -134,8 +140,8 @@ impl Client {
     /// Fails if the number is not the next in sequence.
     pub async fn create_agent_ca(&self, number: u32) -> Result<v1::AgentCa, ClientError> {
         let message = v1::CreateAgentCaRequest { request_id: new_request_id(), number };
-        let answer = self.call(message).await?;
-        answer.ca.ok_or_else(|| ClientError::BadResponse("ca is missing".to_owned()))
+        let response = self.call(message).await?;
+        response.ca.ok_or_else(|| ClientError::BadResponse("ca is missing".to_owned()))
     }
 
     /// Returns the device CAs, oldest first.
@@ -146,18 +152,21 @@ impl Client {
 
     /// Issues an enrolment token without sending its secret. The set-up file gets this client's
     /// pinned node CA.
-    pub async fn issue_token(&self, new: NewToken) -> Result<IssuedToken, ClientError> {
-        let group =
-            v1::TokenGroup { name: new.binding.group.to_string(), count: new.binding.count };
+    pub async fn issue_token(&self, request: NewToken) -> Result<IssuedToken, ClientError> {
+        let group = v1::TokenGroup {
+            name: request.binding.group.to_string(),
+            count: request.binding.count,
+        };
         let message = v1::IssueTokenRequest {
             request_id: new_request_id(),
-            token_id: new.token.id().to_string(),
-            digest: Bytes::copy_from_slice(&new.token.digest()),
-            ttl_ms: u64::try_from(new.ttl.as_millis()).unwrap_or(u64::MAX),
+            token_id: request.token.id().to_string(),
+            digest: Bytes::copy_from_slice(&request.token.digest()),
+            ttl_ms: u64::try_from(request.ttl.as_millis()).unwrap_or(u64::MAX),
             group: Some(group),
         };
+
         let (servers, expires_at_ms) = match self.call(message).await {
-            Ok(answer) => (answer.servers, Ok(answer.expires_at_ms)),
+            Ok(response) => (response.servers, Ok(response.expires_at_ms)),
             Err(ClientError::Refused(refusal))
                 if refusal.has_reason(ErrorReason::ChangePending) =>
             {
@@ -165,7 +174,8 @@ impl Client {
             }
             Err(error) => return Err(error),
         };
-        let setup = SetupFile::new(new.token, &self.inner.anchors, &servers)
+
+        let setup = SetupFile::new(request.token, &self.inner.anchors, &servers)
             .map_err(|error| ClientError::BadResponse(error.to_string()))?;
         Ok(IssuedToken { setup, expires_at_ms })
     }
@@ -190,12 +200,13 @@ impl Client {
 
 /// Derives a certificate request's id from the device key and the token digest or old certificate
 /// fingerprint, so that a process that restarts after a crash repeats the same request.
-fn derived_id(with: &[u8; 32], key: &DeviceKey) -> String {
+fn derived_id(context: &[u8; 32], key: &DeviceKey) -> String {
     let hash = Sha256::new()
         .chain_update(b"holdfast certificate request v1\0")
-        .chain_update(with)
+        .chain_update(context)
         .chain_update(key.public_key())
         .finalize();
+
     let mut id = [0; 16];
     for (to, from) in id.iter_mut().zip(hash.iter()) {
         *to = *from;
@@ -207,11 +218,12 @@ fn derived_id(with: &[u8; 32], key: &DeviceKey) -> String {
 /// lifetime, as far as that is possible without the CA. Returns the expiry time, in milliseconds
 /// since the Unix epoch.
 fn check(chain: &[Bytes], device: DeviceId, key: &DeviceKey) -> Result<u64, ClientError> {
-    let fault = |what: &str| Err(ClientError::BadResponse(what.to_owned()));
+    let fault = |problem: &str| Err(ClientError::BadResponse(problem.to_owned()));
     let Some(first) = chain.first() else { return fault("there is no certificate in it") };
     let Ok(leaf) = Leaf::read(first) else {
         return fault("it does not contain a valid certificate");
     };
+
     if leaf.public_key != *key.public_key() {
         return fault("the certificate is for another key");
     }
@@ -219,7 +231,9 @@ fn check(chain: &[Bytes], device: DeviceId, key: &DeviceKey) -> Result<u64, Clie
     if !leaf.uri.starts_with("spiffe://") || !leaf.uri.ends_with(&path) {
         return fault("the certificate is for another device");
     }
-    let (begin, end) = (leaf.not_before.as_millis(), leaf.not_after.as_millis());
+
+    let begin = leaf.not_before.as_millis();
+    let end = leaf.not_after.as_millis();
     match end.checked_sub(begin) {
         Some(1..=MAX_LIFETIME_MS) => Ok(end),
         _ => fault("the certificate's lifetime is out of range"),
@@ -235,13 +249,14 @@ mod tests {
 
     #[test]
     fn a_certificate_that_would_never_have_to_be_renewed_is_refused() {
-        let check = |order: CertificateSpec| {
-            let made = TestCa::new("agent").issue(&order);
-            check(&made.chain(), DEVICE, &DeviceKey::from_pem(made.pem().as_bytes()).unwrap())
+        let check = |spec: CertificateSpec| {
+            let issued = TestCa::new("agent").issue(&spec);
+            check(&issued.chain(), DEVICE, &DeviceKey::from_pem(issued.pem().as_bytes()).unwrap())
         };
-        let order = || CertificateSpec::actor(&Actor::Agent(DEVICE));
-        assert!(check(order()).is_ok());
-        let refused = check(order().valid_from(Timestamp::from_millis(0))).unwrap_err();
-        assert!(refused.to_string().contains("lifetime is out of range"), "{refused}");
+        let spec = || CertificateSpec::actor(&Actor::Agent(DEVICE));
+
+        assert!(check(spec()).is_ok());
+        let error = check(spec().valid_from(Timestamp::from_millis(0))).unwrap_err();
+        assert!(error.to_string().contains("lifetime is out of range"), "{error}");
     }
 }

@@ -73,17 +73,20 @@ impl Refusal {
         let info = details.error_info();
         let current = info.and_then(|info| info.metadata.get(CURRENT_VERSION)?.parse().ok());
         let servers = info.and_then(|info| info.metadata.get("servers"));
-        let fields = details.bad_request().map_or_else(Box::default, |bad| {
-            let violations = bad.field_violations.iter();
-            violations.map(|v| (v.field.clone(), v.description.clone())).collect()
+        let fields = details.bad_request().map_or_else(Box::default, |bad_request| {
+            let violations = bad_request.field_violations.iter();
+            violations
+                .map(|violation| (violation.field.clone(), violation.description.clone()))
+                .collect()
         });
+
         Self {
             kind: kind_of(status.code()),
             reason: info.map(|info| info.reason.clone()).unwrap_or_default(),
             message: status.message().to_owned(),
             fields,
             current_version: current.map(KeyVersion::new),
-            servers: servers.iter().flat_map(|all| all.split(',')).map(str::to_owned).collect(),
+            servers: servers.iter().flat_map(|list| list.split(',')).map(str::to_owned).collect(),
             retry_after: details.retry_info().and_then(|retry| retry.retry_delay),
             outcome_unknown: false,
         }
@@ -102,12 +105,14 @@ impl fmt::Display for Refusal {
         } else {
             f.write_str(&self.message)?;
         }
-        for (field, what) in &self.fields {
+
+        for (field, problem) in &self.fields {
             // With a single bad field, the message usually contains the description already.
-            if !self.message.contains(what.as_str()) {
-                write!(f, "; {field}: {what}")?;
+            if !self.message.contains(problem.as_str()) {
+                write!(f, "; {field}: {problem}")?;
             }
         }
+
         if self.reason.is_empty() { Ok(()) } else { write!(f, " [{}]", self.reason) }
     }
 }
@@ -212,9 +217,9 @@ pub enum ClientError {
 }
 
 /// Formats a file error, adding the path unless the description already contains it.
-fn describe_file_error(path: &Path, what: &str) -> String {
+fn describe_file_error(path: &Path, problem: &str) -> String {
     let path = path.display().to_string();
-    if what.contains(&path) { what.to_owned() } else { format!("{path}: {what}") }
+    if problem.contains(&path) { problem.to_owned() } else { format!("{path}: {problem}") }
 }
 
 /// Describes how long a failed call was retried, for its error message. A zero duration means a
@@ -323,7 +328,9 @@ mod tests {
         details.add_bad_request_violation("device_id", "must be a UUID");
         details.set_retry_info(Some(Duration::from_millis(30)));
         let status = Status::with_error_details(Code::InvalidArgument, "bad request", details);
+
         let refusal = Refusal::from_status(&status);
+
         assert_eq!(refusal.kind, ErrorKind::Invalid);
         assert_eq!(refusal.to_string(), "bad request; device_id: must be a UUID [BAD_FIELD]");
         assert_eq!(refusal.retry_after, Some(Duration::from_millis(30)));

@@ -93,7 +93,7 @@ impl SealedEscrow {
     /// Encrypts a recovery key, and its key package if there is one, to the escrow key. Nothing is
     /// sent.
     pub fn seal(
-        to: &EscrowKey,
+        escrow_key: &EscrowKey,
         escrow: &NewEscrow,
         key: &RecoveryKey,
         package: Option<&[u8]>,
@@ -101,23 +101,25 @@ impl SealedEscrow {
         let version = escrow.expected_version.next();
         let version = version.ok_or_else(|| FieldError::new("expected_version", "is the last"))?;
         let binding = Binding {
-            cluster: to.public.cluster,
+            cluster: escrow_key.public.cluster,
             device: escrow.device,
             volume: escrow.volume,
             protector: escrow.protector,
             protector_kind: key.kind(),
             version,
         };
+
         let mut rng = system_rng();
         let secret = key.expose_secret().as_bytes();
-        let sealed =
-            seal(&to.public, &binding, Part::Key, secret, &mut rng).map_err(encryption_error)?;
+        let sealed = seal(&escrow_key.public, &binding, Part::Key, secret, &mut rng)
+            .map_err(encryption_error)?;
         let package = package
-            .map(|package| seal(&to.public, &binding, Part::Package, package, &mut rng))
+            .map(|package| seal(&escrow_key.public, &binding, Part::Package, package, &mut rng))
             .transpose()
             .map_err(encryption_error)?;
+
         let expected = ExpectedReceipt {
-            cluster: to.public.cluster,
+            cluster: escrow_key.public.cluster,
             device: escrow.device,
             volume: escrow.volume,
             protector: escrow.protector,
@@ -215,16 +217,17 @@ pub(super) fn sealed_message(sealed: &Sealed) -> v1::SealedKey {
 /// Parses the escrow key in a server's response. The key is untrusted until its signature is
 /// verified.
 pub(super) fn parse_escrow_key(
-    answer: &v1::GetEscrowKeyResponse,
+    response: &v1::GetEscrowKeyResponse,
 ) -> Result<EscrowPublicKey, ClientError> {
-    let suite = wire::known_cipher_suite(answer.suite).ok_or_else(|| {
-        let suite = answer.suite;
+    let suite = wire::known_cipher_suite(response.suite).ok_or_else(|| {
+        let suite = response.suite;
         ClientError::EscrowKey(format!("its cipher suite {suite} is unknown: upgrade this program"))
     })?;
+
     Ok(EscrowPublicKey {
-        cluster: wire::well_formed(answer.cluster_id.parse())?,
-        epoch: Epoch::new(answer.epoch),
-        key: wire::well_formed(KemPublicKey::new("public_key", suite, &answer.public_key))?,
+        cluster: wire::well_formed(response.cluster_id.parse())?,
+        epoch: Epoch::new(response.epoch),
+        key: wire::well_formed(KemPublicKey::new("public_key", suite, &response.public_key))?,
     })
 }
 
@@ -234,8 +237,8 @@ impl Client {
     /// # Errors
     /// Fails if the key is not signed by the cluster's signer under the pinned CA.
     pub async fn escrow_key(&self) -> Result<EscrowKey, ClientError> {
-        let known = self.inner.escrow_key.lock().clone();
-        match known {
+        let cached = self.inner.escrow_key.lock().clone();
+        match cached {
             Some(key) => Ok(key),
             None => self.refresh_escrow_key().await,
         }
@@ -243,8 +246,8 @@ impl Client {
 
     /// Fetches and verifies the current escrow key, replacing the cached one.
     pub async fn refresh_escrow_key(&self) -> Result<EscrowKey, ClientError> {
-        let answer = self.read(v1::GetEscrowKeyRequest {}).await?;
-        let key = self.verify_escrow_key(&answer)?;
+        let response = self.read(v1::GetEscrowKeyRequest {}).await?;
+        let key = self.verify_escrow_key(&response)?;
         *self.inner.escrow_key.lock() = Some(key.clone());
         Ok(key)
     }
@@ -252,35 +255,42 @@ impl Client {
     /// Returns a verifier for the statements of a cluster's signers under the pinned CA. Reuses the
     /// cached verifier, which has already seen their certificates, if there is one.
     fn verifier(&self, cluster: ClusterId) -> Arc<StatementVerifier> {
-        let known = self.inner.escrow_key.lock();
-        match known.as_ref().filter(|known| known.cluster() == cluster) {
-            Some(known) => Arc::clone(&known.verifier),
+        let cached = self.inner.escrow_key.lock();
+        match cached.as_ref().filter(|cached| cached.cluster() == cluster) {
+            Some(cached) => Arc::clone(&cached.verifier),
             None => Arc::new(StatementVerifier::new(cluster, self.inner.anchors.clone())),
         }
     }
 
     fn verify_escrow_key(
         &self,
-        answer: &v1::GetEscrowKeyResponse,
+        response: &v1::GetEscrowKeyResponse,
     ) -> Result<EscrowKey, ClientError> {
-        let public = parse_escrow_key(answer)?;
-        let refused = |what: String| Err(ClientError::EscrowKey(what));
+        let public = parse_escrow_key(response)?;
+        let refused = |problem: String| Err(ClientError::EscrowKey(problem));
         let known = self.inner.escrow_key.lock().as_ref().map(EscrowKey::identity);
         match known.or(self.inner.previously_seen_epoch) {
             Some(seen) if seen.cluster != public.cluster => {
                 return refused("it belongs to another cluster".to_owned());
             }
             Some(seen) if seen.epoch > public.epoch => {
-                let (seen, named) = (seen.epoch, public.epoch);
+                let seen = seen.epoch;
+                let named = public.epoch;
                 return refused(format!(
                     "its epoch {named} is older than {seen}, which was seen before"
                 ));
             }
             Some(_) | None => {}
         }
+
         let verifier = self.verifier(public.cluster);
         verifier
-            .escrow_key(&public, &answer.signer_chain, &answer.signature, self.inner.clock.now())
+            .escrow_key(
+                &public,
+                &response.signer_chain,
+                &response.signature,
+                self.inner.clock.now(),
+            )
             .map_err(|error| ClientError::EscrowKey(with_causes(&error)))?;
         Ok(EscrowKey { public, verifier })
     }
@@ -302,8 +312,9 @@ impl Client {
     /// # Errors
     /// Fails if the receipt does not verify.
     pub async fn send(&self, sealed: &SealedEscrow) -> Result<Receipt, ClientError> {
-        let answer = self.call(sealed.message().clone()).await?;
-        let receipt = wire::present(answer.receipt, "receipt")?;
+        let response = self.call(sealed.message().clone()).await?;
+        let receipt = wire::present(response.receipt, "receipt")?;
+
         let verifier = self.verifier(sealed.cluster());
         Receipt::check(receipt, sealed.expected(), &verifier, self.inner.clock.now())
     }

@@ -45,23 +45,27 @@ const MAX_CLOCK_SKEW_MS: u64 = 10 * 60 * 1000;
 /// enforcing the size limit.
 fn read_statement(
     reader: impl Read,
-    what: &'static str,
+    kind: &'static str,
 ) -> Result<Zeroizing<String>, EvidenceError> {
-    let bytes = read_bounded(reader, what, MAX_STATEMENT_BYTES)?;
+    let bytes = read_bounded(reader, kind, MAX_STATEMENT_BYTES)?;
     text::decode(&bytes).map_err(|error| EvidenceError::Read(error.into()))
 }
 
 fn read_bounded(
     reader: impl Read,
-    what: &'static str,
-    most: u64,
+    kind: &'static str,
+    max_bytes: u64,
 ) -> Result<Vec<u8>, EvidenceError> {
     let mut bytes = Vec::new();
-    reader.take(most.saturating_add(1)).read_to_end(&mut bytes).map_err(EvidenceError::Read)?;
-    if u64::try_from(bytes.len()).is_ok_and(|length| length <= most) {
+    reader
+        .take(max_bytes.saturating_add(1))
+        .read_to_end(&mut bytes)
+        .map_err(EvidenceError::Read)?;
+
+    if u64::try_from(bytes.len()).is_ok_and(|length| length <= max_bytes) {
         Ok(bytes)
     } else {
-        Err(EvidenceError::TooLarge { what, most })
+        Err(EvidenceError::TooLarge { what: kind, most: max_bytes })
     }
 }
 
@@ -78,12 +82,17 @@ fn not_after_now(stated: Timestamp, now: Timestamp) -> Result<(), EvidenceError>
 mod hex_bytes {
     use serde::{Deserialize, Deserializer, Serializer, de::Error as _};
 
-    pub(super) fn serialize<S: Serializer>(bytes: &[u8; 32], out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&hex::encode(bytes))
+    pub(super) fn serialize<S: Serializer>(
+        bytes: &[u8; 32],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&hex::encode(bytes))
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<[u8; 32], D::Error> {
-        let text = String::deserialize(from)?;
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<[u8; 32], D::Error> {
+        let text = String::deserialize(deserializer)?;
         let mut bytes = [0; 32];
         hex::decode_to_slice(&text, &mut bytes)
             .map_err(|_| D::Error::custom("a hash must have 64 hexadecimal digits"))?;
@@ -98,12 +107,17 @@ mod base64_bytes {
     use bytes::Bytes;
     use serde::{Deserialize, Deserializer, Serializer, de::Error as _};
 
-    pub(super) fn serialize<S: Serializer>(bytes: &Bytes, out: S) -> Result<S::Ok, S::Error> {
-        out.serialize_str(&STANDARD.encode(bytes))
+    pub(super) fn serialize<S: Serializer>(
+        bytes: &Bytes,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(bytes))
     }
 
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-        decode(&String::deserialize(from)?).map_err(D::Error::custom)
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Bytes, D::Error> {
+        decode(&String::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 
     fn decode(text: &str) -> Result<Bytes, String> {
@@ -119,15 +133,15 @@ mod base64_bytes {
 
         pub(in super::super) fn serialize<S: Serializer>(
             list: &[Bytes],
-            out: S,
+            serializer: S,
         ) -> Result<S::Ok, S::Error> {
-            out.collect_seq(list.iter().map(|bytes| STANDARD.encode(bytes)))
+            serializer.collect_seq(list.iter().map(|bytes| STANDARD.encode(bytes)))
         }
 
         pub(in super::super) fn deserialize<'de, D: Deserializer<'de>>(
-            from: D,
+            deserializer: D,
         ) -> Result<Vec<Bytes>, D::Error> {
-            let texts = Vec::<String>::deserialize(from)?;
+            let texts = Vec::<String>::deserialize(deserializer)?;
             texts.iter().map(|text| decode(text).map_err(D::Error::custom)).collect()
         }
     }

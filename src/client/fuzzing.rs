@@ -29,17 +29,19 @@ const EXPECTED: ExpectedReceipt = ExpectedReceipt {
 /// Checks that an export that verifies is complete, and that a resumable prefix is no longer than
 /// the file.
 pub(crate) fn audit_export(bytes: &[u8]) -> bool {
-    let left = resumable(bytes);
+    let partial = resumable(bytes);
     let verified = verify_export(bytes, &[]);
-    if let Ok(left) = &left {
+
+    if let Ok(partial) = &partial {
         let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
-        assert!(left.length <= length, "{} of {length} bytes are good", left.length);
+        assert!(partial.length <= length, "{} of {length} bytes are good", partial.length);
     }
     if let Err(error) = &verified {
         assert!(!error.to_string().is_empty());
     }
+
     verified.is_ok_and(|verified| {
-        assert!(left.is_ok_and(|left| left.complete), "it verifies, and is not complete");
+        assert!(partial.is_ok_and(|partial| partial.complete), "it verifies, and is not complete");
         assert_eq!(verified.records, verified.end.sequence - verified.head.first + 1);
         true
     })
@@ -67,9 +69,9 @@ pub(crate) fn server_answer(bytes: &[u8]) -> bool {
 }
 
 fn escrow_key(bytes: &[u8]) -> bool {
-    let Ok(answer) = v1::GetEscrowKeyResponse::decode(bytes) else { return false };
-    let Ok(key) = parse_escrow_key(&answer) else { return false };
-    verifier().escrow_key(&key, &answer.signer_chain, &answer.signature, NOW).is_ok()
+    let Ok(response) = v1::GetEscrowKeyResponse::decode(bytes) else { return false };
+    let Ok(key) = parse_escrow_key(&response) else { return false };
+    verifier().escrow_key(&key, &response.signer_chain, &response.signature, NOW).is_ok()
 }
 
 fn verifier() -> Arc<StatementVerifier> {
@@ -80,28 +82,31 @@ fn escrowed(bytes: &[u8]) -> bool {
     let Ok(message) = v1::Receipt::decode(bytes) else { return false };
     Receipt::check(message, &EXPECTED, &verifier(), NOW).is_ok_and(|receipt| {
         assert_eq!(receipt.fields.sealed_digest, EXPECTED.sealed_digest);
+
         let file = receipt.to_file().unwrap_or_default();
         let later = receipt.fields.escrowed_at.max(NOW);
-        let kept = SavedReceipt::read(file.as_bytes());
-        let kept = kept.and_then(|kept| {
-            kept.verify(node_ca().clone(), &ReceiptExpectations::default(), later)
+        let saved = SavedReceipt::read(file.as_bytes());
+        let saved = saved.and_then(|saved| {
+            saved.verify(node_ca().clone(), &ReceiptExpectations::default(), later)
         });
-        assert!(kept.is_ok(), "it was taken, and does not hold later: {kept:?}");
+        assert!(saved.is_ok(), "it was taken, and does not hold later: {saved:?}");
         true
     })
 }
 
 fn records(bytes: &[u8]) -> bool {
     let Ok(page) = v1::ListRecordsResponse::decode(bytes) else { return false };
+
     let mut chain = ChainVerifier::new();
-    let holds = page.records.iter().all(|record| match chain.verify_next(record) {
+    let is_valid = page.records.iter().all(|record| match chain.verify_next(record) {
         Ok(()) => true,
         Err(error) => {
             assert!(!with_causes(&error).is_empty());
             false
         }
     });
-    holds && page.head.is_some_and(|head| chain.finish(&head).is_ok())
+
+    is_valid && page.head.is_some_and(|head| chain.finish(&head).is_ok())
 }
 
 fn checkpoint(bytes: &[u8]) -> bool {

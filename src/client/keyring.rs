@@ -45,7 +45,8 @@ impl Client {
         above: Epoch,
         choice: SuiteChoice,
     ) -> Result<v1::RotateEscrowKeyResponse, ClientError> {
-        let (current_epoch, above_epoch) = (current.get(), above.get());
+        let current_epoch = current.get();
+        let above_epoch = above.get();
         let message = v1::RotateEscrowKeyRequest {
             current_epoch,
             above_epoch,
@@ -131,19 +132,21 @@ mod tests {
     #[test]
     fn expired_signer_certificate_still_verifies_against_its_ca() {
         let ca = TestCa::new("node");
-        let ended = ca.issue(&CertificateSpec::escrow_signer().expired()).chain();
-        let known = verify_signer_chain(&ca.authority(), &ended).unwrap();
-        assert_eq!(known, Leaf::read(&ended[0]).unwrap());
+        let expired = ca.issue(&CertificateSpec::escrow_signer().expired()).chain();
+        let signer = verify_signer_chain(&ca.authority(), &expired).unwrap();
+        assert_eq!(signer, Leaf::read(&expired[0]).unwrap());
     }
 
     #[test]
     fn signer_not_issued_as_such_by_the_pinned_ca_is_rejected() {
         let ca = TestCa::new("node");
         let refused = |chain: &[Bytes]| verify_signer_chain(&ca.authority(), chain).unwrap_err();
+
         let forged = TestCa::new("node").issue(&CertificateSpec::escrow_signer()).chain();
         assert_eq!(refused(&forged), CertificateError::ForeignCa("node"));
-        let own = ca.issue(&CertificateSpec::node(1)).chain();
-        assert_eq!(refused(&own), CertificateError::WrongPurpose);
+
+        let node_chain = ca.issue(&CertificateSpec::node(1)).chain();
+        assert_eq!(refused(&node_chain), CertificateError::WrongPurpose);
         assert_eq!(refused(&[]), CertificateError::Missing);
     }
 }

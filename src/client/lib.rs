@@ -105,20 +105,23 @@ fn tls_config(
     options: &ClientOptions,
     anchors: &Authority,
 ) -> Result<Arc<rustls::ClientConfig>, ClientError> {
-    let identity = match &options.identity {
-        Some(files) => Some(Identity::load(&files.cert, &files.key).map_err(|error| {
-            let path = match &error {
-                TlsError::KeyFile { .. }
-                | TlsError::KeyMode { .. }
-                | TlsError::KeyContent { .. } => &files.key,
-                _ => &files.cert,
-            };
-            ClientError::File { path: path.clone(), what: with_causes(&error) }
-        })?),
-        None => None,
-    };
+    let identity = options.identity.as_ref().map(load_identity).transpose()?;
+
     client_config(anchors, identity.as_ref()).map_err(|error| {
         let path = options.identity.as_ref().map_or(&options.ca, |files| &files.cert);
+        ClientError::File { path: path.clone(), what: with_causes(&error) }
+    })
+}
+
+/// Loads the client's certificate and key. An error names the file that is at fault.
+fn load_identity(files: &IdentityFiles) -> Result<Identity, ClientError> {
+    Identity::load(&files.cert, &files.key).map_err(|error| {
+        let path = match &error {
+            TlsError::KeyFile { .. } | TlsError::KeyMode { .. } | TlsError::KeyContent { .. } => {
+                &files.key
+            }
+            _ => &files.cert,
+        };
         ClientError::File { path: path.clone(), what: with_causes(&error) }
     })
 }
@@ -150,14 +153,15 @@ impl Client {
         let bearer = options.access_token.as_deref().map(access::bearer::read).transpose()?;
         let pool = Pool::new(endpoints, bearer);
         let timeouts = CallTimeouts { deadline: options.deadline, attempt: options.attempt };
-        let (clock, seen): (SharedClock, _) = (Arc::new(SystemClock), options.escrow_epoch);
+        let clock: SharedClock = Arc::new(SystemClock);
+
         let inner = Inner {
             pool,
             timeouts,
             anchors,
             clock,
             escrow_key: Mutex::new(None),
-            previously_seen_epoch: seen,
+            previously_seen_epoch: options.escrow_epoch,
         };
         Ok(Self { inner: Arc::new(inner) })
     }

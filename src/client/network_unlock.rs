@@ -16,7 +16,8 @@ impl Client {
         device: DeviceId,
         volume: VolumeId,
     ) -> Result<Point, ClientError> {
-        let (device_id, volume_id) = (device.to_string(), volume.to_string());
+        let device_id = device.to_string();
+        let volume_id = volume.to_string();
         let response = self.call(v1::CreateBindingRequest { device_id, volume_id }).await?;
         Point::from_sec1(&response.public_key)
             .map_err(|error| ClientError::BadResponse(format!("public_key: {error}")))

@@ -10,17 +10,20 @@ pub(super) const PAGE_SIZE: u32 = 1000;
 pub(super) async fn all<T, F: Future<Output = Result<(Vec<T>, String), ClientError>>>(
     page: impl Fn(String) -> F,
 ) -> Result<Vec<T>, ClientError> {
-    let (mut items, mut token) = (Vec::new(), String::new());
+    let mut items = Vec::new();
+    let mut token = String::new();
     loop {
-        let (more, next) = page(token.clone()).await?;
-        items.extend(more);
-        if next.is_empty() {
+        let (page_items, next_token) = page(token.clone()).await?;
+        items.extend(page_items);
+
+        if next_token.is_empty() {
             return Ok(items);
         }
+
         // A server that repeats a token would cause an infinite loop.
-        if next == token {
+        if next_token == token {
             return Err(ClientError::BadResponse("the same page_token twice".to_owned()));
         }
-        token = next;
+        token = next_token;
     }
 }

@@ -67,13 +67,13 @@ impl EncodedEscrow {
     /// Decodes the response to this escrow request, and verifies and returns its receipt.
     pub fn check(
         &self,
-        answer: Bytes,
+        response: Bytes,
         key: &EscrowKey,
         now: Timestamp,
     ) -> Result<Receipt, ClientError> {
-        let answer = v1::EscrowRecoveryKeyResponse::decode(answer)
+        let response = v1::EscrowRecoveryKeyResponse::decode(response)
             .map_err(|error| ClientError::BadResponse(error.to_string()))?;
-        let receipt = wire::present(answer.receipt, "receipt")?;
+        let receipt = wire::present(response.receipt, "receipt")?;
         Receipt::check(receipt, &self.expected, &key.verifier, now)
     }
 }

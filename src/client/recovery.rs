@@ -32,7 +32,8 @@ pub enum KeyQuery {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisclosureRequest {
     pub protector: ProtectorId,
-    /// The version of the key to disclose; [`KeyVersion::NONE`] for the newest or an earlier import.
+    /// The version of the key to disclose; [`KeyVersion::NONE`] for the newest or an earlier
+    /// import.
     pub version: KeyVersion,
     pub reason: Reason,
     /// The user who needs the key. Required for the help-desk role.
@@ -104,6 +105,7 @@ impl Client {
     /// Finds key versions, without their secrets. The search is audited.
     pub async fn find_keys(&self, query: KeyQuery) -> Result<v1::FindKeysResponse, ClientError> {
         use v1::find_keys_request::Query;
+
         let query = match query {
             KeyQuery::Prefix(prefix) => Query::KeyIdPrefix(prefix.to_string()),
             KeyQuery::Protector(id) => Query::KeyId(id.to_string()),
@@ -114,6 +116,7 @@ impl Client {
                 volume_id: volume.to_string(),
             }),
         };
+
         let message = v1::FindKeysRequest { request_id: new_request_id(), query: Some(query) };
         self.read(message).await
     }
@@ -132,6 +135,7 @@ impl Client {
                 page_size: PAGE_SIZE,
                 page_token,
             };
+
             let page = self.read(message).await?;
             Ok((page.keys, page.next_page_token))
         })
@@ -157,19 +161,21 @@ impl Client {
             include_key_package: disclosure.with_package,
             approval_id: disclosure.approval.map_or(0, ApprovalId::get),
         };
-        let answer = self.call(message).await?;
-        let package =
-            (!answer.key_package.is_empty()).then(|| Zeroizing::new(answer.key_package.to_vec()));
-        let other_keys = answer.other_keys.into_iter().map(DisclosedKey::try_from);
+
+        let response = self.call(message).await?;
+        let package = (!response.key_package.is_empty())
+            .then(|| Zeroizing::new(response.key_package.to_vec()));
+        let other_keys = response.other_keys.into_iter().map(DisclosedKey::try_from);
+
         Ok(Disclosure {
             other_keys: other_keys.collect::<Result<_, _>>()?,
-            omitted_volumes: answer.omitted_volumes,
-            recovery_key: SecretString::from(answer.recovery_key),
+            omitted_volumes: response.omitted_volumes,
+            recovery_key: SecretString::from(response.recovery_key),
             package,
-            key: wire::present(answer.key, "key")?,
-            audit: wire::present(answer.audit, "audit")?,
-            malformed: answer.malformed,
-            repeated: answer.repeated,
+            key: wire::present(response.key, "key")?,
+            audit: wire::present(response.audit, "audit")?,
+            malformed: response.malformed,
+            repeated: response.repeated,
         })
     }
 

@@ -24,6 +24,7 @@ impl Client {
             ids_only: true,
             ..Default::default()
         };
+
         let mut report = self.report(&message).await?;
         let mut ids = std::mem::take(&mut report.head.device_ids);
         while let Some(part) = report.next().await? {

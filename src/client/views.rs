@@ -70,9 +70,11 @@ pub fn user_text(user: &v1::User) -> String {
 }
 
 /// The warning shown for a device whose id is shared by several machines.
-pub(crate) const SHARED: &str = "several machines have used this device id: the host and users may belong to another machine. Rely on the key id that the machine shows";
+pub(crate) const SHARED: &str = "several machines have used this device id: the host and users \
+     may belong to another machine. Rely on the key id that the machine shows";
 /// The warning that the help desk sees with a key whose device is on the deny-list.
-pub const DENIED: &str = "This device is on the deny-list and may be stolen. Ask an administrator before you disclose its key.";
+pub const DENIED: &str = "This device is on the deny-list and may be stolen. Ask an administrator \
+     before you disclose its key.";
 
 /// Formats a key version for display: its number, or `imported` for an imported key.
 pub fn key_version(version: u32) -> String {
@@ -101,7 +103,8 @@ pub fn key_of_path(path: &str) -> (&str, u32) {
     match path.strip_suffix(IMPORTED) {
         Some(id) => (id, KeyVersion::IMPORTED.get()),
         None => {
-            let parts = path.split_once('.').and_then(|(id, it)| Some((id, it.parse().ok()?)));
+            let parts =
+                path.split_once('.').and_then(|(id, version)| Some((id, version.parse().ok()?)));
             parts.unwrap_or((path, 0))
         }
     }
@@ -252,6 +255,7 @@ impl Show for FoundView {
             "mounted on",
             "volume",
         ];
+
         let output = self.newest.iter().fold(
             TextOutput::new().table(header, rows),
             |output, (id, newest)| {
@@ -259,12 +263,14 @@ impl Show for FoundView {
                 output.line(format!("{digits}: the newest key of this volume is {newest}"))
             },
         );
-        let output = self.devices.iter().fold(output, |output, found| {
-            let keys = self.keys.iter().filter(|key| key.device_id == found.device_id);
+
+        let output = self.devices.iter().fold(output, |output, device| {
+            let keys = self.keys.iter().filter(|key| key.device_id == device.device_id);
             let mut ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
             ids.dedup();
-            output.line(format!("device {}; keys: {}", found.in_words(), dash(&ids.join(", "))))
+            output.line(format!("device {}; keys: {}", device.in_words(), dash(&ids.join(", "))))
         });
+
         let warn = |output: TextOutput, applies: fn(&&KeyView) -> bool, warning: &str| {
             let keys = self.keys.iter().filter(applies);
             let ids: Vec<_> = keys.filter_map(|key| key.protector_id.get(..8)).collect();
@@ -275,6 +281,7 @@ impl Show for FoundView {
             }
         };
         let mut output = warn(output, |key| key.device_shared, SHARED);
+
         // A search by device lists old keys on purpose, and needs no warning for each of them.
         let is_notable = |key: &&KeyView| key.needs_warning_in_list() || self.keys.len() == 1;
         for key in self.keys.iter().filter(is_notable) {
@@ -282,14 +289,19 @@ impl Show for FoundView {
                 output = output.line(format!("{digits}: {text}"));
             }
         }
+
         let thefts = self.keys.iter().filter_map(|key| {
             Some(format!("{}: {}", key.protector_id.get(..8)?, key.theft_warning()?))
         });
         let output = output.lines(thefts);
+
         match (self.truncated, self.devices.is_empty()) {
             (false, _) => output,
             (true, true) => output.line("more keys match; search more narrowly"),
-            (true, false) => output.line("more keys or devices match; search by the key id, or list every match with `holdfast device list --search`"),
+            (true, false) => output.line(
+                "more keys or devices match; search by the key id, or \
+                 list every match with `holdfast device list --search`",
+            ),
         }
     }
 }

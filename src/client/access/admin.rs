@@ -28,6 +28,7 @@ impl Client {
             let page = self.read(message).await?;
             Ok((page.records, page.next_page_token))
         });
+
         let parsed: Result<Vec<_>, _> = records.await?.iter().map(parse_record).collect();
         parsed.map_err(|error| ClientError::BadResponse(error.to_string()))
     }

@@ -16,21 +16,25 @@ const MAX_FILE_BYTES: u64 = 3 * MAX_ACCESS_TOKEN_BYTES as u64;
 /// Reads an access token from a file and returns it as a `Bearer` metadata value. Only the file's
 /// owner may have access, because anyone who holds the token can act as its subject.
 pub(crate) fn read(path: &Path) -> Result<MetadataValue<Ascii>, ClientError> {
-    let failed = |what: String| ClientError::File { path: path.to_owned(), what };
+    let failed = |problem: String| ClientError::File { path: path.to_owned(), what: problem };
     let text =
         read_private_text(path, MAX_FILE_BYTES).map_err(|error| failed(error.to_string()))?;
+
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
         return Err(failed("holds no access token".to_owned()));
     }
     if token.len() > MAX_ACCESS_TOKEN_BYTES {
-        let what = format!("holds more than the {MAX_ACCESS_TOKEN_BYTES} bytes that servers take");
-        return Err(failed(what));
+        let problem =
+            format!("holds more than the {MAX_ACCESS_TOKEN_BYTES} bytes that servers take");
+        return Err(failed(problem));
     }
+
     let value = Zeroizing::new(format!("Bearer {token}"));
     let mut value: MetadataValue<Ascii> =
         value.parse().map_err(|_| failed("holds no access token".to_owned()))?;
     value.set_sensitive(true);
+
     Ok(value)
 }
 
@@ -41,9 +45,11 @@ mod tests {
     fn written(text: &str, mode: u32) -> Result<MetadataValue<Ascii>, ClientError> {
         use std::io::Write as _;
         use std::os::unix::fs::PermissionsExt as _;
+
         let mut file = tempfile::NamedTempFile::new().unwrap();
         file.write_all(text.as_bytes()).unwrap();
         file.as_file().set_permissions(std::fs::Permissions::from_mode(mode)).unwrap();
+
         read(file.path())
     }
 
@@ -52,6 +58,7 @@ mod tests {
         let longest = "x".repeat(MAX_ACCESS_TOKEN_BYTES);
         let value = written(&format!("\u{feff}{longest}\r\n"), 0o600).unwrap();
         assert_eq!(value.len(), "Bearer ".len() + MAX_ACCESS_TOKEN_BYTES);
+
         let error = written(&format!("{longest}x"), 0o600).unwrap_err();
         assert!(error.to_string().contains("16384 bytes"), "{error}");
     }
@@ -61,6 +68,7 @@ mod tests {
         let value = written("a.b.c\n", 0o600).unwrap();
         assert_eq!(value.to_str().unwrap(), "Bearer a.b.c");
         assert_eq!(format!("{value:?}"), "Sensitive");
+
         for (text, mode) in [("a.b.c", 0o640), ("", 0o600), ("two words", 0o600)] {
             assert!(matches!(written(text, mode), Err(ClientError::File { .. })), "{text:?}");
         }

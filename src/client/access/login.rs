@@ -29,8 +29,10 @@ impl Client {
     pub async fn create_login_link(&self) -> Result<LoginLink, ClientError> {
         let secret = Zeroizing::new(system_rng().random::<[u8; 32]>());
         let digest = Bytes::copy_from_slice(&Sha256::digest(secret.as_slice()));
+
         let message = v1::CreateLoginLinkRequest { request_id: new_request_id(), digest };
         let link = self.call(message).await?;
+
         let portal_fingerprint = Fingerprint::from_slice(&link.portal_fingerprint)
             .map_err(|error| ClientError::BadResponse(error.to_string()))?;
         let url = Zeroizing::new(link.url_prefix + &hex::encode(secret.as_slice()));

@@ -49,26 +49,30 @@ impl PersonName<'_> {
     /// Fails if the name selects nobody. The error lists the candidates.
     pub fn selected(
         self,
-        found: v1::ListCredentialsResponse,
+        response: v1::ListCredentialsResponse,
     ) -> Result<v1::Credential, FieldError> {
         let name = self.0;
-        let what = match found.credentials.as_slice() {
-            [one] if found.selected => return Ok(one.clone()),
+        let problem = match response.credentials.as_slice() {
+            [credential] if response.selected => return Ok(credential.clone()),
             [] => format!(
                 "no login and no certificate with a role is named {name:?}. Let the person log in \
                  to the portal once, even without a role, or write operator/NAME for a certificate"
             ),
-            all => {
-                let describe = |one: &v1::Credential| format!("{} ({:?})", one.identity, one.name);
-                let listed: Vec<_> = all.iter().take(MAX_LISTED_MATCHES).map(describe).collect();
+            candidates => {
+                let describe = |candidate: &v1::Credential| {
+                    format!("{} ({:?})", candidate.identity, candidate.name)
+                };
+                let listed: Vec<_> =
+                    candidates.iter().take(MAX_LISTED_MATCHES).map(describe).collect();
                 format!(
-                    "{name:?} selects nobody, because people can share or choose a name. Check whose \
-                     identity it is, and write that instead: {}",
+                    "{name:?} selects nobody, because people can share or choose a name. Check \
+                     whose identity it is, and write that instead: {}",
                     listed.join("; ")
                 )
             }
         };
-        Err(FieldError::new("name", what))
+
+        Err(FieldError::new("name", problem))
     }
 }
 
@@ -93,10 +97,12 @@ impl Client {
             let names = self.read(request).await?.names.into_iter();
             wording.names.extend(names.map(|entry| (entry.identity, entry.name)));
         }
+
         Ok(wording)
     }
 
-    /// Grants the holder of a certificate a role for all devices. Returns whether the grant changed.
+    /// Grants the holder of a certificate a role for all devices. Returns whether the grant
+    /// changed.
     pub async fn grant(&self, operator: &OperatorName, role: Role) -> Result<bool, ClientError> {
         Ok(self.grant_for(&operator.clone().into(), role, &DeviceScope::ALL).await?.changed)
     }
@@ -152,9 +158,11 @@ impl Client {
     /// who have a role or a link.
     pub async fn credentials(&self, search: &str) -> Result<Vec<v1::Credential>, ClientError> {
         pages::all(|page_token| async move {
-            let (page_size, search) = (PAGE_SIZE, search.to_owned());
+            let page_size = PAGE_SIZE;
+            let search = search.to_owned();
             let message =
                 v1::ListCredentialsRequest { page_size, page_token, search, ..Default::default() };
+
             let page = self.read(message).await?;
             Ok((page.credentials, page.next_page_token))
         })
@@ -213,7 +221,8 @@ impl Client {
         Ok(self.read(v1::ListServiceTokensRequest {}).await?.tokens)
     }
 
-    /// Declares that these identities are all credentials of one person. Returns whether that is new.
+    /// Declares that these identities are all credentials of one person. Returns whether that is
+    /// new.
     ///
     /// # Errors
     /// In two-person mode, [`ClientError::is_pending`] is true.

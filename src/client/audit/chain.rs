@@ -60,15 +60,17 @@ impl ChainVerifier {
         &mut self,
         record: &v1::AuditRecord,
     ) -> Result<AuditRecord, ClientError> {
-        let broken = |what: String| broken(record.sequence, &what);
-        let parse_record = parse_record(record).map_err(|error| broken(error.to_string()))?;
-        if parse_record.canonical() != record.canonical {
+        let broken = |problem: String| broken(record.sequence, &problem);
+        let parsed = parse_record(record).map_err(|error| broken(error.to_string()))?;
+        if parsed.canonical() != record.canonical {
             return Err(broken("its fields are not the bytes that were hashed".to_owned()));
         }
+
         let hash = record.hash.as_ref().try_into();
         let hash = hash.map_err(|_| broken("its hash is not 32 bytes long".to_owned()))?;
-        self.verify_record(&parse_record, hash)?;
-        Ok(parse_record)
+
+        self.verify_record(&parsed, hash)?;
+        Ok(parsed)
     }
 
     /// Verifies the next audit record against the hash chain, given only its fields and its
@@ -78,9 +80,11 @@ impl ChainVerifier {
         record: &AuditRecord,
         hash: [u8; 32],
     ) -> Result<(), ClientError> {
-        let head = verify_hashed_record(self.head, self.last_time, record, hash)
-            .and_then(|head| self.erasures.verify_next(record).map(|()| head));
-        self.head = head.map_err(|error: ChainError| ClientError::AuditChain(error.to_string()))?;
+        let broken = |error: ChainError| ClientError::AuditChain(error.to_string());
+        let head = verify_hashed_record(self.head, self.last_time, record, hash).map_err(broken)?;
+        self.erasures.verify_next(record).map_err(broken)?;
+
+        self.head = head;
         self.last_time = record.time;
         Ok(())
     }
@@ -91,18 +95,19 @@ impl ChainVerifier {
         if self.head.sequence == head.sequence && self.head.hash.as_slice() == head.hash.as_ref() {
             return Ok(self.head);
         }
-        let what = format!(
+
+        let problem = format!(
             "it ends at record {}, but the server named record {} with hash {} as its head",
             self.head.sequence,
             head.sequence,
             hex::encode(&head.hash)
         );
-        Err(ClientError::AuditChain(what))
+        Err(ClientError::AuditChain(problem))
     }
 }
 
-fn broken(number: u64, what: &str) -> ClientError {
-    ClientError::AuditChain(format!("record {number}: {what}"))
+fn broken(sequence: u64, problem: &str) -> ClientError {
+    ClientError::AuditChain(format!("record {sequence}: {problem}"))
 }
 
 fn optional<T: std::str::FromStr<Err = FieldError>>(text: &str) -> Result<Option<T>, FieldError> {
@@ -110,8 +115,11 @@ fn optional<T: std::str::FromStr<Err = FieldError>>(text: &str) -> Result<Option
 }
 
 fn address(text: &str) -> Result<Option<IpAddr>, FieldError> {
-    let parsed = (!text.is_empty()).then(|| text.parse()).transpose();
-    parsed.map_err(|_| FieldError::new("address", "must be an IP address"))
+    if text.is_empty() {
+        return Ok(None);
+    }
+
+    text.parse().map(Some).map_err(|_| FieldError::new("address", "must be an IP address"))
 }
 
 /// Converts a protobuf audit record to the domain type. The result is unverified until it has been
@@ -128,6 +136,7 @@ pub fn parse_record(record: &v1::AuditRecord) -> Result<AuditRecord, FieldError>
         Some(_) | None => None,
     };
     let previous_hash = record.previous_hash.as_ref().try_into();
+
     Ok(AuditRecord {
         sequence: record.sequence,
         time: Timestamp::from_millis(record.time_ms),
@@ -193,6 +202,7 @@ pub fn encode_record(record: &AuditRecord) -> v1::AuditRecord {
     fn text(value: Option<impl ToString>) -> String {
         value.map(|value| value.to_string()).unwrap_or_default()
     }
+
     v1::AuditRecord {
         sequence: record.sequence,
         time_ms: record.time.as_millis(),

@@ -44,8 +44,10 @@ impl RetrySchedule {
             self.untried = left;
             return Duration::ZERO;
         }
+
         self.untried = self.servers.saturating_sub(1);
         self.backoff.set_max((self.waited / 4).clamp(MAX_ELECTION_DELAY, MAX_DELAY));
+
         let pause = self.backoff.next_with_full_jitter(retry_after, &mut rand::rng());
         self.waited = self.waited.saturating_add(pause);
         pause
@@ -70,8 +72,9 @@ mod tests {
         for _ in 0..40 {
             backoff.next(None);
         }
-        for asked in [None, Some(Duration::from_secs(1))] {
-            let pauses = (0..200).map(|_| backoff.next(asked) - asked.unwrap_or_default());
+
+        for requested in [None, Some(Duration::from_secs(1))] {
+            let pauses = (0..200).map(|_| backoff.next(requested) - requested.unwrap_or_default());
             let pauses: Vec<_> = pauses.collect();
             assert!(pauses.iter().all(|pause| *pause <= MAX_DELAY), "{pauses:?}");
             assert!(pauses.iter().any(|pause| *pause < MAX_DELAY / 10), "{pauses:?}");

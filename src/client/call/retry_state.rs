@@ -123,8 +123,8 @@ impl RetryState {
         failure: Failure,
         hit_deadline: bool,
     ) -> Result<Option<Duration>, ClientError> {
-        let noted = self.update(index, failure, hit_deadline);
-        noted.map_err(|error| error.after_attempt(self.outcome_unknown))
+        let result = self.update(index, failure, hit_deadline);
+        result.map_err(|error| error.after_attempt(self.outcome_unknown))
     }
 
     fn update(
@@ -141,8 +141,10 @@ impl RetryState {
                     self.untrusted.insert(index);
                 }
                 self.unreachable.remove(&index);
+
                 self.last_errors
                     .insert(index, ServerError { what: error.to_string(), retry_after: after });
+
                 if self.skipped.len() == self.servers {
                     return Err(error);
                 }
@@ -159,30 +161,34 @@ impl RetryState {
             {
                 after
             }
-            Failure::Retry { what, outcome_unknown, after, connection } => {
+            Failure::Retry { what: problem, outcome_unknown, after, connection } => {
                 self.skipped.remove(&index);
                 self.untrusted.remove(&index);
                 drop(self.persistent_error.take_if(|(server, _)| *server == index));
+
                 if connection == ConnectionState::Unreachable {
                     self.unreachable.insert(index);
                 } else {
                     self.unreachable.remove(&index);
                 }
+
                 self.outcome_unknown |= outcome_unknown;
                 // An attempt that the call's own deadline cut short is less informative than this
                 // server's previous error.
                 if !(hit_deadline && self.last_errors.contains_key(&index)) {
-                    self.last_errors.insert(index, ServerError { what, retry_after: after });
+                    self.last_errors
+                        .insert(index, ServerError { what: problem, retry_after: after });
                 }
                 after
             }
         };
+
         // A server that is down is no reason to delay a user who has to unseal the others or use
         // another certificate.
         let none_is_left =
             self.skipped.len().saturating_add(self.unreachable.len()) == self.servers;
         match self.persistent_error.take_if(|_| none_is_left && !self.outcome_unknown) {
-            Some((_, why)) => Err(why),
+            Some((_, error)) => Err(error),
             None => Ok(after),
         }
     }
@@ -212,9 +218,11 @@ mod tests {
             let mut retry_state = RetryState::new(3);
             let connection =
                 if sent { ConnectionState::Dropped } else { ConnectionState::Unreachable };
-            let what = "connection reset".to_owned();
-            let lost = Failure::Retry { what, outcome_unknown: sent, after: None, connection };
+            let problem = "connection reset".to_owned();
+            let lost =
+                Failure::Retry { what: problem, outcome_unknown: sent, after: None, connection };
             retry_state.record_failure(0, lost, false).unwrap();
+
             let refusal = Refusal::from_status(&Status::failed_precondition("changed meanwhile"));
             let last = Failure::Final(ClientError::Refused(refusal));
             assert_eq!(

@@ -34,8 +34,9 @@ impl Search {
         timeout: Duration::from_secs(2),
         max_servers: SERVERS_PER_CLUSTER,
     };
-    /// The search before a client concludes that an address has no other usable server. With a random
-    /// choice, 24 connections miss the only usable server of three once in about 17,000 searches.
+    /// The search before a client concludes that an address has no other usable server. With a
+    /// random choice, 24 connections miss the only usable server of three once in about 17,000
+    /// searches.
     pub(super) const THOROUGH: Self =
         Self { max_connections: 24, timeout: Duration::from_secs(5), ..Self::SHORT };
     /// The search for a voter that the status has not reached. Three other servers do not end it,

@@ -27,14 +27,16 @@ impl Client {
     ) -> Result<IncomingBackup, ClientError> {
         let request = v1::CreateBackupRequest { request_id: new_request_id() };
         let mut chunks = self.read_stream(request).await?;
+
         let manifest = loop {
             match chunks.try_next().await.map_err(|status| self.pool().stream_error(&status))? {
-                Some(v1::CreateBackupResponse { building_snapshot: Some(now), .. }) => {
-                    progress(now)
+                Some(v1::CreateBackupResponse { building_snapshot: Some(snapshot), .. }) => {
+                    progress(snapshot)
                 }
                 first => break wire::present(first.and_then(|first| first.manifest), "manifest")?,
             }
         };
+
         Ok(IncomingBackup { client: self.clone(), manifest, done_bytes: 0, chunks })
     }
 
@@ -59,7 +61,8 @@ impl Client {
 
     /// Stores an order that stops a former server.
     pub async fn fence_server(&self, order: &FenceOrder) -> Result<(), ClientError> {
-        let (request_id, order) = (new_request_id(), order.to_bytes());
+        let request_id = new_request_id();
+        let order = order.to_bytes();
         self.call(v1::FenceServerRequest { request_id, order }).await.map(drop)
     }
 }
@@ -74,6 +77,7 @@ impl IncomingBackup {
             .map_err(|status| self.client.pool().stream_error(&status))?;
         let cut_off = "the server ended before the backup was complete";
         let piece = piece.ok_or_else(|| ClientError::BadResponse(cut_off.to_owned()))?;
+
         self.done_bytes = self.done_bytes.max(piece.done_bytes);
         Ok((!piece.complete).then_some(piece.data))
     }

@@ -34,10 +34,11 @@ impl Client {
     ) -> Result<v1::SetSettingsResponse, ClientError> {
         let mut timeouts = self.timeouts();
         let mut definitions = changes.iter().filter_map(|(key, _)| SettingDefinition::of(key));
-        if definitions.any(|one| one.kind == SettingKind::Secret) {
+        if definitions.any(|definition| definition.kind == SettingKind::Secret) {
             let deadline = timeouts.deadline.max(SECRET_CHANGE_TIMEOUT);
             timeouts = CallTimeouts { deadline, attempt: deadline };
         }
+
         let changes = changes.iter().cloned().map(|(key, value)| v1::SettingChange { key, value });
         let message = v1::SetSettingsRequest {
             request_id: new_request_id(),
@@ -59,6 +60,7 @@ impl Client {
         loop {
             let mut members = self.status(true).await?.members;
             members.retain(|member| member.reachable);
+
             let is_behind = |member: &v1::MemberStatus| member.settings_revision < revision;
             if !members.iter().any(is_behind) || started.elapsed() >= timeout {
                 let describe = |member: &v1::MemberStatus| {
@@ -71,6 +73,7 @@ impl Client {
                 };
                 return Ok(members.iter().filter_map(describe).collect());
             }
+
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -78,12 +81,14 @@ impl Client {
     /// Returns one line for each server that cannot write to the backup location. A server reports
     /// a revision of the settings as applied only after its test write has ended.
     pub async fn backup_location_faults(&self) -> Result<Vec<String>, ClientError> {
-        let (kind, mut lines) = (FaultKind::BackupLocation.to_string(), Vec::new());
+        let kind = FaultKind::BackupLocation.to_string();
+        let mut lines = Vec::new();
         for member in self.status(true).await?.members {
             let id = member.node.map_or(0, |node| node.node_id);
             let faults = member.faults.iter().filter(|fault| fault.kind == kind);
             lines.extend(faults.map(|fault| format!("on node {id}, {}", fault.detail)));
         }
+
         Ok(lines)
     }
 

@@ -84,8 +84,9 @@ impl AddressReport {
         let Ok(status) = &self.result else { return false };
         let host = self.address.host();
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let is_this =
-            |own: Address| own == self.address || is_local && own.port() == self.address.port();
+        let is_this = |advertised: Address| {
+            advertised == self.address || is_local && advertised.port() == self.address.port()
+        };
 
         let mut nodes = status.members.iter().filter_map(|member| member.node.as_ref());
         !nodes.any(|node| {
@@ -120,6 +121,7 @@ async fn ask_other_servers(
             reports.push(AddressReport { address: address.clone(), result });
         }
     }
+
     Ok(())
 }
 
@@ -144,6 +146,7 @@ async fn ask_each(
             AddressReport { address, result: client.status_without_retry(timeouts).await }
         });
     }
+
     Ok(join_all(queries).await)
 }
 
@@ -159,7 +162,7 @@ fn record(reports: &mut [AddressReport], client: &Client, status: &v1::GetStatus
 /// other calls use too.
 fn best_status(reports: &[AddressReport]) -> Option<&v1::GetStatusResponse> {
     reports.iter().filter_map(|report| report.result.as_ref().ok()).min_by_key(|status| {
-        let has_quorum = status.faults.iter().all(|one| kind_of(one) != FaultKind::NoQuorum);
+        let has_quorum = status.faults.iter().all(|fault| kind_of(fault) != FaultKind::NoQuorum);
         Reverse([has_quorum, status.leader_id == status.node_id, status.leader_id != 0])
     })
 }
@@ -211,6 +214,7 @@ fn add_address_fault(status: &mut v1::GetStatusResponse, reports: &[AddressRepor
         duration_ms: 0,
         forbids_stop,
     };
+
     let position = status.faults.iter().take_while(|other| kind_of(other) < kind).count();
     status.faults.insert(position, fault);
     status.safe_to_stop &= !forbids_stop;
@@ -223,17 +227,20 @@ fn within_one_attempt(timeouts: CallTimeouts) -> CallTimeouts {
 
 fn describe_failure(status: &Status) -> String {
     match local_failure(status) {
-        Some(LocalFailure::Transport { what, .. } | LocalFailure::Untrusted(what)) => what,
-        Some(LocalFailure::IdentityRefused(what)) => {
-            format!("this client's certificate is refused: {what}")
+        Some(LocalFailure::Transport { what: problem, .. } | LocalFailure::Untrusted(problem)) => {
+            problem
+        }
+        Some(LocalFailure::IdentityRefused(problem)) => {
+            format!("this client's certificate is refused: {problem}")
         }
         None => Refusal::from_status(status).to_string(),
     }
 }
 
 impl Client {
-    /// Like [`Client::status`], but leaves a server that knows no leader, whose view may be outdated.
-    /// Returns that server's status if no other is found within the timeout of one attempt.
+    /// Like [`Client::status`], but leaves a server that knows no leader, whose view may be
+    /// outdated. Returns that server's status if no other is found within the timeout of one
+    /// attempt.
     pub async fn status_with_leader(
         &self,
         all_members: bool,
@@ -243,6 +250,7 @@ impl Client {
         if may_be_isolated && self.fail_over_to_server_with_leader(self.timeouts()).await {
             return self.status(all_members).await;
         }
+
         Ok(status)
     }
 
@@ -275,6 +283,7 @@ impl Client {
                 _ => Ok(Response::new(())),
             }
         };
+
         self.pool().call(within_one_attempt(timeouts), &message, true, attempt).await.is_ok()
     }
 }
@@ -335,7 +344,9 @@ mod tests {
             (&[9, 0, 3], Some(vec![1, 2]), false),
         ] {
             let mut status = healthy(3);
+
             add_address_fault(&mut status, &reports(nodes));
+
             assert_eq!(status.faults.pop().map(|fault| fault.node_ids), unreached, "{nodes:?}");
             assert_eq!(status.safe_to_stop, is_safe, "{nodes:?}");
         }
@@ -345,6 +356,7 @@ mod tests {
     fn a_sealed_server_does_not_count_as_reached_for_a_stop() {
         let mut status = healthy(3);
         status.faults.push(fault(FaultKind::Sealed, 1));
+
         add_address_fault(&mut status, &reports(&[1, 0, 3]));
         assert!(!status.safe_to_stop);
     }
@@ -353,6 +365,7 @@ mod tests {
     fn a_dead_server_is_not_reported_twice() {
         let mut status = healthy(3);
         status.members[1].reachable = false;
+
         add_address_fault(&mut status, &reports(&[1, 0, 3]));
         assert_eq!(status.faults, []);
     }

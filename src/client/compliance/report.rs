@@ -35,7 +35,7 @@ impl Client {
         message: &v1::RunRecoveryAuditRequest,
     ) -> Result<ReportStream, ClientError> {
         let parts = self.read_stream(message.clone());
-        let parts = parts.await?.map_ok(|answer| answer.part.unwrap_or_default());
+        let parts = parts.await?.map_ok(|response| response.part.unwrap_or_default());
         self.read_report_header(parts.boxed()).await
     }
 
@@ -59,9 +59,11 @@ impl Client {
     pub async fn export_reports(&self, stale: bool) -> Result<ExportStream, ClientError> {
         let message = v1::ExportReportsRequest { stale };
         let mut parts = self.read_stream(message).await?;
+
         let head = parts.try_next().await.map_err(|status| self.pool().stream_error(&status))?;
         let head =
             head.ok_or_else(|| ClientError::BadResponse("an export without a head".to_owned()))?;
+
         Ok(ExportStream { client: self.clone(), parts, tables: head.tables })
     }
 }

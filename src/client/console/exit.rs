@@ -70,7 +70,7 @@ impl From<Exit> for u8 {
 #[derive(Debug, Clone)]
 pub struct CliError {
     exit: Exit,
-    what: String,
+    message: String,
     /// Machine-readable error reason: the server's, such as `UNKNOWN_KEY`, or the command's own.
     /// May be empty.
     reason: String,
@@ -78,18 +78,18 @@ pub struct CliError {
 
 impl CliError {
     /// Creates an error with the given exit code.
-    pub fn new(exit: Exit, what: impl Into<String>) -> Self {
-        Self { exit, what: what.into(), reason: String::new() }
+    pub fn new(exit: Exit, message: impl Into<String>) -> Self {
+        Self { exit, message: message.into(), reason: String::new() }
     }
 
     /// Creates an error with the generic failure exit code.
-    pub fn failed(what: impl Into<String>) -> Self {
-        Self::new(Exit::Failed, what)
+    pub fn failed(message: impl Into<String>) -> Self {
+        Self::new(Exit::Failed, message)
     }
 
     /// Creates an error for an invalid value on the command line.
-    pub fn usage(what: impl Into<String>) -> Self {
-        Self::new(Exit::Usage, what)
+    pub fn usage(message: impl Into<String>) -> Self {
+        Self::new(Exit::Usage, message)
     }
 
     /// Formats the error as one line of JSON.
@@ -97,7 +97,7 @@ impl CliError {
         let error = serde_json::json!({
             "exit_code": self.exit as u8,
             "kind": self.exit.as_str(),
-            "message": self.what,
+            "message": self.message,
             "reason": self.reason,
         });
         serde_json::json!({ "error": error }).to_string()
@@ -112,14 +112,14 @@ impl CliError {
 
     /// Prefixes the error message with its subject, as `subject: message`.
     #[must_use]
-    pub fn about(mut self, what: &str) -> Self {
-        self.what = format!("{what}: {}", self.what);
+    pub fn about(mut self, subject: &str) -> Self {
+        self.message = format!("{subject}: {}", self.message);
         self
     }
 
     /// Appends advice on what to do to the error message.
     pub fn add_advice(&mut self, advice: String) {
-        self.what = format!("{}; {advice}", self.what);
+        self.message = format!("{}; {advice}", self.message);
     }
 
     /// Returns true if a server has refused the call for this reason.
@@ -140,7 +140,7 @@ impl CliError {
 
 impl fmt::Display for CliError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.what)
+        f.write_str(&self.message)
     }
 }
 
@@ -160,11 +160,12 @@ impl From<ClientError> for CliError {
             _ if error.is_pending() => Exit::Pending,
             _ => exit_of(error.kind()),
         };
-        let what = match advice(&error) {
+
+        let message = match advice(&error) {
             Some(advice) => format!("{error}; {advice}"),
             None => error.to_string(),
         };
-        Self { exit, what, reason: error.reason().to_owned() }
+        Self { exit, message, reason: error.reason().to_owned() }
     }
 }
 
@@ -185,13 +186,19 @@ pub const fn exit_of(kind: ErrorKind) -> Exit {
 fn advice(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Unreachable { outcome_unknown: false, .. } => Some(
-            "check the addresses (--addr, HOLDFAST_ADDR or the connection file), the name servers, the network, and that a majority of the servers is running; see \"Troubleshoot names and connections\" in the manual",
+            "check the addresses (--addr, HOLDFAST_ADDR or the connection file), the name \
+             servers, the network, and that a majority of the servers is running; see \
+             \"Troubleshoot names and connections\" in the manual",
         ),
         ClientError::Unreachable { outcome_unknown: true, .. } => Some(
-            "find out whether it took effect before you repeat it; check the addresses (--addr, HOLDFAST_ADDR or the connection file), the name servers, the network, and that a majority of the servers is running; see \"Troubleshoot names and connections\" in the manual",
+            "find out whether it took effect before you repeat it; check the addresses (--addr, \
+             HOLDFAST_ADDR or the connection file), the name servers, the network, and that a \
+             majority of the servers is running; see \"Troubleshoot names and connections\" in \
+             the manual",
         ),
         ClientError::IdentityRefused { .. } => Some(
-            "use a certificate that `holdfast user create` or `holdfast cert issue` issued for this cluster and that has not expired",
+            "use a certificate that `holdfast user create` or `holdfast cert issue` issued for \
+             this cluster and that has not expired",
         ),
         ClientError::Receipt(_) => Some("don't use the key for encryption; escrow it again"),
         ClientError::Refused(refusal) => match refusal.kind {
@@ -204,10 +211,13 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 Some("an administrator grants roles with `holdfast user grant NAME ROLE`")
             }
             ErrorKind::Denied if refusal.has_reason(ErrorReason::OutsideGroups) => Some(
-                "check the digits; an administrator grants the role again, listing all of its groups (`holdfast user grant NAME ROLE --group GROUP...`), or puts the device into a group with `holdfast device group add`",
+                "check the digits; an administrator grants the role again, listing all of its \
+                 groups (`holdfast user grant NAME ROLE --group GROUP...`), or puts the device \
+                 into a group with `holdfast device group add`",
             ),
             ErrorKind::Invalid if refusal.has_reason(ErrorReason::UnknownGroup) => Some(
-                "`holdfast device group list` lists the groups, and `holdfast device group create NAME` creates one",
+                "`holdfast device group list` lists the groups, and `holdfast device group create \
+                 NAME` creates one",
             ),
             ErrorKind::Invalid
                 if refusal.fields.iter().any(|(field, _)| field == "reason.code") =>
@@ -258,6 +268,7 @@ mod tests {
             (ErrorKind::Integrity, 1),
             (ErrorKind::Internal, 1),
         ];
+
         for (kind, code) in codes {
             assert_eq!(exit_of(kind) as u8, code, "{}", kind.as_str());
         }

@@ -67,6 +67,7 @@ impl TextOutput {
         for row in rows {
             table.add_row(row);
         }
+
         self.append_table(&table)
     }
 
@@ -106,17 +107,21 @@ impl TextOutput {
 /// Escapes text for safe display on a terminal, because names come from untrusted sources. Escapes
 /// control characters, bidirectional controls, Unicode line separators and zero-width characters.
 fn escape_for_terminal(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for letter in text.chars() {
-        let turns = matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        let hides = matches!(letter, '\u{200b}' | '\u{2060}' | '\u{feff}');
-        if turns || hides || letter.is_control() && !matches!(letter, '\n' | '\t') {
-            shown.extend(letter.escape_unicode());
+    let mut escaped = String::with_capacity(text.len());
+    for character in text.chars() {
+        let changes_layout = matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        let is_invisible = matches!(character, '\u{200b}' | '\u{2060}' | '\u{feff}');
+        if changes_layout
+            || is_invisible
+            || character.is_control() && !matches!(character, '\n' | '\t')
+        {
+            escaped.extend(character.escape_unicode());
         } else {
-            shown.push(letter);
+            escaped.push(character);
         }
     }
-    shown
+
+    escaped
 }
 
 fn plain_table() -> Table {
@@ -164,7 +169,8 @@ impl Printer {
                     true => serde_json::to_string(result),
                     false => serde_json::to_string_pretty(result),
                 };
-                let json = json.map_err(|e| CliError::failed(format!("serialising JSON: {e}")))?;
+                let json =
+                    json.map_err(|error| CliError::failed(format!("serialising JSON: {error}")))?;
                 self.raw(format!("{json}\n").as_bytes())
             }
         }
@@ -211,6 +217,7 @@ pub fn time(ms: u64) -> String {
     if ms == 0 {
         return "-".to_owned();
     }
+
     let stamp = i64::try_from(ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
     stamp.map_or_else(|| "-".to_owned(), |stamp| stamp.strftime("%Y-%m-%dT%H:%M:%SZ").to_string())
 }
@@ -228,8 +235,9 @@ pub fn parse_time(text: &str) -> Result<jiff::Timestamp, String> {
 /// Returns a path or a text as one word for a POSIX shell, in quotes if it needs them.
 pub fn shell_quoted(word: impl AsRef<Path>) -> String {
     let text = word.as_ref().display().to_string();
-    let plain = text.bytes().all(|b| b.is_ascii_alphanumeric() || b"/._-+@:".contains(&b));
-    if plain && !text.is_empty() { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
+    let is_plain =
+        text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._-+@:".contains(&byte));
+    if is_plain && !text.is_empty() { text } else { format!("'{}'", text.replace('\'', "'\\''")) }
 }
 
 /// Returns the text, or a dash if it is empty.
@@ -246,6 +254,7 @@ mod tests {
         let output = TextOutput::new()
             .line("# \x1b[31m\u{9b}\n\tBüro")
             .key_values([("name", "pc\u{202e}\u{200b}1".to_owned())]);
+
         assert!(output.as_str().starts_with("# \\u{1b}[31m\\u{9b}\n\tBüro\n"), "{output:?}");
         assert!(output.as_str().ends_with("pc\\u{202e}\\u{200b}1\n"), "{output:?}");
     }

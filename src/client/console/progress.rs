@@ -42,6 +42,7 @@ impl Estimate {
             Unit::Bytes => format!("{} of {} MB", megabytes(done), megabytes(total)),
             Unit::Items(name) => format!("{done} of {total} {name}"),
         };
+
         let scaled = self.since.elapsed().as_millis() * u128::from(total.saturating_sub(done));
         let left_ms = scaled.checked_div(done.saturating_sub(self.done_before).into());
         match left_ms.unwrap_or_default().div_ceil(1000) {
@@ -65,7 +66,8 @@ pub struct ProgressMeter {
 impl ProgressMeter {
     /// Starts a step, which `step` names as in "loading the backup".
     pub fn start(printer: Printer, step: &str, unit: Unit) -> Self {
-        let (step, estimate) = (step.to_owned(), Estimate::start(0));
+        let step = step.to_owned();
+        let estimate = Estimate::start(0);
         Self { printer, step, unit, estimate, next_line_at: estimate.since + MIN_INTERVAL }
     }
 
@@ -75,27 +77,28 @@ impl ProgressMeter {
         if now >= self.next_line_at && done < total {
             let amount = self.estimate.describe(done, total, self.unit);
             self.printer.progress(format!("{}: {amount}", self.step));
+
             let interval = (now - self.estimate.since) / 10;
             self.next_line_at = now + interval.clamp(MIN_INTERVAL, MAX_INTERVAL);
         }
     }
 
-    /// Returns a reader that prints how many of the `total` bytes of `from` have been read.
-    pub fn reading(self, from: impl Read, total: u64) -> impl Read {
-        MeteredReader { meter: self, from, done: 0, total }
+    /// Returns a reader that prints how many of the `total` bytes of `reader` have been read.
+    pub fn reading(self, reader: impl Read, total: u64) -> impl Read {
+        MeteredReader { meter: self, reader, done: 0, total }
     }
 }
 
 struct MeteredReader<R> {
     meter: ProgressMeter,
-    from: R,
+    reader: R,
     done: u64,
     total: u64,
 }
 
 impl<R: Read> Read for MeteredReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let length = self.from.read(buffer)?;
+        let length = self.reader.read(buffer)?;
         self.done += length as u64;
         self.meter.update(self.done, self.total);
         Ok(length)
@@ -108,8 +111,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_remaining_time_follows_from_the_observed_speed() {
-        let (estimate, keys) = (Estimate::start(100), Unit::Items("keys"));
+        let estimate = Estimate::start(100);
+        let keys = Unit::Items("keys");
         tokio::time::advance(Duration::from_secs(10)).await;
+
         assert_eq!(estimate.describe(100, 500, keys), "100 of 500 keys");
         assert_eq!(estimate.describe(200, 500, keys), "200 of 500 keys, about 30 s left");
         assert_eq!(estimate.describe(110, 500, keys), "110 of 500 keys, about 7 min left");

@@ -35,7 +35,8 @@ impl Client {
     /// Fails if the caller is the proposer.
     pub async fn approve_change(&self, change_id: u64) -> Result<Option<u64>, ClientError> {
         let message = v1::ApproveChangeRequest { request_id: new_request_id(), change_id };
-        Ok(Some(self.call(message).await?.effective_at_ms).filter(|at| *at != 0))
+        let effective_at_ms = self.call(message).await?.effective_at_ms;
+        Ok((effective_at_ms != 0).then_some(effective_at_ms))
     }
 
     /// Proposes to switch the mode.
@@ -58,7 +59,8 @@ impl Client {
         link: Vec<String>,
         root: &RootKey,
     ) -> Result<(), ClientError> {
-        let (request_id, root_key) = (new_request_id(), zeroizing_bytes(root.expose_secret()));
+        let request_id = new_request_id();
+        let root_key = zeroizing_bytes(root.expose_secret());
         let message = v1::AppointAdministratorRequest { request_id, administrator, link, root_key };
         self.call(message).await.map(drop)
     }

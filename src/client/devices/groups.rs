@@ -41,9 +41,13 @@ impl Client {
 
     /// Creates the record of a device without a token, or adds what a restore has lost. Returns
     /// false if nothing changed.
-    pub async fn register_device(&self, new: DeviceRegistration) -> Result<bool, ClientError> {
+    pub async fn register_device(
+        &self,
+        registration: DeviceRegistration,
+    ) -> Result<bool, ClientError> {
         let DeviceRegistration { device, group, certificate, firmware_uuid, key_ids, host_name } =
-            new;
+            registration;
+
         let message = v1::RegisterDeviceRequest {
             request_id: new_request_id(),
             device_id: device.to_string(),
@@ -86,8 +90,8 @@ impl Client {
         Ok(self.call(message).await?.changed)
     }
 
-    /// Orders a device to replace the stale TPM enrolments of one volume, or of all volumes. Returns
-    /// whether the order is new.
+    /// Orders a device to replace the stale TPM enrolments of one volume, or of all volumes.
+    /// Returns whether the order is new.
     pub async fn order_tpm_enrolment(
         &self,
         device: DeviceId,
@@ -159,13 +163,15 @@ impl Client {
 
     /// Creates a group. Returns false if it exists already.
     pub async fn create_group(&self, group: &GroupName) -> Result<bool, ClientError> {
-        let (request_id, group) = (new_request_id(), group.to_string());
+        let request_id = new_request_id();
+        let group = group.to_string();
         Ok(self.call(v1::CreateGroupRequest { request_id, group }).await?.changed)
     }
 
     /// Deletes a group that is not in use. Returns false if it did not exist.
     pub async fn delete_group(&self, group: &GroupName) -> Result<bool, ClientError> {
-        let (request_id, group) = (new_request_id(), group.to_string());
+        let request_id = new_request_id();
+        let group = group.to_string();
         Ok(self.call(v1::DeleteGroupRequest { request_id, group }).await?.changed)
     }
 

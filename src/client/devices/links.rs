@@ -49,8 +49,8 @@ impl Client {
         self.call(message).await.map(drop)
     }
 
-    /// Proposes to end the claims of a device to the keys of `device`, or else of all other devices.
-    /// Returns false if there was no such claim.
+    /// Proposes to end the claims of a device to the keys of `device`, or else of all other
+    /// devices. Returns false if there was no such claim.
     ///
     /// # Errors
     /// In two-person mode, [`ClientError::is_pending`] is true.

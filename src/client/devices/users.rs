@@ -39,13 +39,15 @@ impl Client {
         rows: &[v1::ComputerUser],
     ) -> Result<Vec<v1::PlannedKeyAssignment>, ClientError> {
         let mut planned = Vec::new();
-        for rows in rows.chunks(limits::MAX_ASSIGNMENT_ROWS) {
-            let response = self.read(v1::PlanKeyAssignmentsRequest { rows: rows.to_vec() }).await?;
-            if response.rows.len() != rows.len() {
+        for batch in rows.chunks(limits::MAX_ASSIGNMENT_ROWS) {
+            let response =
+                self.read(v1::PlanKeyAssignmentsRequest { rows: batch.to_vec() }).await?;
+            if response.rows.len() != batch.len() {
                 return Err(ClientError::BadResponse("the number of rows differs".to_owned()));
             }
             planned.extend(response.rows);
         }
+
         Ok(planned)
     }
 

@@ -90,12 +90,13 @@ impl EscrowService for Api {
 impl Api {
     /// Serves with a certificate of its own until `tasks` is dropped, and returns the address.
     async fn start(self, ca: &TestCa, tasks: &mut JoinSet<()>) -> std::net::SocketAddr {
-        let made = match self {
+        let issued = match self {
             Self::Untrusted => TestCa::new("node").issue(&CertificateSpec::node(1)),
             _ => ca.issue(&CertificateSpec::node(1)),
         };
-        let identity = Identity::new(vec![made.certificate], Secret::new(made.private_key));
+        let identity = Identity::new(vec![issued.certificate], Secret::new(issued.private_key));
         let (_, config) = watch::channel(anonymous_port_config(&identity.unwrap()).unwrap());
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
 
@@ -110,6 +111,7 @@ impl Api {
                     .unwrap(),
             }
         });
+
         address
     }
 }
@@ -138,22 +140,26 @@ impl CountingProxy {
 
         let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = proxy.local_addr().unwrap().port();
-        let (open, accepted) = (Arc::<AtomicUsize>::default(), Arc::<AtomicUsize>::default());
-        let (count, all) = (Arc::clone(&open), Arc::clone(&accepted));
+        let open = Arc::<AtomicUsize>::default();
+        let accepted = Arc::<AtomicUsize>::default();
+
+        let open_count = Arc::clone(&open);
+        let accepted_count = Arc::clone(&accepted);
         tasks.spawn(async move {
             let mut connections = JoinSet::new();
-            while let Ok((mut near, _)) = proxy.accept().await {
-                let mut far = TcpStream::connect(turns.next().unwrap()).await.unwrap();
-                let count = Arc::clone(&count);
-                count.fetch_add(1, Ordering::Relaxed);
-                all.fetch_add(1, Ordering::Relaxed);
+            while let Ok((mut client, _)) = proxy.accept().await {
+                let mut server = TcpStream::connect(turns.next().unwrap()).await.unwrap();
+                let open_count = Arc::clone(&open_count);
+                open_count.fetch_add(1, Ordering::Relaxed);
+                accepted_count.fetch_add(1, Ordering::Relaxed);
                 connections.spawn(async move {
                     // It does not matter how the connection ended.
-                    drop(tokio::io::copy_bidirectional(&mut near, &mut far).await);
-                    count.fetch_sub(1, Ordering::Relaxed);
+                    drop(tokio::io::copy_bidirectional(&mut client, &mut server).await);
+                    open_count.fetch_sub(1, Ordering::Relaxed);
                 });
             }
         });
+
         Self { port, open, accepted, _tasks: tasks }
     }
 
@@ -197,16 +203,19 @@ async fn failover_closes_the_connection_to_the_previous_server() {
         let attempt = |channel, request| async move {
             EscrowServiceClient::new(channel).get_escrow_key(request).await
         };
+
         for _ in 0..2 {
             pool.call(TIMEOUTS, &v1::GetEscrowKeyRequest {}, true, attempt).await.unwrap();
             proxies[0].wait_for_open(0).await;
             proxies[1].wait_for_open(1).await;
         }
+
         assert_eq!(
             proxies.each_ref().map(CountingProxy::accepted),
             [1, 1],
             "a second call shares it"
         );
+
         drop(pool);
         proxies[1].wait_for_open(0).await;
     }
@@ -253,6 +262,7 @@ async fn frozen_server_behind_a_shared_address_does_not_cost_an_attempt() {
         }
         tokio::time::advance(Duration::from_millis(1500)).await;
     };
+
     let (attempts, ()) = tokio::join!(attempts_of_call(&pool), pass_first_delay);
     assert_eq!(attempts.unwrap(), 1);
 }

@@ -37,12 +37,14 @@ impl ProxyRoute {
     ) -> Result<Option<Self>, FieldError> {
         let uri = Uri::try_from(format!("https://{server}"))
             .map_err(|_| FieldError::new("addr", format!("{server} is not an address")))?;
+
         // The matcher ignores a URL that it cannot parse, which would bypass the proxy.
         let proxy = Matcher::builder().https(settings.url.clone()).build().intercept(&uri);
-        let proxy = proxy.filter(|it| it.uri().scheme_str() == Some("http"));
+        let proxy = proxy.filter(|intercept| intercept.uri().scheme_str() == Some("http"));
         let proxy = proxy.ok_or_else(|| {
             FieldError::new("HTTPS_PROXY", "must be a URL such as http://proxy.example.org:3128")
         })?;
+
         Ok(settings.proxy_for(&uri).map(|_| Self { proxy, server: uri }))
     }
 
@@ -54,7 +56,9 @@ impl ProxyRoute {
     /// Opens a tunnel to the server.
     pub(crate) async fn connect(&self, progress: &Progress) -> Result<TcpStream, ConnectError> {
         let proxy = self.proxy.uri();
-        let (host, port) = (proxy.host().unwrap_or_default(), proxy.port_u16());
+        let host = proxy.host().unwrap_or_default();
+        let port = proxy.port_u16();
+
         let open = |tcp| progress.run(Step::ProxyTunnel, self.request_tunnel(tcp));
         net::connect_with(host, port.unwrap_or(HTTP_PORT), progress, open).await
     }
@@ -65,14 +69,16 @@ impl ProxyRoute {
             let closed = || io::Error::from(io::ErrorKind::NotConnected);
             std::future::ready(connection.take().ok_or_else(closed))
         });
+
         let mut tunnel = Tunnel::new(self.proxy.uri().clone(), once);
         if let Some(credentials) = self.proxy.basic_auth() {
             tunnel = tunnel.with_auth(credentials.clone());
         }
+
         let opening = tunnel.oneshot(self.server.clone()).boxed();
         opening.await.map(TokioIo::into_inner).map_err(|error| {
-            let why = with_causes(&error);
-            io::Error::other(format!("{why}; check HTTPS_PROXY, NO_PROXY and the proxy's log"))
+            let cause = with_causes(&error);
+            io::Error::other(format!("{cause}; check HTTPS_PROXY, NO_PROXY and the proxy's log"))
         })
     }
 }
@@ -101,8 +107,8 @@ mod tests {
             ("10.0.0.0/8", "10.1.2.3:7401", false),
             ("*", "10.1.2.3:7401", false),
         ] {
-            let found = route("proxy:3128", no_proxy, server).unwrap();
-            assert_eq!(found.is_some(), proxied, "{no_proxy} {server}");
+            let proxy_route = route("proxy:3128", no_proxy, server).unwrap();
+            assert_eq!(proxy_route.is_some(), proxied, "{no_proxy} {server}");
         }
     }
 
@@ -131,8 +137,10 @@ mod tests {
                     tokio::time::sleep(Step::ProxyTunnel.timeout() / 10).await;
                 }
             });
+
             let error = route.connect(&Progress::default()).await.unwrap_err();
             assert_eq!((error.step(), error.kind()), (Step::ProxyTunnel, io::ErrorKind::TimedOut));
+
             proxy.abort();
             tokio::time::resume();
         }
@@ -144,6 +152,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let url = format!("http://alice:p%40ss@{address}");
         let route = route(&url, "", "keys.example.org:7401").unwrap().unwrap();
+
         for status in [200, 407] {
             let proxy = async {
                 let mut stream = BufReader::new(listener.accept().await.unwrap().0);
@@ -152,14 +161,16 @@ mod tests {
                 stream.write_all(format!("HTTP/1.1 {status} X\r\n\r\n").as_bytes()).await.unwrap();
                 request
             };
+
             let progress = Progress::default();
             let (request, opened) = tokio::join!(proxy, route.connect(&progress));
+
             assert!(request.starts_with("CONNECT keys.example.org:7401 "), "{request}");
             assert!(request.contains("Basic YWxpY2U6cEBzcw=="), "{request}");
             assert_eq!(opened.is_ok(), status == 200);
             assert_eq!(route.proxy(), address);
-            assert!(opened.err().is_none_or(|why| {
-                why.step() == Step::ProxyTunnel && !why.to_string().contains("alice")
+            assert!(opened.err().is_none_or(|error| {
+                error.step() == Step::ProxyTunnel && !error.to_string().contains("alice")
             }));
         }
     }

@@ -49,7 +49,7 @@ impl SetupFile {
     /// # Errors
     /// Fails if the file is unreadable, accessible to other users, too large or invalid.
     pub fn read_private(path: &Path) -> Result<Self, ClientError> {
-        let invalid = |what: String| ClientError::File { path: path.to_owned(), what };
+        let invalid = |problem: String| ClientError::File { path: path.to_owned(), what: problem };
         let text = read_private_text(path, Self::MAX_BYTES);
         let text = text.map_err(|error| invalid(error.to_string()))?;
         text.parse().map_err(|error: FieldError| invalid(error.to_string()))
@@ -64,8 +64,10 @@ impl SetupFile {
     pub fn expose_text(&self) -> Zeroizing<String> {
         // Addresses, tokens and PEM contain no character that TOML would have to escape.
         let servers: Vec<_> = self.servers.iter().map(|server| format!("\"{server}\"")).collect();
-        let (servers, token) = (servers.join(", "), self.token.expose_text());
+        let servers = servers.join(", ");
+        let token = self.token.expose_text();
         let node_ca = self.node_ca_pem();
+
         let parts = [
             HEADER,
             "servers = [",
@@ -85,25 +87,29 @@ impl FromStr for SetupFile {
 
     /// Parses a set-up file. Errors never quote the text, because it contains a secret.
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let invalid = |field: &'static str, what: &str| {
+        let invalid = |field: &'static str, problem: &str| {
             let remedy = "use the unchanged file from `holdfast token create`";
-            FieldError::new(field, format!("{what}; {remedy}"))
+            FieldError::new(field, format!("{problem}; {remedy}"))
         };
+
         let mut table: toml::Table =
             text.parse().map_err(|_| invalid("set-up file", "is not valid TOML"))?;
         let mut string = |key: &'static str| match table.remove(key) {
             Some(toml::Value::String(value)) => Ok(Zeroizing::new(value)),
             Some(_) | None => Err(invalid(key, "is missing or not a string")),
         };
+
         let token = string("token")?.parse()?;
         let node_ca = Authority::from_pem("node", string("node_ca")?.as_bytes())
             .map_err(|error| invalid("node_ca", &error.to_string()))?;
         let Some(toml::Value::Array(servers)) = table.remove("servers") else {
             return Err(invalid("servers", "is missing or not a list"));
         };
+
         if !table.is_empty() {
             return Err(invalid("set-up file", "has keys other than servers, token and node_ca"));
         }
+
         Ok(Self { servers: addresses(servers.iter().map(toml::Value::as_str))?, node_ca, token })
     }
 }
@@ -140,8 +146,10 @@ mod tests {
     #[test]
     fn invalid_setup_file_names_the_field_and_never_quotes_the_token() {
         let file = example();
-        let (text, token) = (file.expose_text(), file.token.expose_text());
+        let text = file.expose_text();
+        let token = file.token.expose_text();
         let secret = token.rsplit(':').next().unwrap();
+
         for (field, bad) in [
             ("set-up file", token.to_string()),
             ("set-up file", text.replace("\"\nnode_ca", "\nnode_ca")),
@@ -156,6 +164,7 @@ mod tests {
             assert_eq!(error.field, field, "{error}");
             assert!(!error.to_string().contains(secret), "{error}");
         }
+
         assert!(!format!("{file:?}").contains(secret));
     }
 }

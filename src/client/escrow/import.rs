@@ -65,20 +65,22 @@ pub struct MissingImports {
 }
 
 impl NewImport {
-    fn encrypt(&self, to: &EscrowKey) -> Result<v1::ImportedKey, ClientError> {
+    fn encrypt(&self, escrow_key: &EscrowKey) -> Result<v1::ImportedKey, ClientError> {
         let binding = Binding {
-            cluster: to.public.cluster,
+            cluster: escrow_key.public.cluster,
             device: self.device,
             volume: VolumeId::new(self.protector.uuid()),
             protector: self.protector,
             protector_kind: self.key.kind(),
             version: KeyVersion::IMPORTED,
         };
+
         let seal = |part, secret: &[u8]| {
-            seal_imported(&to.public, &binding, part, secret).map_err(encryption_error)
+            seal_imported(&escrow_key.public, &binding, part, secret).map_err(encryption_error)
         };
         let key = seal(Part::Key, self.key.expose_secret().as_bytes())?;
         let package = self.package.as_ref().map(|package| seal(Part::Package, package));
+
         Ok(v1::ImportedKey {
             device_id: self.device.to_string(),
             protector_id: self.protector.to_string(),
@@ -109,12 +111,13 @@ impl Client {
     ) -> Result<Vec<(ImportOutcome, Vec<v1::ImportDifference>)>, ClientError> {
         // A sync service runs for months, and must not keep encrypting to an epoch or a cipher
         // suite that has been replaced.
-        let to = self.refresh_escrow_key().await?;
+        let escrow_key = self.refresh_escrow_key().await?;
         let sealed = tokio::task::spawn_blocking(move || {
-            keys.iter().map(|key| key.encrypt(&to)).collect::<Result<Vec<_>, _>>()
+            keys.iter().map(|key| key.encrypt(&escrow_key)).collect::<Result<Vec<_>, _>>()
         });
         let sealed =
             sealed.await.map_err(|error| ClientError::BadResponse(error.to_string()))??;
+
         let mut outcomes = Vec::with_capacity(sealed.len());
         for keys in into_batches(sealed) {
             let count = keys.len();
@@ -124,17 +127,21 @@ impl Client {
                 correct: mode == ImportMode::Correct,
                 new_only: mode == ImportMode::NewOnly,
             };
-            let answer = self.call(message).await?;
-            if answer.outcomes.len() != count {
+
+            let response = self.call(message).await?;
+            if response.outcomes.len() != count {
                 return Err(ClientError::BadResponse(
                     "the number of import outcomes differs from the number of keys".to_owned(),
                 ));
             }
-            outcomes.extend(answer.outcomes().zip(0_u32..).map(|(outcome, index)| {
-                let own = answer.differences.iter().filter(|one| one.index == index);
-                (outcome, own.cloned().collect())
+
+            outcomes.extend(response.outcomes().zip(0_u32..).map(|(outcome, index)| {
+                let differences =
+                    response.differences.iter().filter(|difference| difference.index == index);
+                (outcome, differences.cloned().collect())
             }));
         }
+
         Ok(outcomes)
     }
 
@@ -147,21 +154,25 @@ impl Client {
             let ids = ids.iter().map(|id| id.parse()).collect::<Result<Vec<ProtectorId>, _>>();
             ids.map_err(|error| ClientError::BadResponse(error.to_string()))
         };
+
         let mut missing = MissingImports::default();
         for ids in ids.chunks(limits::MAX_IMPORTED_KEYS) {
             let protector_ids = ids.iter().map(ToString::to_string).collect();
             let message = v1::ListMissingImportsRequest { protector_ids };
-            let answer = self.read(message).await?;
-            missing.unknown.extend(parse(&answer.unknown_ids)?);
-            missing.escrowed.extend(parse(&answer.escrowed_ids)?);
-            missing.deleted.extend(parse(&answer.deleted_ids)?);
+            let response = self.read(message).await?;
+
+            missing.unknown.extend(parse(&response.unknown_ids)?);
+            missing.escrowed.extend(parse(&response.escrowed_ids)?);
+            missing.deleted.extend(parse(&response.deleted_ids)?);
         }
+
         Ok(missing)
     }
 
     /// Records that a disclosed imported key was replaced. Returns false if that was known.
     pub async fn mark_key_replaced(&self, id: ProtectorId) -> Result<bool, ClientError> {
-        let (request_id, protector_id) = (new_request_id(), id.to_string());
+        let request_id = new_request_id();
+        let protector_id = id.to_string();
         Ok(self.call(v1::MarkKeyReplacedRequest { request_id, protector_id }).await?.changed)
     }
 
@@ -181,19 +192,24 @@ impl Client {
 /// Splits encrypted keys into batches that each fit the count and size limits of one import
 /// request.
 fn into_batches(keys: Vec<v1::ImportedKey>) -> Vec<Vec<v1::ImportedKey>> {
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
+
     for key in keys {
         // Allow for the protobuf tag and length prefix.
-        let more = key.encoded_len().saturating_add(8);
-        let is_full =
-            part.len() >= limits::MAX_IMPORTED_KEYS || bytes + more > limits::MAX_MESSAGE_BYTES;
+        let key_bytes = key.encoded_len().saturating_add(8);
+        let is_full = batch.len() >= limits::MAX_IMPORTED_KEYS
+            || batch_bytes + key_bytes > limits::MAX_MESSAGE_BYTES;
         if is_full {
-            parts.push(std::mem::take(&mut part));
-            bytes = 0;
+            batches.push(std::mem::take(&mut batch));
+            batch_bytes = 0;
         }
-        bytes += more;
-        part.push(key);
+
+        batch_bytes += key_bytes;
+        batch.push(key);
     }
-    parts.push(part);
-    parts
+
+    batches.push(batch);
+    batches
 }

@@ -54,6 +54,7 @@ impl ExpectedReceipt {
         let package = package
             .map(|part| sealed("sealed_key_package", part, limits::MAX_SEALED_PACKAGE_BYTES))
             .transpose()?;
+
         let version = KeyVersion::new(request.expected_version).next();
         Ok(Self {
             cluster,
@@ -66,9 +67,14 @@ impl ExpectedReceipt {
     }
 }
 
-fn sealed(field: &'static str, message: &v1::SealedKey, most: usize) -> Result<Sealed, FieldError> {
-    let (epoch, ciphertext) = (Epoch::new(message.epoch), message.ciphertext.clone());
-    Sealed::new(field, epoch, message.encapsulated_key.clone(), ciphertext, most)
+fn sealed(
+    field: &'static str,
+    message: &v1::SealedKey,
+    max_bytes: usize,
+) -> Result<Sealed, FieldError> {
+    let epoch = Epoch::new(message.epoch);
+    let ciphertext = message.ciphertext.clone();
+    Sealed::new(field, epoch, message.encapsulated_key.clone(), ciphertext, max_bytes)
 }
 
 /// A verified escrow receipt: evidence, signed by a node of the cluster, that a quorum has stored
@@ -98,33 +104,41 @@ impl Receipt {
         let malformed = |error: FieldError| ClientError::Receipt(error.to_string());
         let fields = fields(&message).map_err(malformed)?;
         let cluster: ClusterId = message.cluster_id.parse().map_err(malformed)?;
+
         let mut stated = ExpectedReceipt::from_fields(cluster, &fields);
-        // The servers keep a device's first copy of a foreign key, and repeat its receipt. BitLocker
-        // cannot change the password of an id, so every copy has the same plaintext.
+        // The servers keep a device's first copy of a foreign key, and repeat its receipt.
+        // BitLocker cannot change the password of an id, so every copy has the same plaintext.
         if expected.version.is_foreign() && stated.version.is_foreign() {
             stated.version = expected.version;
-            (stated.volume, stated.sealed_digest) = (expected.volume, expected.sealed_digest);
+            stated.volume = expected.volume;
+            stated.sealed_digest = expected.sealed_digest;
         }
-        if let Some(what) = difference(&stated, expected) {
-            return Err(ClientError::Receipt(format!("it is for another {what}")));
+        if let Some(field) = difference(&stated, expected) {
+            return Err(ClientError::Receipt(format!("it is for another {field}")));
         }
-        let (node, chain) = (NodeId::new(message.node_id), &message.signer_chain);
+
+        let node = NodeId::new(message.node_id);
+        let chain = &message.signer_chain;
         if chain.iter().map(bytes::Bytes::len).sum::<usize>() > MAX_CHAIN_BYTES {
             return Err(ClientError::Receipt("it has too many certificates".to_owned()));
         }
+
         // This includes certificates that the signature does not need.
-        let begun = chain_not_before(chain).and_then(|begins| {
-            if begins <= now { Ok(()) } else { Err(CertificateError::NotYetValid) }
-        });
-        begun.map_err(|error| ClientError::Receipt(error.to_string()))?;
-        let signed_at = |when| {
-            let signed = verifier.receipt(&fields, node, chain, &message.signature, when);
+        let not_before =
+            chain_not_before(chain).map_err(|error| ClientError::Receipt(error.to_string()))?;
+        if not_before > now {
+            return Err(ClientError::Receipt(CertificateError::NotYetValid.to_string()));
+        }
+
+        let signed_at = |time| {
+            let signed = verifier.receipt(&fields, node, chain, &message.signature, time);
             signed.map_err(|error| ClientError::Receipt(error.to_string()))
         };
         signed_at(now)?;
         if fields.escrowed_at > now {
             signed_at(fields.escrowed_at)?;
         }
+
         Ok(Self { cluster, fields, node, message })
     }
 }
@@ -138,7 +152,7 @@ fn difference(stated: &ExpectedReceipt, expected: &ExpectedReceipt) -> Option<&'
         (stated.version == expected.version, "version"),
         (stated.sealed_digest == expected.sealed_digest, "sealed key"),
     ];
-    checks.into_iter().find(|(same, _)| !same).map(|(_, what)| what)
+    checks.into_iter().find(|(same, _)| !same).map(|(_, field)| field)
 }
 
 /// Parses the fields of a receipt. They are untrusted until the signature is verified.
@@ -146,6 +160,7 @@ pub(crate) fn fields(message: &v1::Receipt) -> Result<ReceiptFields, FieldError>
     let missing = |name: &'static str| FieldError::new(name, "is missing");
     let position = message.position.as_ref().ok_or_else(|| missing("position"))?;
     let head = message.audit_head.as_ref().ok_or_else(|| missing("audit_head"))?;
+
     Ok(ReceiptFields {
         device: message.device_id.parse()?,
         volume: message.volume_id.parse()?,

@@ -55,6 +55,7 @@ impl Checkpoint {
         let missing = |name: &'static str| FieldError::new(name, "is missing");
         let head = message.head.ok_or_else(|| missing("checkpoint.head"))?;
         let position = message.position.ok_or_else(|| missing("checkpoint.position"))?;
+
         Ok(Self {
             cluster: message.cluster_id.parse()?,
             fields: CheckpointFields {
@@ -96,6 +97,7 @@ impl Checkpoint {
         if line.format != FORMAT {
             return Err(EvidenceError::Format { expected: FORMAT, found: line.format });
         }
+
         Ok(Self {
             cluster: line.cluster_id.parse()?,
             fields: CheckpointFields {
@@ -114,8 +116,10 @@ impl Checkpoint {
     /// that was valid at the time of signing.
     pub fn verify(&self, node_ca: &Authority, now: Timestamp) -> Result<(), EvidenceError> {
         not_after_now(self.fields.time, now)?;
+
         let verifier = StatementVerifier::new(self.cluster, node_ca.clone());
-        let (chain, time) = (&self.signer_chain, self.fields.time);
+        let chain = &self.signer_chain;
+        let time = self.fields.time;
         verifier
             .checkpoint(&self.fields, self.node, chain, &self.signature, time)
             .map_err(|source| EvidenceError::Signature { node: self.node, source })
@@ -133,16 +137,16 @@ impl Checkpoint {
         let mut lines = Lines::new(reader);
         let mut checkpoints = Vec::new();
         while let Some(line) = lines.next_line()? {
-            let checkpoint =
-                line.complete_text().and_then(Self::from_line).and_then(|checkpoint| {
-                    checkpoint.verify(node_ca, now)?;
-                    Ok(checkpoint)
-                });
-            checkpoints.push(checkpoint.map_err(|error| error.at_line(line.number))?);
+            let at_line = |error: EvidenceError| error.at_line(line.number);
+            let checkpoint = line.complete_text().and_then(Self::from_line).map_err(at_line)?;
+            checkpoint.verify(node_ca, now).map_err(at_line)?;
+            checkpoints.push(checkpoint);
         }
+
         if checkpoints.is_empty() {
             return Err(EvidenceError::Malformed { what: WHAT, fault: "it is empty".to_owned() });
         }
+
         Ok(checkpoints)
     }
 }

@@ -100,12 +100,14 @@ impl DeviceEvidence {
         let malformed = |fault: String| EvidenceError::Malformed { what: WHAT, fault };
         let file = String::from_utf8(read_bounded(reader, WHAT, MAX_FILE_BYTES)?);
         let file = file.map_err(|error| malformed(error.to_string()))?;
+
         let (text, line) = file.trim_end().rsplit_once('\n').unwrap_or_default();
         let line: SignatureLine = serde_json::from_str(line)
             .map_err(|error| malformed(format!("its last line is not a signature: {error}")))?;
         if line.format != FORMAT {
             return Err(EvidenceError::Format { expected: FORMAT, found: line.format });
         }
+
         Ok(Self {
             cluster: line.cluster_id.parse()?,
             device: line.device_id.parse()?,
@@ -122,6 +124,7 @@ impl DeviceEvidence {
     /// valid at the time of signing.
     pub fn verify(&self, node_ca: &Authority, now: Timestamp) -> Result<(), EvidenceError> {
         not_after_now(self.time, now)?;
+
         let text_sha256 = Sha256::digest(&self.text).into();
         let fields =
             EvidenceFields { device: self.device, text_sha256, head: self.head, time: self.time };

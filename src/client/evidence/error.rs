@@ -95,7 +95,8 @@ pub enum EvidenceError {
     /// The export ends before a record that, by the export's own date, already existed when it was
     /// written.
     #[error(
-        "it ends at record {last}, but {source_of} shows that record {known} exists, and its header states that it was exported later, at {}: its end was cut off",
+        "it ends at record {last}, but {source_of} shows that record {known} exists, and its \
+         header states that it was exported later, at {}: its end was cut off",
         format_time(*exported)
     )]
     Truncated {
@@ -113,7 +114,10 @@ pub enum EvidenceError {
     /// that record. An attacker who truncates the file can make it look the same, so the export is
     /// not proven complete.
     #[error(
-        "it ends at record {last}, but {source_of} shows that record {known} exists: either it was exported before that record, or its end was cut off, and the file does not show which{}. Take a checkpoint first and then export, or verify it against a checkpoint from before the export",
+        "it ends at record {last}, but {source_of} shows that record {known} exists: either it \
+         was exported before that record, or its end was cut off, and the file does not show \
+         which{}. Take a checkpoint first and then export, or verify it against a checkpoint from \
+         before the export",
         up_to(*good)
     )]
     PossiblyTruncated {
@@ -130,7 +134,8 @@ pub enum EvidenceError {
     /// The audit export cannot be verified: it covers only a range of records, and an anchor refers
     /// to a later record.
     #[error(
-        "it is an export of records {first} to {last} only, and {source_of} is for record {known}: verifying it requires a checkpoint of a record in that range"
+        "it is an export of records {first} to {last} only, and {source_of} is for record \
+         {known}: verifying it requires a checkpoint of a record in that range"
     )]
     PartialExport {
         /// Sequence number of the first record in the audit export.
@@ -145,7 +150,8 @@ pub enum EvidenceError {
     /// An exported audit record's hash differs from the trusted hash in an anchor: the log was
     /// rewritten at or before that record.
     #[error(
-        "record {known} has another hash than {source_of} shows: the audit log was rewritten at this record or before{}",
+        "record {known} has another hash than {source_of} shows: the audit log was rewritten at \
+         this record or before{}",
         after(*good)
     )]
     Rewritten {
@@ -158,7 +164,8 @@ pub enum EvidenceError {
     },
     /// The audit export cannot be verified, because its anchors refer to records before its first.
     #[error(
-        "it cannot be verified: {source_of} is about record {known}, which comes before record {first}, the first of the file"
+        "it cannot be verified: {source_of} is about record {known}, which comes before record \
+         {first}, the first of the file"
     )]
     NotCovered {
         /// Sequence number of the anchor's record, which lies before the exported range.

@@ -60,17 +60,19 @@ impl ExportHead {
 
     pub(super) fn check(&self) -> Result<(), EvidenceError> {
         if self.format != FORMAT {
-            let found = self.format.clone();
-            return Err(EvidenceError::Format { expected: FORMAT, found });
+            return Err(EvidenceError::Format { expected: FORMAT, found: self.format.clone() });
         }
+
         if self.first == 0 || self.last < self.first || self.head_sequence < self.last {
-            let what = "must be numbered from 1, in order, and not after head_sequence";
-            return Err(FieldError::new("first, last", what).into());
+            let problem = "must be numbered from 1, in order, and not after head_sequence";
+            return Err(FieldError::new("first, last", problem).into());
         }
+
         if self.first == 1 && self.previous_hash != [0; 32] {
-            let what = "must be zeros before record 1";
-            return Err(FieldError::new("previous_hash", what).into());
+            let problem = "must be zeros before record 1";
+            return Err(FieldError::new("previous_hash", problem).into());
         }
+
         Ok(())
     }
 
@@ -82,15 +84,17 @@ impl ExportHead {
     /// Checks that the exported audit records end at the sequence number that the header specifies
     /// and, if that is the log's head, with the head's hash.
     pub(super) fn check_end(&self, end: AuditPosition) -> Result<(), EvidenceError> {
-        let differs = |what, stated: String, expected: String| {
-            Err(EvidenceError::Mismatch { what, stated, expected })
+        let differs = |field, stated: String, expected: String| {
+            Err(EvidenceError::Mismatch { what: field, stated, expected })
         };
+
         if end.sequence != self.last {
             return differs("last record", end.sequence.to_string(), self.last.to_string());
         }
         if end.sequence == self.head_sequence && end.hash != self.head_hash {
             return differs("head", hex::encode(end.hash), hex::encode(self.head_hash));
         }
+
         Ok(())
     }
 }
@@ -153,8 +157,8 @@ struct CommitmentLine {
 
 impl CommitmentLine {
     fn of(commitment: &Commitment) -> Self {
-        let (salt, digest, by) = commitment.fields();
-        let erased_by = commitment.is_erased().then_some(by);
+        let (salt, digest, erasure) = commitment.fields();
+        let erased_by = commitment.is_erased().then_some(erasure);
         Self { salt: hex::encode(salt), digest: hex::encode(digest), erased_by }
     }
 
@@ -163,6 +167,7 @@ impl CommitmentLine {
             let bytes = hex::decode(text).map(Bytes::from);
             bytes.map_err(|_| FieldError::new(field, "must have hexadecimal digits"))
         };
+
         let erased_by = self.erased_by.unwrap_or_default();
         Ok(v1::Commitment { salt: decode(&self.salt)?, digest: decode(&self.digest)?, erased_by })
     }
@@ -173,7 +178,9 @@ impl RecordLine {
         fn text(value: Option<impl ToString>) -> String {
             value.map(|value| value.to_string()).unwrap_or_default()
         }
-        let (reason, user) = (record.reason.as_ref(), record.user.as_ref());
+
+        let reason = record.reason.as_ref();
+        let user = record.user.as_ref();
         Self {
             sequence: record.sequence,
             time_ms: record.time.as_millis(),
@@ -242,6 +249,7 @@ impl RecordLine {
             erased_callers: self.erased_callers.clone(),
             erased_subjects: self.erased_subjects.clone(),
         };
+
         let record = parse_record(&message)?;
         let written = Self { hash: self.hash, ..Self::of(&record) };
         if written == *self {
@@ -269,6 +277,7 @@ pub fn event(record: &AuditRecord, cluster_id: ClusterId) -> Result<String, serd
         i64::try_from(record.time.as_millis()).unwrap_or(i64::MAX),
     );
     let time = time.map_or_else(|_| format_time(record.time), |time| format!("{time:.3}"));
+
     let record = RecordLine::of(record);
     serde_json::to_string(&Event { time, cluster_id, record })
 }
@@ -306,6 +315,7 @@ impl<W: Write> ExportWriter<W> {
     /// Starts an audit export by writing its header line.
     pub fn begin(out: W, head: ExportHead) -> Result<Self, EvidenceError> {
         head.check()?;
+
         let chain = ChainVerifier::after(head.before());
         let mut writer = Self { out, head, chain, records: 0 };
         writer.line(&ExportLine::Header(writer.head.clone()))?;
@@ -313,8 +323,8 @@ impl<W: Write> ExportWriter<W> {
     }
 
     /// Creates a writer that resumes an interrupted audit export after its last complete record.
-    pub fn resume(out: W, left: ResumableExport) -> Self {
-        let ResumableExport { head, chain, records, .. } = left;
+    pub fn resume(out: W, resumable: ResumableExport) -> Self {
+        let ResumableExport { head, chain, records, .. } = resumable;
         Self { out, head, chain, records }
     }
 
@@ -336,6 +346,7 @@ impl<W: Write> ExportWriter<W> {
             .chain
             .verify_message(record)
             .map_err(|error| EvidenceError::Chain(error.into()))?;
+
         self.records = self.records.saturating_add(1);
         self.line(&ExportLine::Record(Box::new(RecordLine::of(&record))))
     }
@@ -348,6 +359,7 @@ impl<W: Write> ExportWriter<W> {
     pub fn finish(mut self) -> Result<(W, u64, AuditPosition), EvidenceError> {
         let end = self.chain.head();
         self.head.check_end(end)?;
+
         let line = ExportEnd { count: self.records, last: end.sequence, hash: end.hash };
         self.line(&ExportLine::End(line))?;
         self.out.flush().map_err(EvidenceError::Write)?;
@@ -355,8 +367,8 @@ impl<W: Write> ExportWriter<W> {
     }
 
     fn line(&mut self, line: &ExportLine) -> Result<(), EvidenceError> {
-        let write = |error: serde_json::Error| EvidenceError::Write(error.into());
-        let mut text = serde_json::to_vec(line).map_err(write)?;
+        let write_error = |error: serde_json::Error| EvidenceError::Write(error.into());
+        let mut text = serde_json::to_vec(line).map_err(write_error)?;
         text.push(b'\n');
         self.out.write_all(&text).map_err(EvidenceError::Write)
     }

@@ -49,29 +49,33 @@ impl<R: BufRead> Lines<R> {
     /// because Holdfast never writes one.
     pub(super) fn next_line(&mut self) -> Result<Option<Line>, EvidenceError> {
         let mut text = Vec::new();
-        let most = MAX_STATEMENT_BYTES;
-        let mut bounded = (&mut self.reader).take(most.saturating_add(1));
-        let read = bounded.read_until(b'\n', &mut text).map_err(EvidenceError::Read)?;
-        if read == 0 {
+        let max_bytes = MAX_STATEMENT_BYTES;
+        let mut bounded = (&mut self.reader).take(max_bytes.saturating_add(1));
+        let length = bounded.read_until(b'\n', &mut text).map_err(EvidenceError::Read)?;
+        if length == 0 {
             return Ok(None);
         }
-        let read = u64::try_from(read).unwrap_or(u64::MAX);
+
+        let length = u64::try_from(length).unwrap_or(u64::MAX);
         self.number = self.number.saturating_add(1);
         if self.number == 1 {
             let line = first_line(&text).map_err(|error| EvidenceError::Read(error.into()))?;
-            let mark = text.len().saturating_sub(line.len());
-            text.drain(..mark);
+            let bom_length = text.len().saturating_sub(line.len());
+            text.drain(..bom_length);
         }
-        self.end = self.end.saturating_add(read);
+
+        self.end = self.end.saturating_add(length);
         let complete = text.pop_if(|last| *last == b'\n').is_some();
         if complete {
             // Accept Windows (CRLF) line endings.
             text.pop_if(|last| *last == b'\r');
         }
-        if !complete && read > most {
-            let error = EvidenceError::TooLarge { what: "line of such a file", most };
+
+        if !complete && length > max_bytes {
+            let error = EvidenceError::TooLarge { what: "line of such a file", most: max_bytes };
             return Err(error.at_line(self.number));
         }
+
         Ok(Some(Line { number: self.number, end: self.end, text, complete }))
     }
 }

@@ -47,20 +47,20 @@ struct ReceiptFile {
 
 impl ReceiptFile {
     fn of(receipt: &Receipt) -> Self {
-        let facts = &receipt.fields;
+        let fields = &receipt.fields;
         Self {
             format: FORMAT.to_owned(),
             cluster_id: receipt.cluster.to_string(),
-            device_id: facts.device.to_string(),
-            volume_id: facts.volume.to_string(),
-            protector_id: facts.protector.to_string(),
-            version: facts.version.get(),
-            sealed_digest: facts.sealed_digest,
-            term: facts.term,
-            index: facts.index,
-            audit_sequence: facts.audit_sequence,
-            audit_hash: facts.audit_hash,
-            escrowed_at_ms: facts.escrowed_at.as_millis(),
+            device_id: fields.device.to_string(),
+            volume_id: fields.volume.to_string(),
+            protector_id: fields.protector.to_string(),
+            version: fields.version.get(),
+            sealed_digest: fields.sealed_digest,
+            term: fields.term,
+            index: fields.index,
+            audit_sequence: fields.audit_sequence,
+            audit_hash: fields.audit_hash,
+            escrowed_at_ms: fields.escrowed_at.as_millis(),
             node_id: receipt.node.get(),
             signature: receipt.message.signature.clone(),
             signer_chain: receipt.message.signer_chain.clone(),
@@ -118,10 +118,11 @@ impl ReceiptExpectations {
     /// which an agent keeps until it has the receipt.
     pub fn of_request(reader: impl Read) -> Result<Self, EvidenceError> {
         const WHAT: &str = "sealed escrow request";
-        let most = u64::try_from(limits::MAX_MESSAGE_BYTES).unwrap_or(u64::MAX);
-        let bytes = read_bounded(reader, WHAT, most)?;
+        let max_bytes = u64::try_from(limits::MAX_MESSAGE_BYTES).unwrap_or(u64::MAX);
+        let bytes = read_bounded(reader, WHAT, max_bytes)?;
         let request = v1::EscrowRecoveryKeyRequest::decode(bytes.as_slice())
             .map_err(|error| EvidenceError::Malformed { what: WHAT, fault: error.to_string() })?;
+
         // The request does not name its cluster.
         let cluster = ClusterId::from_bytes([0; 16]);
         let expected = ExpectedReceipt::of_request(cluster, &request)?;
@@ -137,30 +138,31 @@ impl ReceiptExpectations {
 
     /// Compares a receipt's fields with the expected values, and returns an error for the first
     /// mismatch.
-    fn compare(&self, facts: &ReceiptFields) -> Result<(), EvidenceError> {
+    fn compare(&self, fields: &ReceiptFields) -> Result<(), EvidenceError> {
         fn same<T: PartialEq>(
-            what: &'static str,
+            field: &'static str,
             stated: &T,
-            wanted: Option<&T>,
+            expected: Option<&T>,
             show: impl Fn(&T) -> String,
         ) -> Result<(), EvidenceError> {
-            match wanted {
-                Some(wanted) if wanted != stated => Err(EvidenceError::Mismatch {
-                    what,
+            match expected {
+                Some(expected) if expected != stated => Err(EvidenceError::Mismatch {
+                    what: field,
                     stated: show(stated),
-                    expected: show(wanted),
+                    expected: show(expected),
                 }),
                 Some(_) | None => Ok(()),
             }
         }
-        same("device", &facts.device, self.device.as_ref(), ToString::to_string)?;
-        same("volume", &facts.volume, self.volume.as_ref(), ToString::to_string)?;
-        same("key id", &facts.protector, self.protector.as_ref(), ToString::to_string)?;
-        same("version", &facts.version, self.version.as_ref(), |version| {
+
+        same("device", &fields.device, self.device.as_ref(), ToString::to_string)?;
+        same("volume", &fields.volume, self.volume.as_ref(), ToString::to_string)?;
+        same("key id", &fields.protector, self.protector.as_ref(), ToString::to_string)?;
+        same("version", &fields.version, self.version.as_ref(), |version| {
             version.get().to_string()
         })?;
         let digest = self.sealed_digest.as_ref();
-        same("sealed digest", &facts.sealed_digest, digest, |digest| hex::encode(digest))
+        same("sealed digest", &fields.sealed_digest, digest, |digest| hex::encode(digest))
     }
 }
 
@@ -189,6 +191,7 @@ impl SavedReceipt {
         if file.format != FORMAT {
             return Err(EvidenceError::Format { expected: FORMAT, found: file.format });
         }
+
         let cluster = file.cluster_id.parse()?;
         let message = file.into_message();
         Ok(Self { cluster, fields: fields(&message)?, message })
@@ -213,16 +216,19 @@ impl SavedReceipt {
             return Err(EvidenceError::Cluster { stated: cluster, expected });
         }
         wanted.compare(&facts)?;
+
         let node = NodeId::new(message.node_id);
         let failed = |source: CryptoError| EvidenceError::Signature { node, source };
-        let begins =
+        let not_before =
             chain_not_before(&message.signer_chain).map_err(|error| failed(error.into()))?;
-        let signed = facts.escrowed_at.max(begins);
-        not_after_now(signed, now)?;
+        let signed_at = facts.escrowed_at.max(not_before);
+        not_after_now(signed_at, now)?;
+
         let verifier = StatementVerifier::new(cluster, node_ca);
         verifier
-            .receipt(&facts, node, &message.signer_chain, &message.signature, signed)
+            .receipt(&facts, node, &message.signer_chain, &message.signature, signed_at)
             .map_err(failed)?;
+
         let first = message.signer_chain.first().map(Bytes::as_ref).unwrap_or_default();
         let signer = Leaf::read(first).map_err(|error| failed(error.into()))?;
         Ok(VerifiedReceipt { receipt: Receipt { cluster, fields: facts, node, message }, signer })

@@ -43,20 +43,24 @@ impl<R: BufRead> RecordReader<R> {
             let damaged = SavedLine::Damaged(line.number);
             let fields = serde_json::from_slice::<Map<String, Value>>(line.text());
             let Ok(mut fields) = fields else { return Ok(Some(damaged)) };
+
             let stated = fields.remove("cluster_id").and_then(|id| id.as_str()?.parse().ok());
             if let Some(stated) = stated.filter(|stated| *stated != self.cluster) {
                 let error = EvidenceError::Cluster { stated, expected: self.cluster };
                 return Err(error.at_line(line.number));
             }
+
             if fields.remove("line").is_some_and(|kind| kind == "header" || kind == "end") {
                 continue;
             }
+
             fields.remove("time");
-            let record = serde_json::from_value::<RecordLine>(fields.into()).ok();
-            let record =
-                record.and_then(|line| line.record().ok().filter(|r| r.hash() == line.hash));
+            let record_line = serde_json::from_value::<RecordLine>(fields.into()).ok();
+            let record = record_line
+                .and_then(|line| line.record().ok().filter(|record| record.hash() == line.hash));
             return Ok(Some(record.map_or(damaged, |record| SavedLine::Record(Box::new(record)))));
         }
+
         Ok(None)
     }
 }

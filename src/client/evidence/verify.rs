@@ -114,6 +114,7 @@ impl<R: BufRead> Scanner<R> {
         let Some(line) = lines.next_line()? else {
             return Err(EvidenceError::Malformed { what: WHAT, fault: "it is empty".to_owned() });
         };
+
         let head = line.complete_text().and_then(parse).and_then(|parsed| match parsed {
             ExportLine::Header(head) => head.check().map(|()| head),
             ExportLine::Record(_) | ExportLine::End(_) => {
@@ -121,6 +122,7 @@ impl<R: BufRead> Scanner<R> {
             }
         });
         let head = head.map_err(|error| error.at_line(line.number))?;
+
         let chain = ChainVerifier::after(head.before());
         Ok(Self { lines, head, chain, records: 0, length: line.end })
     }
@@ -130,8 +132,10 @@ impl<R: BufRead> Scanner<R> {
         if !line.is_complete() {
             return Ok(Step::TruncatedLine(line.number));
         }
+
         let step = line.complete_text().and_then(parse).and_then(|parsed| self.verify_line(parsed));
         let step = step.map_err(|error| error.at_line(line.number))?;
+
         self.length = line.end;
         Ok(step)
     }
@@ -143,12 +147,13 @@ impl<R: BufRead> Scanner<R> {
             }
             ExportLine::Record(line) => {
                 let record = line.record().map_err(|error| {
-                    let what = format!("record {}: {error}", line.sequence);
-                    EvidenceError::Malformed { what: WHAT, fault: what }
+                    let fault = format!("record {}: {error}", line.sequence);
+                    EvidenceError::Malformed { what: WHAT, fault }
                 })?;
                 self.chain
                     .verify_record(&record, line.hash)
                     .map_err(|error| EvidenceError::Chain(error.into()))?;
+
                 self.records = self.records.saturating_add(1);
                 Ok(Step::Record(self.chain.head()))
             }
@@ -157,17 +162,19 @@ impl<R: BufRead> Scanner<R> {
     }
 
     fn check_end(&self, end: &ExportEnd) -> Result<(), EvidenceError> {
-        let found = self.chain.head();
-        self.head.check_end(found)?;
-        let differs = |what, stated: String, expected: String| {
-            Err(EvidenceError::Mismatch { what, stated, expected })
+        let actual = self.chain.head();
+        self.head.check_end(actual)?;
+
+        let differs = |field, stated: String, expected: String| {
+            Err(EvidenceError::Mismatch { what: field, stated, expected })
         };
         if end.count != self.records {
             return differs("number of records", self.records.to_string(), end.count.to_string());
         }
-        if (end.last, end.hash) != (found.sequence, found.hash) {
-            return differs("last hash", hex::encode(found.hash), hex::encode(end.hash));
+        if (end.last, end.hash) != (actual.sequence, actual.hash) {
+            return differs("last hash", hex::encode(actual.hash), hex::encode(end.hash));
         }
+
         Ok(())
     }
 }
@@ -200,6 +207,7 @@ pub fn verify_export(
     let head = scanner.head.clone();
     let mut known = Anchors::new(anchors, &head)?;
     known.compare(head.before())?;
+
     loop {
         match scanner.step()? {
             Step::Record(position) => known.compare(position)?,
@@ -210,15 +218,21 @@ pub fn verify_export(
             }
         }
     }
+
     if let Some(line) = scanner.lines.next_line()? {
         let error = EvidenceError::Misplaced("something follows the line that ends the export");
         return Err(error.at_line(line.number));
     }
+
     let end = scanner.chain.head();
     known.check_reached(end, &head)?;
-    let (anchors, known_to) = (known.agreed, known.good);
-    let (records, erasures) = (scanner.records, scanner.chain.erasures());
-    let (erased, newest_erasure) = (erasures.erased(), erasures.newest_erasure());
+
+    let anchors = known.agreed;
+    let known_to = known.good;
+    let records = scanner.records;
+    let erasures = scanner.chain.erasures();
+    let erased = erasures.erased();
+    let newest_erasure = erasures.newest_erasure();
     Ok(VerifiedExport { head, records, end, anchors, known_to, erased, newest_erasure })
 }
 
@@ -232,6 +246,7 @@ pub fn resumable(reader: impl BufRead) -> Result<ResumableExport, EvidenceError>
             Step::TruncatedLine(_) | Step::Eof => break false,
         }
     };
+
     let Scanner { head, chain, records, length, .. } = scanner;
     Ok(ResumableExport { head, length, chain, records, complete })
 }
@@ -253,11 +268,13 @@ impl<'a> Anchors<'a> {
             }
             by_record.entry(anchor.position.sequence).or_default().push(anchor);
         }
+
         Ok(Self { anchors: by_record, agreed: 0, good: 0 })
     }
 
     fn compare(&mut self, position: AuditPosition) -> Result<(), EvidenceError> {
         let Some(anchors) = self.anchors.get(&position.sequence) else { return Ok(()) };
+
         for anchor in anchors {
             if anchor.position.hash != position.hash {
                 return Err(EvidenceError::Rewritten {
@@ -268,6 +285,7 @@ impl<'a> Anchors<'a> {
             }
             self.agreed = self.agreed.saturating_add(1);
         }
+
         self.good = position.sequence;
         Ok(())
     }
@@ -276,12 +294,14 @@ impl<'a> Anchors<'a> {
     /// that at least one matched.
     fn check_reached(&self, end: AuditPosition, head: &ExportHead) -> Result<(), EvidenceError> {
         self.check_end(end, head)?;
+
         let Some((known, anchors)) = self.anchors.last_key_value() else { return Ok(()) };
         let source_of = anchors.first().map(|anchor| anchor.source.clone()).unwrap_or_default();
         let known = *known;
         if self.agreed == 0 {
             return Err(EvidenceError::NotCovered { known, source_of, first: head.first });
         }
+
         Ok(())
     }
 
@@ -289,20 +309,26 @@ impl<'a> Anchors<'a> {
     /// unsigned, so it cannot prove that the export is complete, but it can prove truncation.
     fn check_end(&self, end: AuditPosition, head: &ExportHead) -> Result<(), EvidenceError> {
         let last = end.sequence;
-        let mut later = self.anchors.range(last.saturating_add(1)..).flat_map(|(_, them)| them);
+        let mut later =
+            self.anchors.range(last.saturating_add(1)..).flat_map(|(_, anchors)| anchors);
+
         // The exporting machine's clock may differ from the signing node's.
-        let was_there = |anchor: &Anchor| {
+        let predates_export = |anchor: &Anchor| {
             let time = anchor.time.map(|time| time.as_millis().saturating_add(MAX_CLOCK_SKEW_MS));
             time.is_some_and(|time| time < head.exported_at_ms)
         };
+
         let Some(first) = later.clone().next() else { return Ok(()) };
-        let (known, source_of) = (first.position.sequence, first.source.clone());
+        let known = first.position.sequence;
+        let source_of = first.source.clone();
+
         // The header declares a partial export. That does not prove that the file was not truncated
         // further.
         if head.last < head.head_sequence {
             return Err(EvidenceError::PartialExport { first: head.first, last, known, source_of });
         }
-        match later.find(|anchor| was_there(anchor)) {
+
+        match later.find(|anchor| predates_export(anchor)) {
             Some(proof) => Err(EvidenceError::Truncated {
                 last,
                 known: proof.position.sequence,

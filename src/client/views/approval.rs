@@ -56,6 +56,7 @@ impl ApprovalView {
             Ok(v1::ApprovalState::Used) => ApprovalState::Used,
             Ok(v1::ApprovalState::Unspecified) | Err(_) => ApprovalState::Unknown,
         };
+
         let reason = approval.reason.unwrap_or_default();
         Self {
             approval_id: approval.approval_id,
@@ -117,15 +118,19 @@ impl Show for ApprovalsView {
             "until",
             "decided by",
         ];
+
         let warnings = self.approvals.iter().filter_map(|approval| {
             let warning = approval.device_lost.as_ref()?.lost_warning();
             Some(format!("request {}: {warning}", approval.approval_id))
         });
+
         let several = self.approvals.iter().filter(|approval| approval.keys.len() > 1);
         let covered = several.map(|approval| {
-            let (id, names) = (approval.approval_id, NamedKeyView::names(&approval.keys));
+            let id = approval.approval_id;
+            let names = NamedKeyView::names(&approval.keys);
             format!("request {id} covers the keys of {names}")
         });
+
         TextOutput::new().table(header, rows).lines(covered).lines(warnings)
     }
 }

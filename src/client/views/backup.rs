@@ -51,6 +51,7 @@ impl BackupView {
         };
         let overdue = if self.overdue { ", OVERDUE" } else { "" };
         let failure = self.last_failure().map(|failure| format!("; last failure {failure}"));
+
         format!("{schedule}, {newest}{overdue}{}", failure.unwrap_or_default())
     }
 
@@ -68,7 +69,7 @@ mod tests {
 
     #[test]
     fn missing_schedule_is_stated() {
-        let new = BackupView::from(v1::BackupStatus::default());
-        assert_eq!(new.summary(), "NOT SCHEDULED (set backup.to), none stored yet");
+        let view = BackupView::from(v1::BackupStatus::default());
+        assert_eq!(view.summary(), "NOT SCHEDULED (set backup.to), none stored yet");
     }
 }

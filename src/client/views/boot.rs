@@ -32,10 +32,24 @@ impl NamedKeyView {
     }
 }
 
-/// Returns a value that sorts the volumes that the boot needs first, in boot order, and the others
-/// by name.
-pub(super) fn volume_order(boot_order: u32, mount_point: &str) -> (bool, u32, bool, String) {
-    (boot_order == 0, boot_order, mount_point.is_empty(), mount_point.to_owned())
+/// A sort key that puts the volumes that the boot needs first, in boot order, and the others by
+/// name. The fields are compared in the order of their declaration.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct VolumeOrder {
+    is_not_needed_for_boot: bool,
+    boot_order: u32,
+    is_unnamed: bool,
+    mount_point: String,
+}
+
+/// Returns the sort key of a volume.
+pub(super) fn volume_order(boot_order: u32, mount_point: &str) -> VolumeOrder {
+    VolumeOrder {
+        is_not_needed_for_boot: boot_order == 0,
+        boot_order,
+        is_unnamed: mount_point.is_empty(),
+        mount_point: mount_point.to_owned(),
+    }
 }
 
 impl KeyView {
@@ -44,10 +58,12 @@ impl KeyView {
     pub fn in_boot_order(keys: impl IntoIterator<Item = v1::KeySummary>) -> Vec<Self> {
         let mut keys: Vec<Self> = keys.into_iter().map(Self::from).collect();
         let devices: Vec<_> = keys.iter().map(|key| key.device_id.clone()).collect();
+
         keys.sort_by_cached_key(|key| {
             let device = devices.iter().position(|id| *id == key.device_id);
             (device, volume_order(key.boot_order, &key.mount_point))
         });
+
         keys
     }
 
@@ -103,7 +119,9 @@ impl DisclosedKeyView<'_> {
     /// Returns this key together with the other keys of its disclosure, in boot order.
     pub fn with_others(&self, others: impl IntoIterator<Item = Self>) -> Vec<Self> {
         let mut keys: Vec<_> = std::iter::once(self.clone()).chain(others).collect();
-        keys.sort_by_key(|one| volume_order(one.key.boot_order, &one.key.mount_point));
+        keys.sort_by_key(|disclosed| {
+            volume_order(disclosed.key.boot_order, &disclosed.key.mount_point)
+        });
         keys
     }
 

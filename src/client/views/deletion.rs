@@ -81,6 +81,9 @@ impl DeletedKeyView {
 /// for 0.
 pub fn archived_notice(sequence: u64) -> Option<String> {
     (sequence > 0).then(|| {
-        format!("audit records 1 to {sequence} are not included: they are archived at the backup location")
+        format!(
+            "audit records 1 to {sequence} are not included: they are archived at the backup \
+             location"
+        )
     })
 }

@@ -114,7 +114,10 @@ impl DeviceView {
         match self.id_conflict_at_ms {
             0 => String::new(),
             at => format!(
-                "Several running machines act as this device (last detected {}), so its data may come from any of them. Each machine keeps its own key, and rotations wait until the conflict ends. Rely on the key id that the machine shows or try each verified key, and tell an administrator.",
+                "Several running machines act as this device (last detected {}), so its data may \
+                 come from any of them. Each machine keeps its own key, and rotations wait until \
+                 the conflict ends. Rely on the key id that the machine shows or try each \
+                 verified key, and tell an administrator.",
                 time(at)
             ),
         }
@@ -145,6 +148,7 @@ impl DeviceView {
         if self.state != DeviceState::Active {
             return format!("{name} is {}, and not part of the compliance figures", self.state);
         }
+
         let status = match self.compliance == Compliance::NoRecoveryKey {
             true => format!("{name} has no recovery key"),
             false => format!("{name} is {}", self.compliance),
@@ -166,16 +170,21 @@ impl DeviceView {
     /// Returns a summary line (mount point, encryption, policy violations) for each volume in the
     /// device's last report.
     pub fn volume_summaries(&self) -> Vec<String> {
-        let volumes = self.volumes.iter().filter(|it| it.in_last_report || !it.reasons.is_empty());
+        let volumes = self
+            .volumes
+            .iter()
+            .filter(|volume| volume.in_last_report || !volume.reasons.is_empty());
         let line = |volume: &VolumeView| {
-            let what = match volume.details() {
+            let problems = match volume.details() {
                 details if details.is_empty() => "nothing is wrong".to_owned(),
                 details => details,
             };
-            let (at, kind, cipher) =
-                (dash(&volume.mount_point), volume.volume_kind, &volume.cipher);
-            format!("  {at} ({kind}, {}, {}): {what}", volume.encryption, dash(cipher))
+            let mount_point = dash(&volume.mount_point);
+            let kind = volume.volume_kind;
+            let cipher = &volume.cipher;
+            format!("  {mount_point} ({kind}, {}, {}): {problems}", volume.encryption, dash(cipher))
         };
+
         volumes.map(line).collect()
     }
 }
@@ -186,16 +195,20 @@ impl From<v1::Device> for DeviceView {
             let report = volume.compliance.clone().unwrap_or_default();
             super::boot::volume_order(report.boot_order, &report.mount_point)
         });
+
         let matched_by = match_kind(device.matched_by());
-        let (state, compliance) = (device.state().into(), device.compliance_status().into());
+        let state = device.state().into();
+        let compliance = device.compliance_status().into();
+
         let volume = |volume: v1::Volume| {
-            let (volume_kind, key_status) =
-                (volume.volume_kind().into(), volume.key_status().into());
+            let volume_kind = volume.volume_kind().into();
+            let key_status = volume.key_status().into();
             let compliance = Some(volume.compliance_status())
                 .filter(|status| *status != v1::ComplianceStatus::Unspecified)
                 .map(Compliance::from);
             let report = volume.compliance.unwrap_or_default();
             let reported = volume.reported_at_ms != 0;
+
             VolumeView {
                 volume_id: volume.volume_id,
                 volume_kind,
@@ -217,6 +230,7 @@ impl From<v1::Device> for DeviceView {
                 verified_at_ms: volume.key_verified_at_ms,
             }
         };
+
         Self {
             users: device.users.iter().map(user_text).collect(),
             volumes: device.volumes.into_iter().map(volume).collect(),
@@ -293,8 +307,8 @@ impl VolumeView {
     pub fn encryption_in_words(&self) -> String {
         match self.encryption {
             _ if self.reported_at_ms == 0 => "-".to_owned(),
-            was if !self.in_last_report => format!("not found (was {was})"),
-            is => is.to_string(),
+            previous if !self.in_last_report => format!("not found (was {previous})"),
+            current => current.to_string(),
         }
     }
 }
@@ -328,6 +342,7 @@ impl Show for DeviceAnswerView {
             "mounted at",
             "key id",
         ];
+
         let output = TextOutput::new()
             .key_values([
                 ("device", device.device_id.clone()),
@@ -357,6 +372,7 @@ impl Show for DeviceAnswerView {
             .lines(self.primary_user_change.iter().map(super::PrimaryUserChangeView::warning))
             .lines(self.deletion.as_ref().map(super::DeletionView::warning))
             .table(header, rows);
+
         match &self.network_unlock {
             Some(unlock) => unlock.append_to(output),
             None => output,
@@ -410,6 +426,7 @@ mod tests {
             ..Default::default()
         };
         let volumes = vec![volume(1), volume(2), v1::Volume::default()];
+
         let device = DeviceView::from(v1::Device { volumes, ..Default::default() });
         let words = device.volumes.iter().map(VolumeView::encryption_in_words);
         assert_eq!(words.collect::<Vec<_>>(), ["not found (was encrypted)", "encrypted", "-"]);

@@ -27,15 +27,19 @@ fn by_title(counts: &Counts) -> BTreeMap<&'static str, u64> {
     counts.numbers().map(|(column, number)| (column.as_str(), number)).into()
 }
 
-fn serialize_counts<S: serde::Serializer>(counts: &Counts, out: S) -> Result<S::Ok, S::Error> {
-    by_title(counts).serialize(out)
+fn serialize_counts<S: serde::Serializer>(
+    counts: &Counts,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    by_title(counts).serialize(serializer)
 }
 
 impl Show for DryRunView {
     fn text_output(&self) -> TextOutput {
         let rows = by_title(&self.now).into_iter().zip(by_title(&self.then).into_values());
-        let rows =
-            rows.map(|((title, now), then)| [title.to_owned(), now.to_string(), then.to_string()]);
+        let rows = rows.map(|((title, now), proposed)| {
+            [title.to_owned(), now.to_string(), proposed.to_string()]
+        });
         let output = TextOutput::new().table(["devices", "now", "with this policy"], rows);
         self.warnings
             .iter()
@@ -54,33 +58,41 @@ where
     F: Future<Output = Result<Counts, E>>,
 {
     let policy = CompliancePolicy::parse(&text)?;
-    let under_it = v1::RunReportRequest { policy: Some(text), ..Default::default() };
+    let with_policy = v1::RunReportRequest { policy: Some(text), ..Default::default() };
     let now = summary(v1::RunReportRequest::default()).await?;
-    let then = summary(under_it.clone()).await?;
+    let proposed = summary(with_policy.clone()).await?;
+
     let mut warnings = Vec::new();
-    if then.of(ComplianceStatus::Compliant) == 0 && then.managed() > 0 {
+    if proposed.of(ComplianceStatus::Compliant) == 0 && proposed.managed() > 0 {
         warnings.push("NO DEVICE MEETS THIS POLICY".to_owned());
     }
-    let contradictory = v1::RunReportRequest { reason: Some(CONTRADICTION), ..under_it };
+
+    let contradictory = v1::RunReportRequest { reason: Some(CONTRADICTION), ..with_policy };
     if let devices @ 1.. = summary(contradictory).await?.managed() {
         warnings.push(format!(
-            "devices that can never meet it: {devices}. One section requires of them what another forbids"
+            "devices that can never meet it: {devices}. One section requires of them what another \
+             forbids"
         ));
     }
+
     let groups: Vec<_> = policy.groups().cloned().collect();
     for group in groups {
         if policy.for_groups(&[group.clone()].into()).conflict {
             warnings.push(format!(
-                "the rules of the group {group} contradict those for all devices: no device of that group can meet both"
+                "the rules of the group {group} contradict those for all devices: no device of \
+                 that group can meet both"
             ));
         }
-        let of_it = v1::RunReportRequest { group: group.to_string(), ..Default::default() };
-        if summary(of_it).await?.managed() == 0 {
+
+        let in_group = v1::RunReportRequest { group: group.to_string(), ..Default::default() };
+        if summary(in_group).await?.managed() == 0 {
             warnings.push(format!("no device is in the group {group}"));
         }
     }
+
     if policy.sections().all(|(_, rules)| rules.entries().is_empty()) {
         warnings.push("it has no rules: no drive would have to be encrypted".to_owned());
     }
-    Ok(DryRunView { now, then, warnings })
+
+    Ok(DryRunView { now, then: proposed, warnings })
 }

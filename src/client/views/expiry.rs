@@ -33,7 +33,8 @@ impl ExpiryView {
         self.renewal_due.then(|| match self.not_after_ms {
             0 => format!("{} is not valid", self.name),
             until if self.in_browser => format!(
-                "{} in a browser is valid until {}: issue a new .p12 file with `holdfast user create NAME --out DIR`",
+                "{} in a browser is valid until {}: issue a new .p12 file with `holdfast user \
+                 create NAME --out DIR`",
                 self.name,
                 time(until)
             ),

@@ -49,7 +49,8 @@ impl KeyView {
         self.status == KeyStatus::NotOnVolume
     }
 
-    /// Returns true if the prompt that asks for this key shows the key's id, as only BitLocker does.
+    /// Returns true if the prompt that asks for this key shows the key's id, as only BitLocker
+    /// does.
     pub fn prompt_shows_id(&self) -> bool {
         self.protector_kind == ProtectorKind::BitLockerRecoveryPassword
     }
@@ -75,28 +76,43 @@ impl KeyView {
     /// suggests that.
     pub fn status_warning(&self) -> Option<String> {
         let warning = if self.is_not_on_volume() {
-            "This key will probably not unlock the disk: the device has reported that it is no longer on the volume. Try another key of the device or the user's own passphrase, and tell an administrator."
+            "This key will probably not unlock the disk: the device has reported that it is no \
+             longer on the volume. Try another key of the device or the user's own passphrase, \
+             and tell an administrator."
         } else if self.is_superseded() && self.version == KeyVersion::IMPORTED.get() {
-            "This key was imported, and the device has a newer key or has replaced this one. Use the newest key of the device, unless the locked screen shows this id or the key is for another drive."
+            "This key was imported, and the device has a newer key or has replaced this one. Use \
+             the newest key of the device, unless the locked screen shows this id or the key is \
+             for another drive."
         } else if self.is_superseded() && self.device_shared {
-            "This key will probably not unlock the disk: a newer key has replaced it. Several machines have used this device id, so try this key if none of the verified keys unlocks the disk."
+            "This key will probably not unlock the disk: a newer key has replaced it. Several \
+             machines have used this device id, so try this key if none of the verified keys \
+             unlocks the disk."
         } else if self.is_superseded() && !self.prompt_shows_id() {
-            "This key will probably not unlock the disk: a newer key has replaced it. Use the newest key of the device, unless the disk was restored from a backup."
+            "This key will probably not unlock the disk: a newer key has replaced it. Use the \
+             newest key of the device, unless the disk was restored from a backup."
         } else if self.is_superseded() {
-            "This key will probably not unlock the disk: a newer key has replaced it. Use the newest key of the device, unless the locked screen shows this id or the disk was restored from a backup."
+            "This key will probably not unlock the disk: a newer key has replaced it. Use the \
+             newest key of the device, unless the locked screen shows this id or the disk was \
+             restored from a backup."
         } else if self.volume_moved {
             // The other device is not named, because it may be outside the reader's scope.
             return Some(format!(
-                "This key may no longer unlock the disk: another device has reported this disk since, for example after a mainboard change. Search for its current key by the volume id {}.",
+                "This key may no longer unlock the disk: another device has reported this disk \
+                 since, for example after a mainboard change. Search for its current key by the \
+                 volume id {}.",
                 self.volume_id
             ));
         } else if self.device_shared {
-            "This key may unlock only one of several machines that use this device id. If it does not unlock the disk, try the other verified keys of the volume, and tell an administrator."
+            "This key may unlock only one of several machines that use this device id. If it does \
+             not unlock the disk, try the other verified keys of the volume, and tell an \
+             administrator."
         } else if self.volume_gone {
-            "The device's latest report does not list this key's volume, which was reformatted or is disconnected. If the device was reinstalled, use its newest key."
+            "The device's latest report does not list this key's volume, which was reformatted or \
+             is disconnected. If the device was reinstalled, use its newest key."
         } else {
             return None;
         };
+
         Some(warning.to_owned())
     }
 }
@@ -117,7 +133,9 @@ impl MissingKeyView {
         let name = if host_name.is_empty() { "A device" } else { host_name };
         let volume = if mount_point.is_empty() { "a volume" } else { mount_point };
         format!(
-            "{name} ({device_id}) has reported key {protector_id} on {volume}, but the key is missing: it was never escrowed, or a restore has lost it. Try another key of the device, and tell an administrator."
+            "{name} ({device_id}) has reported key {protector_id} on {volume}, but the key is \
+             missing: it was never escrowed, or a restore has lost it. Try another key of the \
+             device, and tell an administrator."
         )
     }
 }

@@ -8,13 +8,22 @@ use serde::Serialize;
 /// Returns a warning if a device has earlier records that are not merged with it. A mark or a
 /// removal covers only those of their keys that the device has reported.
 pub fn earlier_records_warning(links: &v1::DeviceLinks) -> Option<String> {
-    let earlier =
-        links.restricted_by.iter().filter(|one| !one.volume_id.is_empty() && !one.volume_only);
-    let named =
-        earlier.filter_map(|one| one.device.as_ref()).filter(|one| !one.device_id.is_empty());
-    let names: Vec<_> = named.map(|one| format!("{} ({})", one.host_name, one.device_id)).collect();
-    (!names.is_empty()).then(|| format!(
-        "Of the keys of the machine's earlier records, this covers only those that this device has reported: {}. To cover all, merge them into this device.",
+    let earlier = links
+        .restricted_by
+        .iter()
+        .filter(|source| !source.volume_id.is_empty() && !source.volume_only);
+    let named = earlier
+        .filter_map(|source| source.device.as_ref())
+        .filter(|device| !device.device_id.is_empty());
+    let names: Vec<_> =
+        named.map(|device| format!("{} ({})", device.host_name, device.device_id)).collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "Of the keys of the machine's earlier records, this covers only those that this device has \
+         reported: {}. To cover all, merge them into this device.",
         names.join(", ")
     ))
 }
@@ -33,11 +42,11 @@ impl From<v1::LinkedDevice> for LinkedDeviceView {
 }
 
 impl fmt::Display for LinkedDeviceView {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.device_id.as_str(), self.host_name.as_str()) {
-            ("", _) => out.write_str("another device"),
-            (id, "") => write!(out, "device {id}"),
-            (id, name) => write!(out, "device {id} ({name})"),
+            ("", _) => f.write_str("another device"),
+            (id, "") => write!(f, "device {id}"),
+            (id, name) => write!(f, "device {id} ({name})"),
         }
     }
 }
@@ -78,6 +87,7 @@ impl From<v1::RestrictionSource> for RestrictionSourceView {
             (false, false) => DISK,
             (false, true) => REMOVABLE_DRIVE,
         };
+
         let device = source.device.unwrap_or_default().into();
         let holder = source.holder.unwrap_or_default().into();
         Self { device, link, volume_id, key_id, holder, groups, dual_control, lost, hold }
@@ -85,35 +95,40 @@ impl From<v1::RestrictionSource> for RestrictionSourceView {
 }
 
 impl fmt::Display for RestrictionSourceView {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { device, volume_id, key_id, holder, .. } = self;
         match self.link {
-            KEY if holder.device_id == device.device_id => write!(
-                out,
-                "Key {key_id:.8} has the restrictions of {device}, which also holds it"
-            )?,
+            KEY if holder.device_id == device.device_id => {
+                write!(f, "Key {key_id:.8} has the restrictions of {device}, which also holds it")?
+            }
             KEY => write!(
-                out,
+                f,
                 "Key {key_id:.8} has the restrictions of {device}, because {holder} holds it"
             )?,
-            MERGE => write!(out, "Has the restrictions of {device} through a merge")?,
-            DISK => write!(out, "Has the restrictions of {device} through volume {volume_id}")?,
+            MERGE => write!(f, "Has the restrictions of {device} through a merge")?,
+            DISK => write!(f, "Has the restrictions of {device} through volume {volume_id}")?,
             FIRMWARE => {
-                write!(out, "Has the restrictions of {device} through firmware UUID {volume_id}")?
+                write!(f, "Has the restrictions of {device} through firmware UUID {volume_id}")?
             }
-            _ => write!(out, "Removable volume {volume_id} has the restrictions of {device}")?,
+            _ => write!(f, "Removable volume {volume_id} has the restrictions of {device}")?,
         }
+
         let groups = format!("groups {}", self.groups.join(", "));
-        let all = [
+        let restrictions = [
             (self.dual_control, "dual control"),
             (self.lost, "lost"),
             (self.hold, "legal hold"),
             (!self.groups.is_empty(), groups.as_str()),
         ];
-        let set: Vec<_> = all.into_iter().filter(|(is, _)| *is).map(|(_, text)| text).collect();
-        match set.is_empty() {
-            true => out.write_str(": none at present"),
-            false => write!(out, ": {}", set.join("; ")),
+
+        let active: Vec<_> = restrictions
+            .into_iter()
+            .filter(|(applies, _)| *applies)
+            .map(|(_, text)| text)
+            .collect();
+        match active.is_empty() {
+            true => f.write_str(": none at present"),
+            false => write!(f, ": {}", active.join("; ")),
         }
     }
 }
@@ -160,7 +175,7 @@ impl From<v1::DeviceLinks> for LinksView {
 impl LinksView {
     /// Returns one line of text for each link.
     pub fn lines(&self) -> Vec<String> {
-        let merged = self.merged_into.iter().map(|new| format!("Merged into {new}"));
+        let merged = self.merged_into.iter().map(|target| format!("Merged into {target}"));
         let moved = self.moved.iter().map(|MovedVolumeView { volume_id, device }| {
             format!("Volume {volume_id} is now in {device}, which replaces its keys")
         });
@@ -174,13 +189,15 @@ impl LinksView {
             )
         });
         let restricted = self.restricted_by.iter().map(ToString::to_string);
+
         merged.chain(moved).chain(restricted).chain(truncated).collect()
     }
 
     /// Returns the command that helps if too many devices are linked, or if a claim is false.
     pub(super) fn remedy(&self) -> Option<String> {
         if !self.truncated || !self.truncated_key_id.is_empty() {
-            let remedy = "If a holder does not have the disk: `holdfast device end-claim HOLDER --device DEVICE`";
+            let remedy = "If a holder does not have the disk: `holdfast device end-claim HOLDER \
+                 --device DEVICE`";
             return self
                 .restricted_by
                 .iter()
@@ -193,7 +210,8 @@ impl LinksView {
             id => id,
         };
         Some(format!(
-            "If they are clones of one image: `holdfast device end-inheritance {volume} --all-devices`"
+            "If they are clones of one image: `holdfast device end-inheritance {volume} \
+             --all-devices`"
         ))
     }
 }
@@ -220,6 +238,7 @@ mod tests {
             ],
             ..Default::default()
         });
+
         let expected = [
             "Volume V is now in device A (pc), which replaces its keys",
             "Has the restrictions of device A (pc) through a merge: none at present",

@@ -69,6 +69,7 @@ impl From<v1::DeviceNetworkUnlock> for NetworkUnlockView {
                 audit_sequence: answer.audit_sequence,
             }),
         });
+
         Self {
             refusal: present(unlock.refusal),
             stopped_unlocking: unlock.stopped_unlocking,
@@ -86,7 +87,9 @@ impl NetworkUnlockView {
 
     /// Returns true if the volume has a binding that is not revoked.
     pub fn is_bound(&self, volume_id: &str) -> bool {
-        self.bindings.iter().any(|one| one.volume_id == volume_id && one.revoked_at_ms == 0)
+        self.bindings
+            .iter()
+            .any(|binding| binding.volume_id == volume_id && binding.revoked_at_ms == 0)
     }
 
     /// Appends the section of `holdfast device show`.
@@ -94,7 +97,8 @@ impl NetworkUnlockView {
         let output = output.line("\nNetwork unlock").lines(self.notes.clone());
         self.listed().fold(output, |output, binding| {
             let answer = binding.last_answer.as_ref();
-            let answer = answer.map(|it| format!("{} {}", time(it.at_ms), it.details()));
+            let answer =
+                answer.map(|answer| format!("{} {}", time(answer.at_ms), answer.details()));
             let volume = format!("{} {}", binding.volume_id, binding.mount_point);
             let rows = [
                 ("volume", volume),
@@ -102,6 +106,7 @@ impl NetworkUnlockView {
                 ("requests", binding.requests_in_words()),
                 ("last answer", answer.unwrap_or_else(|| "none".to_owned())),
             ];
+
             let times = [
                 ("created", binding.created_at_ms),
                 ("expiry", binding.expires_at_ms),
@@ -109,6 +114,7 @@ impl NetworkUnlockView {
             ];
             let times = times.into_iter().filter(|(_, ms)| *ms != 0);
             let rows = rows.into_iter().chain(times.map(|(name, ms)| (name, time(ms))));
+
             output.line(format!("binding {}", binding.id)).key_values(rows)
         })
     }

@@ -89,6 +89,7 @@ impl Show for PeopleView {
             return TextOutput::new()
                 .line("nobody has this name; a login is known after its first use");
         }
+
         let grants = self.grants.iter().map(|grant| {
             [
                 named(&grant.grantee_name, &grant.grantee, Form::Exact),
@@ -98,20 +99,24 @@ impl Show for PeopleView {
                 time(grant.granted_at_ms),
             ]
         });
-        let people = self.credentials.iter().map(|one| {
-            let denied = one.denied.then_some("DENIED");
+
+        let people = self.credentials.iter().map(|credential| {
+            let denied = credential.denied.then_some("DENIED");
             [
-                dash(&one.name),
-                dash(&denied.iter().chain(&one.roles).copied().collect::<Vec<_>>().join(", ")),
-                one.identity.clone(),
-                if one.needs_link {
+                dash(&credential.name),
+                dash(
+                    &denied.iter().chain(&credential.roles).copied().collect::<Vec<_>>().join(", "),
+                ),
+                credential.identity.clone(),
+                if credential.needs_link {
                     "NOT LINKED".to_owned()
                 } else {
-                    dash(&one.linked_to.join(", "))
+                    dash(&credential.linked_to.join(", "))
                 },
-                time(one.seen_at_ms),
+                time(credential.seen_at_ms),
             ]
         });
+
         let mut output = TextOutput::new();
         if !self.grants.is_empty() {
             let columns = ["grantee", "role", "devices", "granted by", "granted"];
@@ -119,9 +124,14 @@ impl Show for PeopleView {
         }
         output =
             output.table(["name", "roles", "credential", "same person as", "last login"], people);
-        if self.credentials.iter().any(|one| one.needs_link) {
-            output = output.line("a certificate that is not linked and a login cannot approve each other's requests: see `holdfast user link --help`");
+
+        if self.credentials.iter().any(|credential| credential.needs_link) {
+            output = output.line(
+                "a certificate that is not linked and a login cannot approve \
+                 each other's requests: see `holdfast user link --help`",
+            );
         }
+
         output
     }
 }

@@ -25,8 +25,8 @@ pub fn report_heading(head: &v1::RunReportResponse) -> String {
         0 => "the default policy".to_owned(),
         version => format!("version {version} of the policy"),
     };
-    let made = time(head.time_ms);
-    format!("generated at {made} using {policy}, {}", describe_freshness(head))
+    let generated_at = time(head.time_ms);
+    format!("generated at {generated_at} using {policy}, {}", describe_freshness(head))
 }
 
 /// Describes the log index that a report was read at, and how stale that state is.
@@ -141,7 +141,10 @@ impl ReportView {
     /// Returns a sparkline of recent compliance, if the report has one row per day.
     fn trend(&self) -> Option<String> {
         let bar = |day: &v1::DailyCompliance| {
-            BARS.iter().rev().find(|(from, _)| day.percent_compliant >= *from).map(|(_, bar)| *bar)
+            BARS.iter()
+                .rev()
+                .find(|(lowest, _)| day.percent_compliant >= *lowest)
+                .map(|(_, bar)| *bar)
         };
         (!self.trend.is_empty()).then(|| self.trend.iter().filter_map(bar).collect())
     }
@@ -179,6 +182,7 @@ mod tests {
         let mut head =
             v1::RunReportResponse { columns: vec!["Konform".to_owned()], ..Default::default() };
         assert!(matches!(compliance_counts(&head), Err(ClientError::BadResponse(_))));
+
         head.counts = Some(v1::ComplianceCounts {
             compliant: 1,
             non_compliant: 2,
@@ -191,6 +195,7 @@ mod tests {
         });
         let counts = compliance_counts(&head).unwrap();
         assert_eq!(ComplianceStatus::ALL.map(|status| counts.of(status)), [1, 2, 7, 3, 4, 5, 6]);
+
         head.trend = [0.0, 50.0, 100.0]
             .map(|percent_compliant| v1::DailyCompliance { day_ms: 1, percent_compliant })
             .into();

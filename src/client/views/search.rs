@@ -40,13 +40,13 @@ impl DeviceMatchView {
 }
 
 impl From<v1::DeviceMatch> for DeviceMatchView {
-    fn from(found: v1::DeviceMatch) -> Self {
+    fn from(device: v1::DeviceMatch) -> Self {
         Self {
-            matched_by: match_kind(found.matched_by()).unwrap_or("unknown"),
-            device_id: found.device_id,
-            host_name: found.host_name,
-            first_seen_ms: found.first_seen_ms,
-            last_contact_ms: found.last_contact_ms,
+            matched_by: match_kind(device.matched_by()).unwrap_or("unknown"),
+            device_id: device.device_id,
+            host_name: device.host_name,
+            first_seen_ms: device.first_seen_ms,
+            last_contact_ms: device.last_contact_ms,
         }
     }
 }

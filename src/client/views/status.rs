@@ -79,6 +79,7 @@ impl From<v1::GetStatusResponse> for StatusView {
         let notices = custody::notices(&status);
         let members = status.members.into_iter().map(MemberView::from).collect();
         let faults: Vec<_> = status.faults.into_iter().map(FaultView::from).collect();
+
         Self {
             cluster_id: status.cluster_id,
             answered_by: status.node_id,
@@ -131,7 +132,9 @@ impl StatusView {
 
     /// Returns the faults of one server that need attention, with the most urgent first.
     pub fn faults_of(&self, node: u64) -> impl Iterator<Item = &FaultView> {
-        self.faults.iter().filter(move |one| one.needs_attention() && one.node_ids.contains(&node))
+        self.faults
+            .iter()
+            .filter(move |fault| fault.needs_attention() && fault.node_ids.contains(&node))
     }
 
     /// Returns the lines that state whose view this status is, and what that server reaches.
@@ -139,11 +142,14 @@ impl StatusView {
         let mut facts = vec![("cluster", dash(&self.cluster_id))];
         facts.extend(self.addresses.iter().map(|address| ("asked", address.summary())));
 
-        let reached: Option<Vec<_>> = self.addresses.iter().map(|one| one.node_id).collect();
+        let reached: Option<Vec<_>> =
+            self.addresses.iter().map(|address| address.node_id).collect();
         if let Some(reached) = reached {
             let others = self.members.iter().filter(|member| !reached.contains(&member.node_id));
             let others: Vec<_> = others.map(|member| format!("node {}", member.node_id)).collect();
-            facts.extend((!others.is_empty()).then(|| ("client port untested", others.join(", "))));
+            if !others.is_empty() {
+                facts.push(("client port untested", others.join(", ")));
+            }
         }
 
         let node = self.answered_by;
@@ -159,12 +165,14 @@ impl StatusView {
             ("leader", leader),
             ("majority", majority),
         ]);
+
         facts
     }
 
     /// Returns the lines about the sources of the root key, and the notices.
     fn custody_facts(&self) -> impl Iterator<Item = (&'static str, String)> {
-        let source = |one: &MemberView| format!("node {}: {}", one.node_id, one.root_key_source);
+        let source =
+            |member: &MemberView| format!("node {}: {}", member.node_id, member.root_key_source);
         let sources: Vec<_> = self.members.iter().map(source).collect();
         let notices = self.notices.iter().map(|notice| ("NOTICE", notice.message.clone()));
         std::iter::once(("root key", dash(&sources.join(", ")))).chain(notices)
@@ -178,7 +186,8 @@ fn has(faults: &[FaultView], kind: FaultKind) -> bool {
 impl Show for StatusView {
     fn text_output(&self) -> TextOutput {
         let rows = self.members.iter().map(|member| {
-            let number = |value: Option<u64>| value.map_or("-".to_owned(), |n| n.to_string());
+            let number =
+                |value: Option<u64>| value.map_or("-".to_owned(), |number| number.to_string());
             let known = |text: &str| if member.reachable { text } else { "-" }.to_owned();
             [
                 member.node_id.to_string(),
@@ -210,6 +219,7 @@ impl Show for StatusView {
             "state up to",
             "fault",
         ];
+
         let lifted = match self.mass_recovery_until_ms {
             0 => "in force".to_owned(),
             until => format!("LIFTED BY A MASS RECOVERY until {}", time(until)),
@@ -220,6 +230,7 @@ impl Show for StatusView {
             ("mode", self.mode.to_string()),
             ("disclosure quotas", lifted),
         ];
+
         let restored = self.restored.as_ref().map(|last| {
             let state = time(last.state_time_ms);
             let since = format!(
@@ -232,7 +243,11 @@ impl Show for StatusView {
             .syncs
             .iter()
             .flat_map(|sync| [("sync", sync.summary()), ("Windows computers", sync.computers())]);
-        let due = self.certificates.iter().filter_map(|one| Some(("RENEW", one.summary()?)));
+        let due = self
+            .certificates
+            .iter()
+            .filter_map(|certificate| Some(("RENEW", certificate.summary()?)));
+
         let facts = self.source_facts().into_iter().chain(facts);
         let facts = facts.chain(restored).chain(syncs).chain(due);
         let facts = facts.chain(self.backups.iter().map(|backups| ("backups", backups.summary())));

@@ -63,6 +63,7 @@ impl SyncView {
         // The number is not known before the first full comparison.
         let keys = if *keys == 0 { String::new() } else { format!(", {keys} keys") };
         let colon = if problem.is_empty() { "" } else { ": " };
+
         format!("{source} by {service}: {success}{keys}{state}{colon}{problem}")
     }
 

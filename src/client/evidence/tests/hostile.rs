@@ -27,11 +27,13 @@ fn no_bytes_in_a_file_make_a_verifier_panic() {
             .and_then(|saved| saved.verify(ca.authority(), &ReceiptExpectations::default(), now()))
             .is_ok()
     });
+
     let chain = chain(2, "INC-7");
     let line = checkpoint(&ca, chain[1].head()).to_line().unwrap();
     holdfast_core::testing::survives(vec![line.into_bytes()], |bytes| {
         Checkpoint::read_all(bytes, &ca.authority(), now()).is_ok()
     });
+
     holdfast_core::testing::survives(vec![export(&chain).into_bytes()], |bytes| {
         drop(resumable(bytes));
         verify_export(bytes, &[]).is_ok()
@@ -40,16 +42,20 @@ fn no_bytes_in_a_file_make_a_verifier_panic() {
 
 /// Returns valid files and responses as seeds for the corpora in `fuzz/`.
 pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
-    let (signer, chain) = (signer(), chain(2, "INC-7"));
+    let signer = signer();
+    let chain = chain(2, "INC-7");
     let facts = facts(NOW);
     let node = NodeId::new(1);
+
     let signature = sign(&receipt_statement(CLUSTER, &facts, node));
     let receipt = v1::Receipt { signature, ..answer(&signer, &facts) };
     let saved = Receipt { cluster: CLUSTER, fields: facts, node, message: receipt.clone() };
+
     let hashes = [Sha256::digest(receipt_statement(CLUSTER, &facts, node)).into(), [7; 32]];
     let signature = [&sign(&receipt_batch_statement(&hashes))[..], &hashes[1]].concat().into();
     let shared = v1::Receipt { signature, ..receipt.clone() };
     let saved_shared = Receipt { cluster: CLUSTER, fields: facts, node, message: shared.clone() };
+
     let facts = CheckpointFields { head: chain[1].head(), term: 3, index: 99, time: NOW };
     let checkpoint = Checkpoint {
         cluster: CLUSTER,
@@ -58,17 +64,20 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         signature: sign(&checkpoint_statement(CLUSTER, &facts, node)),
         signer_chain: signer.chain().to_vec(),
     };
+
     let head = chain[1].head();
     let page = v1::ListRecordsResponse {
         records: chain.iter().map(message).collect(),
         head: Some(v1::AuditHead { sequence: head.sequence, hash: head.hash.to_vec().into() }),
         ..Default::default()
     };
+
     let mut details = tonic_types::ErrorDetails::new();
     details.set_error_info("BAD_FIELD", "holdfast", []);
     details.add_bad_request_violation("device_id", "must be a UUID");
     let refusal = tonic::Status::with_error_details(tonic::Code::InvalidArgument, "", details);
     let line = checkpoint.to_line().unwrap();
+
     let root = RootKey::from_bytes([7; 32]);
     let (certificate, key) = issue(&Actor::Node(node), &escrow_signer_uri(CLUSTER));
     let material =
@@ -84,6 +93,7 @@ pub(crate) fn seeds() -> Vec<holdfast_core::fuzzing::Seed> {
         signature: sign(&escrow_key_statement(&public)),
         signer_chain: keyring.signer.chain.clone(),
     };
+
     [
         ("audit_export", "two-records", export(&chain).into_bytes()),
         ("audit_checkpoints", "two", line.repeat(2).into_bytes()),

@@ -19,14 +19,16 @@ pub(super) fn facts(escrowed_at: Timestamp) -> ReceiptFields {
     ReceiptFields { escrowed_at, ..holdfast_core::crypto::testing::receipt_fields() }
 }
 
-pub(super) fn signed(made: &TestCertificate, facts: ReceiptFields) -> Receipt {
+pub(super) fn signed(certificate: &TestCertificate, facts: ReceiptFields) -> Receipt {
     let node = NodeId::new(1);
-    let signer = NodeSigner::new(CLUSTER, node, made.chain(), &made.private_key).unwrap();
+    let signer =
+        NodeSigner::new(CLUSTER, node, certificate.chain(), &certificate.private_key).unwrap();
     let message = v1::Receipt {
         signature: signer.sign_receipt(&facts).unwrap(),
-        signer_chain: made.chain(),
+        signer_chain: certificate.chain(),
         ..v1::Receipt::default()
     };
+
     Receipt { cluster: CLUSTER, fields: facts, node, message }
 }
 
@@ -70,11 +72,13 @@ fn verify(text: &str, ca: &TestCa, now: Timestamp) -> Result<VerifiedReceipt, St
 fn receipt_verifies_ten_years_after_its_certificate_expired() {
     let ca = TestCa::new("node");
     let text = signed(&ca.issue(&CertificateSpec::node(1)), facts(now())).to_file().unwrap();
+
     for days in [0, 29, 31, 3650] {
         let verified = verify(&text, &ca, days_from_now(days)).unwrap();
         assert_eq!(verified.receipt.fields.version.get(), 4);
         assert!(verified.signer.uri.ends_with("/node/1"));
     }
+
     let windows = format!("\u{feff}{text}").replace('\n', "\r\n");
     assert!(verify(&windows, &ca, now()).is_ok(), "as an editor on Windows saves it");
 }
@@ -84,7 +88,9 @@ fn receipt_reissued_with_a_later_certificate_verifies() {
     let ca = TestCa::new("node");
     let long_ago = Timestamp::from_millis(now().as_millis() - 400 * DAY);
     let text = signed(&ca.issue(&CertificateSpec::node(1)), facts(long_ago)).to_file().unwrap();
+
     verify(&text, &ca, now()).unwrap();
+
     // Verification fails before the certificate became valid, because it cannot have been used yet.
     let before = Timestamp::from_millis(now().as_millis() - 2 * DAY);
     let error = verify(&text, &ca, before).unwrap_err();
@@ -96,6 +102,7 @@ fn a_receipt_signed_with_a_certificate_that_had_expired_before_the_escrow_is_ref
     let ca = TestCa::new("node");
     let text =
         signed(&ca.issue(&CertificateSpec::node(1)), facts(days_from_now(31))).to_file().unwrap();
+
     let error = verify(&text, &ca, days_from_now(40)).unwrap_err();
     assert!(error.contains("the certificate has expired"), "{error}");
 }
@@ -104,43 +111,49 @@ fn a_receipt_signed_with_a_certificate_that_had_expired_before_the_escrow_is_ref
 fn a_receipt_from_the_future_is_refused() {
     let ca = TestCa::new("node");
     let ahead = |minutes: u64| Timestamp::from_millis(now().as_millis() + minutes * 60_000);
-    let made = ca.issue(&CertificateSpec::node(1));
-    verify(&signed(&made, facts(ahead(9))).to_file().unwrap(), &ca, now()).unwrap();
-    let error = verify(&signed(&made, facts(ahead(11))).to_file().unwrap(), &ca, now());
+    let certificate = ca.issue(&CertificateSpec::node(1));
+
+    verify(&signed(&certificate, facts(ahead(9))).to_file().unwrap(), &ca, now()).unwrap();
+    let error = verify(&signed(&certificate, facts(ahead(11))).to_file().unwrap(), &ca, now());
     assert!(error.unwrap_err().contains("in the future"));
 }
 
 #[test]
 fn agent_rejects_a_receipt_that_would_fail_offline_verification() {
     let ca = TestCa::new("node");
-    let made = ca.issue(&CertificateSpec::node(1));
-    let signer = NodeSigner::new(CLUSTER, NodeId::new(1), made.chain(), &made.private_key).unwrap();
+    let certificate = ca.issue(&CertificateSpec::node(1));
+    let signer =
+        NodeSigner::new(CLUSTER, NodeId::new(1), certificate.chain(), &certificate.private_key)
+            .unwrap();
     let verifier = StatementVerifier::new(CLUSTER, ca.authority());
-    let take = |facts: ReceiptFields, more: Vec<bytes::Bytes>| {
+
+    let take = |facts: ReceiptFields, extra_certificates: Vec<bytes::Bytes>| {
         let mut message = answer(&signer, &facts);
-        message.signer_chain.extend(more);
-        let expected = ExpectedReceipt::of_receipt(&signed(&made, facts));
+        message.signer_chain.extend(extra_certificates);
+        let expected = ExpectedReceipt::of_receipt(&signed(&certificate, facts));
         Receipt::check(message, &expected, &verifier, now()).map_err(|error| with_causes(&error))
     };
-    let other = |order: CertificateSpec| TestCa::new("other").issue(&order).chain().remove(0);
+    let other = |spec: CertificateSpec| TestCa::new("other").issue(&spec).chain().remove(0);
+
     // A certificate that the signature does not need is harmless in itself, and so is a slow device
     // clock.
-    for (escrowed_at, more) in
+    for (escrowed_at, extra_certificates) in
         [(days_from_now(1), vec![]), (now(), vec![other(CertificateSpec::node(2))])]
     {
-        let taken = take(facts(escrowed_at), more).unwrap();
+        let taken = take(facts(escrowed_at), extra_certificates).unwrap();
         verify(&taken.to_file().unwrap(), &ca, days_from_now(2)).unwrap();
     }
+
     let later = CertificateSpec::node(2).valid_from(days_from_now(10));
     let many = vec![other(CertificateSpec::node(2)); 200];
-    for (escrowed_at, more, why) in [
+    for (escrowed_at, extra_certificates, expected_error) in [
         (now(), vec![other(later)], "not valid yet"),
         (now(), many, "too many certificates"),
         (now(), vec![bytes::Bytes::from_static(b"x")], "well-formed"),
         (days_from_now(31), vec![], "not acceptable"),
     ] {
-        let error = take(facts(escrowed_at), more).unwrap_err();
-        assert!(error.contains(why), "{error}");
+        let error = take(facts(escrowed_at), extra_certificates).unwrap_err();
+        assert!(error.contains(expected_error), "{error}");
     }
 }
 
@@ -151,6 +164,7 @@ fn no_field_of_a_saved_receipt_can_be_changed() {
     let whole: Value = serde_json::from_str(&text).unwrap();
     let fields = whole.as_object().unwrap();
     assert_eq!(fields.len(), 15);
+
     for (name, value) in fields {
         let mut changed = fields.clone();
         let other = match value {
@@ -166,6 +180,7 @@ fn no_field_of_a_saved_receipt_can_be_changed() {
             }
             other => panic!("{other}"),
         };
+
         changed.insert(name.clone(), other);
         let error = verify(&Value::Object(changed).to_string(), &ca, now()).unwrap_err();
         let expected = match name.as_str() {
@@ -175,6 +190,7 @@ fn no_field_of_a_saved_receipt_can_be_changed() {
             _ => "the signature is wrong",
         };
         assert!(error.contains(expected), "{name}: {error}");
+
         let mut without = fields.clone();
         without.remove(name);
         let error = verify(&Value::Object(without).to_string(), &ca, now()).unwrap_err();
@@ -185,28 +201,31 @@ fn no_field_of_a_saved_receipt_can_be_changed() {
 #[test]
 fn receipt_not_signed_by_a_node_of_the_pinned_ca_is_rejected() {
     let ca = TestCa::new("node");
-    let try_signer = |made: &TestCertificate| {
+    let try_signer = |certificate: &TestCertificate| {
         let mut receipt = signed(&ca.issue(&CertificateSpec::node(1)), facts(now()));
         let statement =
             holdfast_core::crypto::receipt_statement(CLUSTER, &receipt.fields, NodeId::new(1));
-        receipt.message.signature = made.sign(&statement);
-        receipt.message.signer_chain = made.chain();
+        receipt.message.signature = certificate.sign(&statement);
+        receipt.message.signer_chain = certificate.chain();
         verify(&receipt.to_file().unwrap(), &ca, now()).map_err(|error| {
             assert!(error.starts_with("its signature by node 1 does not verify: "), "{error}");
             error
         })
     };
+
     try_signer(&ca.issue(&CertificateSpec::node(1))).unwrap();
+
     let cases = [
         (TestCa::new("node").issue(&CertificateSpec::node(1)), "was not issued by the node CA"),
         (ca.issue(&CertificateSpec::node(2)), "/node/2, expected"),
         (ca.issue(&CertificateSpec::escrow_signer()), "was not issued for this purpose"),
         (ca.issue(&CertificateSpec::actor(&operator("alice"))), "/operator/alice, expected"),
     ];
-    for (made, expected) in cases {
-        let error = try_signer(&made).unwrap_err();
+    for (certificate, expected) in cases {
+        let error = try_signer(&certificate).unwrap_err();
         assert!(error.contains(expected), "{expected}: {error}");
     }
+
     let mut receipt = signed(&ca.issue(&CertificateSpec::node(1)), facts(now()));
     receipt.message.signer_chain.clear();
     let error = verify(&receipt.to_file().unwrap(), &ca, now()).unwrap_err();
@@ -225,7 +244,9 @@ fn receipt_mismatch_is_rejected_and_names_the_field() {
         version: Some(KeyVersion::new(4)),
         sealed_digest: Some([5; 32]),
     };
+
     verify_as(&text, &ca, &right, now()).unwrap();
+
     let cases = [
         ("cluster", ReceiptExpectations { cluster: Some(ClusterId::from_bytes([0; 16])), ..right }),
         ("device", ReceiptExpectations { device: Some(DeviceId::from_bytes([0; 16])), ..right }),
@@ -237,11 +258,11 @@ fn receipt_mismatch_is_rejected_and_names_the_field() {
         ("version", ReceiptExpectations { version: Some(KeyVersion::new(5)), ..right }),
         ("sealed digest", ReceiptExpectations { sealed_digest: Some([6; 32]), ..right }),
     ];
-    for (what, wanted) in cases {
+    for (field, wanted) in cases {
         let error = verify_as(&text, &ca, &wanted, now()).unwrap_err();
         let expected =
-            if what == "cluster" { "it is from cluster" } else { &format!("its {what} is") };
-        assert!(error.contains(expected), "{what}: {error}");
+            if field == "cluster" { "it is from cluster" } else { &format!("its {field} is") };
+        assert!(error.contains(expected), "{field}: {error}");
     }
 }
 
@@ -263,10 +284,12 @@ fn malformed_receipt_is_rejected_with_a_description() {
         (format!("{good}{good}"), "trailing characters"),
         (" ".repeat(64 * 1024) + &good, "more than 65536 bytes"),
     ];
+
     for (text, expected) in cases {
         let error = verify(&text, &ca, now()).unwrap_err();
         assert!(error.contains(expected), "{expected}: {error}");
     }
+
     // Reading an endless file stops at the size limit.
     let endless = SavedReceipt::read(std::io::repeat(b' ')).unwrap_err();
     assert!(matches!(endless, EvidenceError::TooLarge { .. }), "{endless}");
@@ -295,22 +318,29 @@ fn receipt_is_verified_against_the_agents_stored_request() {
     let sealed_digest = holdfast_core::domain::sealed_digest(&sealed, None);
     let facts = ReceiptFields { sealed_digest, ..facts(now()) };
     let text = signed(&ca.issue(&CertificateSpec::node(1)), facts).to_file().unwrap();
-    let held = |request: &v1::EscrowRecoveryKeyRequest| {
+
+    let verify_against = |request: &v1::EscrowRecoveryKeyRequest| {
         let wanted = ReceiptExpectations::of_request(request.encode_to_vec().as_slice());
         let wanted = wanted.map_err(|error| error.to_string())?;
         verify_as(&text, &ca, &wanted, now()).map(drop)
     };
-    held(&request).unwrap();
+
+    verify_against(&request).unwrap();
+
     let mut other = request.clone();
     other.sealed_key.as_mut().unwrap().ciphertext = vec![6; 144].into();
-    assert!(held(&other).unwrap_err().contains("its sealed digest is"));
+    assert!(verify_against(&other).unwrap_err().contains("its sealed digest is"));
+
     let package = request.sealed_key.clone();
     let other = v1::EscrowRecoveryKeyRequest { sealed_key_package: package, ..request.clone() };
-    assert!(held(&other).unwrap_err().contains("its sealed digest is"));
+    assert!(verify_against(&other).unwrap_err().contains("its sealed digest is"));
+
     let other = v1::EscrowRecoveryKeyRequest { expected_version: 4, ..request.clone() };
-    assert!(held(&other).unwrap_err().contains("its version is 4, not 5"));
+    assert!(verify_against(&other).unwrap_err().contains("its version is 4, not 5"));
+
     let other = v1::EscrowRecoveryKeyRequest { sealed_key: None, ..request };
-    assert!(held(&other).unwrap_err().contains("sealed_key: is missing"));
+    assert!(verify_against(&other).unwrap_err().contains("sealed_key: is missing"));
+
     let endless = ReceiptExpectations::of_request(std::io::repeat(0)).unwrap_err();
     assert!(matches!(endless, EvidenceError::TooLarge { .. }), "{endless}");
     let nonsense = ReceiptExpectations::of_request(b"nonsense".as_slice()).unwrap_err();

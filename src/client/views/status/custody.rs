@@ -5,9 +5,14 @@
 use holdfast_proto::v1::{self, RootKeySource};
 use serde::Serialize;
 
-const ROOT_KEY_UNENCRYPTED: &str = "anyone who obtains such a disk, or a snapshot of it, can read every recovery key without an audit record";
-const ROOT_KEY_HOLDER: &str = "two-person mode does not bind a person who has the root key, which is not protected by key shares: root on a server, or the holder of a copy of that key and a backup, can read every recovery key without an approval or an audit record";
-const CA_KEY_HOLDER: &str = "two-person mode does not bind a person who can use the key of the operator CA or the node CA: that person can act in a colleague's name, and so approve their own requests and changes. The cluster cannot see who holds these keys";
+const ROOT_KEY_UNENCRYPTED: &str = "anyone who obtains such a disk, or a snapshot of it, can read \
+     every recovery key without an audit record";
+const ROOT_KEY_HOLDER: &str = "two-person mode does not bind a person who has the root key, which \
+     is not protected by key shares: root on a server, or the holder of a copy of that key and a \
+     backup, can read every recovery key without an approval or an audit record";
+const CA_KEY_HOLDER: &str = "two-person mode does not bind a person who can use the key of the \
+     operator CA or the node CA: that person can act in a colleague's name, and so approve their \
+     own requests and changes. The cluster cannot see who holds these keys";
 
 /// A property of the cluster that an administrator should know, and that needs no immediate action.
 #[derive(Debug, Serialize)]
@@ -34,7 +39,8 @@ pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
     let mut add = |kind, summary: &str| {
         let message = match kind {
             NoticeKind::RootKeyUnencrypted => format!(
-                "{summary}. Run `holdfast root-key protect` on a host with a TPM, or see \"Choose where servers keep the root key\" in the manual"
+                "{summary}. Run `holdfast root-key protect` on a host with a TPM, or see \"Choose \
+                 where servers keep the root key\" in the manual"
             ),
             NoticeKind::RootKeyHolder | NoticeKind::CaKeyHolder => {
                 format!("{summary} (see \"The two modes\" in the manual)")
@@ -42,6 +48,7 @@ pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
         };
         notices.push(NoticeView { kind, message, summary: summary.to_owned() });
     };
+
     let exposed: Vec<_> = status
         .members
         .iter()
@@ -53,6 +60,7 @@ pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
         let message = format!("the root key is unencrypted on {nodes}: {ROOT_KEY_UNENCRYPTED}");
         add(NoticeKind::RootKeyUnencrypted, &message);
     }
+
     if status.two_person_mode {
         // Shares protect nothing while a server is configured to read the whole key.
         let is_stored = status.members.iter().any(|member| {
@@ -63,6 +71,7 @@ pub(super) fn notices(status: &v1::GetStatusResponse) -> Vec<NoticeView> {
         }
         add(NoticeKind::CaKeyHolder, CA_KEY_HOLDER);
     }
+
     notices
 }
 
@@ -86,7 +95,10 @@ mod tests {
     #[test]
     fn notices_follow_the_evidence_and_never_change_the_exit_code() {
         use RootKeySource::{Command, Credential, File, Memory, Unspecified};
-        let (plain, root, ca) = ("root-key-unencrypted", "root-key-holder", "ca-key-holder");
+        let plain = "root-key-unencrypted";
+        let root = "root-key-holder";
+        let ca = "ca-key-holder";
+
         for (sources, two_person_mode, root_key_split, expected) in [
             ([Credential, Command, Memory], false, false, &[][..]),
             ([Credential, File, Credential], false, false, &[plain]),
@@ -111,10 +123,13 @@ mod tests {
                 root_key_split,
                 ..Default::default()
             });
+
             let json = serde_json::to_value(&view.notices).unwrap();
-            let kinds = json.as_array().unwrap().iter().map(|one| one["kind"].as_str().unwrap());
+            let kinds =
+                json.as_array().unwrap().iter().map(|notice| notice["kind"].as_str().unwrap());
             assert_eq!(kinds.collect::<Vec<_>>(), expected, "{sources:?}");
             assert_eq!(view.exit(), Exit::Ok);
+
             let text = view.text_output();
             assert!(view.notices.iter().all(|notice| text.as_str().contains(&notice.message)));
             assert_eq!(text.as_str().contains("unencrypted on node 2:"), expected.contains(&plain));

@@ -50,8 +50,11 @@ impl FaultView {
             minutes @ 1..120 => format!(", for {minutes} min"),
             minutes => format!(", for {} h", minutes / 60),
         };
+
         let mut lines = vec![format!("{severity} ({kind}{age}): {summary}"), format!("  {remedy}")];
-        lines.extend((!command.is_empty()).then(|| format!("  Command: {command}")));
+        if !command.is_empty() {
+            lines.push(format!("  Command: {command}"));
+        }
         lines.extend(self.details.iter().map(|detail| format!("  - {detail}")));
         lines
     }

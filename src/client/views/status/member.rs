@@ -74,6 +74,7 @@ impl From<v1::MemberStatus> for MemberView {
         let node = member.node.unwrap_or_default();
         let reachable = member.reachable;
         let number = |value: u64| reachable.then_some(value);
+
         Self {
             node_id: node.node_id,
             client_address: node.client_address,

@@ -28,15 +28,18 @@ fn the_exit_code_follows_from_the_servers_list_of_faults() {
             node_ids: vec![2],
             ..Default::default()
         };
-        let (members, faults) = (vec![member(1, true), member(2, false)], vec![fault]);
+        let members = vec![member(1, true), member(2, false)];
+        let faults = vec![fault];
         let view = StatusView::from(v1::GetStatusResponse {
             leader_id,
             members,
             faults,
             ..Default::default()
         });
+
         assert_eq!(view.exit(), exit, "{kind}");
         assert_eq!(view.text_output().as_str().contains(kind), exit != Exit::Ok, "{kind}");
+
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["faults"][0]["kind"], kind);
         assert_eq!(json["members"][1]["error"], "connection refused");
@@ -55,6 +58,7 @@ fn unreachable_member_has_null_status_fields() {
     let members = vec![member(1, true), member(2, false), member(3, true)];
     let status = v1::GetStatusResponse { leader_id: 1, members, ..Default::default() };
     let json = serde_json::to_value(StatusView::from(status)).unwrap();
+
     for fact in ["term", "applied_index", "unsealed", "disk_low", "audit_sequence"] {
         assert!(json["members"][1][fact].is_null(), "{fact}: {json}");
         assert!(!json["members"][0][fact].is_null(), "{fact}: {json}");
@@ -79,10 +83,12 @@ fn state_version_and_each_members_version_are_shown() {
     members[0].newest_state_version = 8;
     let status = v1::GetStatusResponse { state_version: 7, members, ..Default::default() };
     let view = StatusView::from(status);
+
     let json = serde_json::to_value(&view).unwrap();
     assert_eq!(json["state_version"], 7);
     assert_eq!(json["members"][0]["newest_state_version"], 8);
     assert!(json["members"][1]["newest_state_version"].is_null(), "{json}");
+
     let output = view.text_output();
     let line = output.as_str().lines().find(|line| line.contains("0.2.0")).unwrap();
     assert!(line.contains(" 8 "), "{line}");
