@@ -30,6 +30,7 @@ impl Serialize for Secret<'_> {
         if serializer.is_human_readable() {
             return Err(serde::ser::Error::custom("a secret must not be printed"));
         }
+
         serializer.serialize_bytes(self.0)
     }
 }
@@ -45,12 +46,14 @@ pub(super) mod source {
 
     use super::{Deserialize, Deserializer, Serializer};
 
-    pub(crate) fn serialize<S: Serializer>(name: &str, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(name)
+    pub(crate) fn serialize<S: Serializer>(name: &str, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(name)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Arc<str>, D::Error> {
-        <&str>::deserialize(from).map(Arc::from)
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Arc<str>, D::Error> {
+        <&str>::deserialize(deserializer).map(Arc::from)
     }
 }
 
@@ -68,12 +71,17 @@ pub(super) mod key {
         #[serde(borrow)] Secret<'a>,
     );
 
-    pub(crate) fn serialize<S: Serializer>(key: &RecoveryKey, to: S) -> Result<S::Ok, S::Error> {
-        Key(key.kind(), Secret(key.expose_secret().as_bytes())).serialize(to)
+    pub(crate) fn serialize<S: Serializer>(
+        key: &RecoveryKey,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        Key(key.kind(), Secret(key.expose_secret().as_bytes())).serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<RecoveryKey, D::Error> {
-        let Key(kind, Secret(text)) = Key::deserialize(from)?;
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<RecoveryKey, D::Error> {
+        let Key(kind, Secret(text)) = Key::deserialize(deserializer)?;
         let text = str::from_utf8(text).map_err(D::Error::custom)?;
         RecoveryKey::parse(kind, text).map_err(D::Error::custom)
     }
@@ -84,12 +92,17 @@ pub(super) mod package {
 
     type Package = Option<Zeroizing<Vec<u8>>>;
 
-    pub(crate) fn serialize<S: Serializer>(package: &Package, to: S) -> Result<S::Ok, S::Error> {
-        package.as_ref().map(|bytes| Secret(bytes)).serialize(to)
+    pub(crate) fn serialize<S: Serializer>(
+        package: &Package,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        package.as_ref().map(|bytes| Secret(bytes)).serialize(serializer)
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Package, D::Error> {
-        Ok(Option::<Secret<'_>>::deserialize(from)?.map(Secret::into_owned))
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Package, D::Error> {
+        Ok(Option::<Secret<'_>>::deserialize(deserializer)?.map(Secret::into_owned))
     }
 }
 
@@ -98,14 +111,17 @@ pub(super) mod attributes {
 
     type Attribute = (String, Zeroizing<Vec<u8>>);
 
-    pub(crate) fn serialize<S: Serializer>(all: &[Attribute], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(all.iter().map(|(name, value)| (name, Secret(value))))
+    pub(crate) fn serialize<S: Serializer>(
+        attributes: &[Attribute],
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(attributes.iter().map(|(name, value)| (name, Secret(value))))
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Vec<Attribute>, D::Error> {
-        let all = Vec::<(String, Secret<'_>)>::deserialize(from)?;
-        Ok(all.into_iter().map(|(name, value)| (name, value.into_owned())).collect())
+        let attributes = Vec::<(String, Secret<'_>)>::deserialize(deserializer)?;
+        Ok(attributes.into_iter().map(|(name, value)| (name, value.into_owned())).collect())
     }
 }

@@ -23,10 +23,13 @@ struct Word {
 /// Splits a line at spaces. A date, its time and its zone stay together, and so do the words of a
 /// volume kind, unless one of `columns` begins between them.
 fn split(line: &str, columns: &[Range<usize>]) -> Vec<Word> {
-    let (mut words, mut start) = (Vec::<Word>::new(), 0);
+    let mut words = Vec::<Word>::new();
+    let mut start = 0;
+
     for text in line.split(' ') {
         let at = start..start + text.chars().count();
         start = at.end + 1;
+
         match words.last_mut() {
             _ if text.is_empty() => {}
             Some(last)
@@ -40,6 +43,7 @@ fn split(line: &str, columns: &[Range<usize>]) -> Vec<Word> {
             _ => words.push(Word { text: Zeroizing::new(text.to_owned()), at }),
         }
     }
+
     words
 }
 
@@ -49,6 +53,7 @@ fn continues(before: &str, word: &str) -> bool {
     if is_kind && ["System", "Data", "Volume", "Drive"].contains(&word) {
         return true;
     }
+
     let is_date = before.starts_with(|c: char| c.is_ascii_digit())
         && before.len() < 30
         && before.matches(['/', '-', '.']).count() >= 2;
@@ -101,10 +106,12 @@ impl Layout {
             let column = self.0.iter().rposition(|column| column.start < word.at.end)?;
             let before = column.checked_sub(1).and_then(|before| self.0.get(before));
             let is_spanning = before.is_some_and(|before| word.at.start <= before.end);
+
             let cell = cells.get_mut(column).filter(|_| !is_spanning)?;
             let space = if cell.is_empty() { "" } else { " " };
             cell.extend([space, &word.text]);
         }
+
         Some(cells)
     }
 
@@ -126,7 +133,8 @@ struct Tables<'a> {
     row: Option<(u64, Vec<Zeroizing<String>>)>,
     /// Whether an empty line or a message has ended the table, after which text is no computer.
     has_ended: bool,
-    /// Whether the first table has a heading. Otherwise such a line may belong to the table above it.
+    /// Whether the first table has a heading. Otherwise such a line may belong to the table above
+    /// it.
     is_grouped: bool,
     /// The computer in the heading of the next table.
     heading: Option<Computer>,
@@ -150,10 +158,15 @@ pub(super) fn read(
         is_grouped: false,
         heading: None,
     };
+
     if let Some(sample) = sample {
-        tables.table.guess_columns(&sample, results).map_err(|what| input.malformed(1, what))?;
+        tables
+            .table
+            .guess_columns(&sample, results)
+            .map_err(|problem| input.malformed(1, problem))?;
         tables.layout = Layout(vec![0..0; sample.len()]);
     }
+
     // A line is a header or a row depending on the line after it.
     let mut previous = Zeroizing::<String>::default();
     for number in 0.. {
@@ -161,22 +174,27 @@ pub(super) fn read(
         let is_end = line.is_none();
         let line = Zeroizing::new(line.map(|line| text::decode(&line)).unwrap_or_default());
         let has_ruler = is_ruler(&line) && !previous.trim().is_empty() && !is_record(&previous);
+
         if has_ruler || is_dsquery_header(&previous) {
             tables.end_row(results);
             tables.table.set_group(tables.heading.take());
             let ruler = if has_ruler { &line } else { &previous };
-            (tables.layout, tables.has_ended) = (Layout::of_ruler(ruler), false);
+            tables.layout = Layout::of_ruler(ruler);
+            tables.has_ended = false;
+
             let names = tables.layout.names(&previous);
             let names: Vec<&str> = names.iter().map(|name| name.trim()).collect();
-            tables.table.set_header(&names).map_err(|what| input.malformed(number, what))?;
+            tables.table.set_header(&names).map_err(|problem| input.malformed(number, problem))?;
         } else if !is_ruler(&previous) {
             tables.add_line(number, &previous, results);
         }
+
         previous = line;
         if is_end {
             break;
         }
     }
+
     tables.end_row(results);
     tables.table.finish(results);
     Ok(())
@@ -186,24 +204,32 @@ impl Tables<'_> {
     fn add_line(&mut self, number: u64, line: &str, results: &mut ImportResult) {
         if let Some(computer) = group_heading(line).filter(|_| number == 1 || self.is_grouped) {
             self.end_row(results);
-            (self.heading, self.is_grouped, self.has_ended) = (Some(computer), true, true);
+            self.heading = Some(computer);
+            self.is_grouped = true;
+            self.has_ended = true;
             // Rows without a header of their own may have been printed late, below another heading.
             return self.table.set_group(None);
         }
+
         if let (Some((_, row)), Some(more)) = (&mut self.row, self.layout.aligned(line))
             && is_continuation(row, &more)
         {
-            row.iter_mut().zip(more).for_each(|(cell, more)| cell.push_str(&more));
+            for (cell, more) in row.iter_mut().zip(more) {
+                cell.push_str(&more);
+            }
             return;
         }
+
         self.end_row(results);
         let is_row = |cells: &Vec<Zeroizing<String>>| {
             let is_name = cells.first().is_some_and(|first| !first.contains([' ', '(', ':']));
             cells.iter().any(|cell| is_record(cell) || is_partial_key(cell))
                 || is_name && !self.has_ended && !line.trim().is_empty()
         };
+
         self.row = self.layout.cells(line).filter(is_row).map(|cells| (number, cells));
         self.has_ended = self.row.is_none();
+
         if self.has_ended && !line.trim().is_empty() {
             self.input.skip(number);
             if let Some(count) = row_count(line) {
@@ -236,5 +262,6 @@ fn is_continuation(row: &[Zeroizing<String>], more: &[Zeroizing<String>]) -> boo
         && pairs().next().is_some()
         && !more.iter().any(|cell| is_record(cell));
     let size: usize = row.iter().map(|cell| cell.len()).sum();
+
     (completes_key || is_indented) && size < MAX_RECORD_BYTES
 }

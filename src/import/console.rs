@@ -84,12 +84,15 @@ impl SkippedLines {
         results: &mut ImportResult,
     ) -> Result<(), SpillError> {
         let Skipped { text, errors } = &*self.0.borrow();
+
         if !text.is_empty() {
             let (count, lines) = ranges(text)?;
             results.notes.push(format!(
-                "{source}: lines that were skipped because they are not data, such as a tool's messages: {count} (line {lines})."
+                "{source}: lines that were skipped because they are not data, such as a tool's \
+                 messages: {count} (line {lines})."
             ));
         }
+
         if !errors.is_empty() {
             let (_, lines) = ranges(errors)?;
             results.incomplete.push(IncompleteSource {
@@ -98,18 +101,22 @@ impl SkippedLines {
                 remedy: "an export that ends without an error".to_owned(),
             });
         }
+
         Ok(())
     }
 }
 
 /// Counts the distinct line numbers, and formats them like `1-18, 40`.
 fn ranges(lines: &SpillList<u64>) -> Result<(u64, String), SpillError> {
-    let (mut ranges, mut count, mut previous) = (Vec::<(u64, u64)>::new(), 0, None);
+    let mut ranges = Vec::<(u64, u64)>::new();
+    let mut count = 0;
+    let mut previous = None;
     for line in lines.iter() {
         let line = line?;
         if previous.replace(line) == Some(line) {
             continue;
         }
+
         count += 1;
         match ranges.last_mut() {
             Some((_, last)) if *last + 1 == line => *last = line,
@@ -117,12 +124,14 @@ fn ranges(lines: &SpillList<u64>) -> Result<(u64, String), SpillError> {
         }
         ranges.truncate(MAX_LISTED_RANGES + 1);
     }
+
     let range = |(first, last): &(u64, u64)| match first == last {
         true => first.to_string(),
         false => format!("{first}-{last}"),
     };
     let listed: Vec<_> = ranges.iter().take(MAX_LISTED_RANGES).map(range).collect();
-    Ok((count, listed.join(", ") + if ranges.len() > MAX_LISTED_RANGES { ", ..." } else { "" }))
+    let ellipsis = if ranges.len() > MAX_LISTED_RANGES { ", ..." } else { "" };
+    Ok((count, listed.join(", ") + ellipsis))
 }
 
 /// A reader of one section of a file at a time. Every line ends with a line feed alone, and a
@@ -151,7 +160,8 @@ enum Position {
 
 impl<R: BufRead> Sections<R> {
     pub(super) fn new(text: R, skipped: SkippedLines) -> Self {
-        let (current, position) = (Zeroizing::default(), Position::LineStart);
+        let current = Zeroizing::default();
+        let position = Position::LineStart;
         Self { text, skipped, lines: 0, current, returned: 0, position, is_in_banner: false }
     }
 
@@ -162,6 +172,7 @@ impl<R: BufRead> Sections<R> {
         if self.position == Position::SectionEnd {
             self.position = Position::LineStart;
         }
+
         (self.position != Position::FileEnd).then_some(self.lines + u64::from(!is_in_line))
     }
 
@@ -173,12 +184,14 @@ impl<R: BufRead> Sections<R> {
     fn read_line(&mut self) -> io::Result<()> {
         self.current.clear();
         self.returned = 0;
+
         let limit = u64::try_from(HEAD_BYTES).unwrap_or(u64::MAX);
         let read = self.text.by_ref().take(limit).read_until(b'\n', &mut self.current)?;
         if read == 0 {
             self.position = Position::FileEnd;
             return Ok(());
         }
+
         let is_start = self.position == Position::LineStart;
         let is_end = read < HEAD_BYTES || self.current.ends_with(b"\n");
         self.position = if is_end { Position::LineStart } else { Position::InLine };
@@ -186,11 +199,13 @@ impl<R: BufRead> Sections<R> {
         if !is_end {
             return Ok(());
         }
+
         while self.current.pop_if(|byte| matches!(*byte, b'\r' | b'\n')).is_some() {}
         if is_start {
             clean(&mut self.current);
             self.remove_message();
         }
+
         if self.position != Position::SectionEnd {
             self.current.push(b'\n');
         }
@@ -201,6 +216,7 @@ impl<R: BufRead> Sections<R> {
         let line = Zeroizing::new(String::from_utf8_lossy(&self.current).into_owned());
         let is_rule = line.trim_end() == TRANSCRIPT_RULE;
         self.is_in_banner = (self.is_in_banner ^ is_rule) && !line.is_empty();
+
         if is_error(&line) {
             self.skipped.0.borrow_mut().errors.push(self.lines);
         } else if is_rule || is_prompt(&line) {
@@ -211,6 +227,7 @@ impl<R: BufRead> Sections<R> {
         } else {
             return;
         }
+
         self.current.clear();
     }
 }
@@ -221,6 +238,7 @@ impl<R: BufRead> Read for Sections<R> {
         if self.returned == self.current.len() && is_open {
             self.read_line()?;
         }
+
         let count = self.current.get(self.returned..).unwrap_or_default().read(buffer)?;
         self.returned += count;
         Ok(count)
@@ -234,22 +252,26 @@ fn clean(line: &mut Vec<u8>) {
         let length = line.iter().skip(start).position(u8::is_ascii_alphabetic);
         line.drain(start..length.map_or(line.len(), |length| start + length + 1));
     }
+
     let mark = "\u{feff}".as_bytes();
     if line.starts_with(mark) {
         line.drain(..mark.len());
     }
+
     if PASSWORD_PROMPTS.iter().any(|prompt| line.starts_with(prompt.as_bytes()))
         && let Some(colon) = line.iter().position(|byte| *byte == b':')
     {
         let spaces = line.iter().skip(colon + 1).take_while(|byte| **byte == b' ').count();
         line.drain(..=colon + spaces);
     }
+
     let progress = line.strip_prefix(b"Writing out entries").unwrap_or(line.as_slice());
     let dots = progress.iter().take_while(|byte| **byte == b'.').count();
     if let Some(entry) = progress.get(dots..).filter(|entry| entry.starts_with(b"dn:")) {
         let start = line.len() - entry.len();
         line.drain(..start);
     }
+
     line.retain(|byte| *byte != 0);
     line.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
 }
@@ -263,12 +285,14 @@ fn is_prompt(line: &str) -> bool {
         let before = before.split_once("]: ").map_or(before, |(_, local)| local);
         before == "PS" || before.starts_with("PS ") || is_drive(before) || is_number
     });
+
     let is_unix = line.split_once(['$', '#']).is_some_and(|(before, command)| {
         let is_host = before.contains('@') && (before.contains(":~") || before.contains(":/"));
         let is_bracketed = before.starts_with('[') && before.contains('@') && before.ends_with(']');
         let is_plain = !before.contains([',', ';', '"', '\t']) && !before.starts_with(' ');
         is_plain && (is_bracketed || is_host && !before.contains(' ')) && !command.starts_with(',')
     });
+
     is_windows || is_unix || line.starts_with("$ ")
 }
 
@@ -280,6 +304,7 @@ fn is_error(line: &str) -> bool {
         let (verb, noun) = name.trim_end().split_once('-').unwrap_or_default();
         VERBS.contains(&verb) && noun.bytes().all(|byte| byte.is_ascii_alphabetic())
     };
+
     ERRORS.iter().any(|start| line.starts_with(start))
         || line.contains("TerminatingError(")
         || line.starts_with("    + CategoryInfo")

@@ -16,23 +16,28 @@ use super::{ImportResult, ReadError, Row};
 pub(super) fn read(
     input: &Input<'_>,
     text: impl Read,
-    (delimiter, sample): (u8, Option<Vec<String>>),
+    delimiter: u8,
+    sample: Option<Vec<String>>,
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let meter = RecordSize::default();
     let mut rows = parser(delimiter).from_reader(RecordLimiter(text, meter.clone()));
     let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
+
     let mut width = None;
     if let Some(sample) = sample {
-        table.guess_columns(&sample, results).map_err(|what| input.malformed(1, what))?;
+        table.guess_columns(&sample, results).map_err(|problem| input.malformed(1, problem))?;
         width = Some(sample.len());
     }
+
     let mut record = ByteRecord::new();
     while rows.read_byte_record(&mut record).map_err(|error| input.unreadable(error.into()))? {
         meter.reset();
+
         // The record's own position precedes the empty lines before it, so count back from its end.
         let breaks = record.as_slice().iter().map(|byte| u64::from(*byte == b'\n')).sum::<u64>();
         let line = rows.position().line().saturating_sub(breaks + 1).max(1);
+
         let cells: Vec<_> = record.iter().map(|cell| Zeroizing::new(decode(cell))).collect();
         let texts: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
         let has_record = texts.iter().any(|cell| is_record(cell));
@@ -41,10 +46,11 @@ pub(super) fn read(
         if is_comment || texts.iter().all(|cell| is_rule(cell)) {
             continue;
         }
+
         // Appended exports and sqlcmd's pages repeat the header.
         let known = || texts.iter().filter(|name| field_of(&plain(name)).is_some()).count();
         if width.is_none() || !has_record && (known() > 1 || table.has_header(&texts)) {
-            table.set_header(&texts).map_err(|what| input.malformed(line, what))?;
+            table.set_header(&texts).map_err(|problem| input.malformed(line, problem))?;
             width = Some(texts.len());
         } else if !has_record && is_message(&texts, width != Some(texts.len())) {
             input.skip(line);
@@ -56,6 +62,7 @@ pub(super) fn read(
             table.add_row(&Row { location: input.location(line), cells }, results);
         }
     }
+
     table.finish(results);
     Ok(())
 }
@@ -83,6 +90,7 @@ pub fn csv_records(text: &str) -> std::io::Result<Vec<CsvRecord>> {
             records.push(CsvRecord { row: index + 1, cells });
         }
     }
+
     Ok(records)
 }
 
@@ -111,6 +119,7 @@ pub(super) fn delimiter(line: &str) -> u8 {
             *count = count.saturating_add(usize::from(byte == *separator && !is_quoted));
         }
     }
+
     counts.iter().rev().max_by_key(|(count, _)| count).map_or(b',', |(_, separator)| *separator)
 }
 

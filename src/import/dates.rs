@@ -25,6 +25,7 @@ pub(super) enum CellTime {
 pub(super) fn parse(text: &str) -> Option<CellTime> {
     // Only the year comes first in a date that begins with four digits.
     text.find('/').filter(|at| (1..=2).contains(at))?;
+
     // .NET on Linux and recent Windows put a narrow space before AM and PM.
     let text = text.replace(['\u{202f}', '\u{a0}'], " ");
     let read = |date: &str| {
@@ -33,8 +34,9 @@ pub(super) fn parse(text: &str) -> Option<CellTime> {
         let time = time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok()?.timestamp();
         u64::try_from(time.as_millisecond()).ok().map(Timestamp::from_millis)
     };
+
     match (read("%m/%d/%Y"), read("%d/%m/%Y")) {
-        (Some(one), Some(other)) if one == other => Some(CellTime::Exact(one)),
+        (Some(time), Some(other)) if time == other => Some(CellTime::Exact(time)),
         (Some(month_first), Some(day_first)) => {
             Some(CellTime::Ambiguous { month_first, day_first })
         }
@@ -72,6 +74,7 @@ impl DateColumn {
     ) -> Result<Timestamp, AmbiguousDate> {
         self.has_month_first |= matches!(time, CellTime::MonthFirst(_));
         self.has_day_first |= matches!(time, CellTime::DayFirst(_));
+
         match time {
             CellTime::Exact(time) | CellTime::MonthFirst(time) | CellTime::DayFirst(time) => {
                 Ok(time)
@@ -87,7 +90,8 @@ impl DateColumn {
         self.ambiguous > 0
     }
 
-    /// Returns the meaning of a date of this column, or `None` if the column shows no order or both.
+    /// Returns the meaning of a date of this column, or `None` if the column shows no order or
+    /// both.
     pub(super) const fn resolve(&self, date: AmbiguousDate) -> Option<Timestamp> {
         match (self.has_month_first, self.has_day_first) {
             (true, false) => Some(date.month_first),
@@ -102,9 +106,12 @@ impl DateColumn {
             (true, false) => "They are read with the month first, like its other dates.",
             (false, true) => "They are read with the day first, like its other dates.",
             _ => {
-                "Its other dates do not show the order, so these keys have no time, and neither supersede a key nor are superseded. To keep the times, export them as 2026-09-03."
+                "Its other dates do not show the order, so these keys have no time, and neither \
+                 supersede a key nor are superseded. To keep the times, export them as \
+                 2026-09-03."
             }
         };
+
         let count = self.ambiguous;
         (count > 0)
             .then(|| format!("dates whose day and month could be swapped: {count}. {decision}"))

@@ -39,9 +39,10 @@ pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(
     let (at, first) = lines.iter().enumerate().find(|(_, line)| !is_blank_or_comment(line))?;
     if first.trim_start().starts_with('<') {
         let is_html =
-            |line: &&str| ["<html", "<td"].iter().any(|it| line.to_lowercase().contains(it));
+            |line: &&str| ["<html", "<td"].iter().any(|tag| line.to_lowercase().contains(tag));
         return (!lines.iter().any(is_html)).then_some((at, Format::Xml));
     }
+
     let starts = lines.iter().enumerate().filter(|(_, line)| !is_blank_or_comment(line));
     for (at, line) in starts.take(MAX_TITLE_LINES).take_while(|(_, line)| !is_json(line)) {
         if let Some(format) = with_text_cells(lines.get(at..)?) {
@@ -51,6 +52,7 @@ pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(
             break;
         }
     }
+
     if lines.iter().any(|line| line.trim() == saved::HEADING) {
         return Some((0, Format::Saved));
     }
@@ -60,6 +62,7 @@ pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(
     if let Some(labels) = labelled::detect(lines) {
         return Some((0, Format::Labelled(labels)));
     }
+
     let (at, format) = (0..lines.len()).find_map(|at| format_at(lines, at, overrides))?;
     let above = lines.iter().enumerate().take(at).rfind(|(_, line)| !line.trim().is_empty());
     let can_group = matches!(format, Format::List | Format::Columns { sample: None });
@@ -69,12 +72,15 @@ pub(super) fn find_data(lines: &[&str], overrides: &ColumnOverrides) -> Option<(
 
 /// Recognises a delimited table whose first key is within a text, whatever its columns are called.
 fn with_text_cells(lines: &[&str]) -> Option<Format> {
-    let (delimiter, text) = (csv::delimiter(lines.first()?), Zeroizing::new(lines.join("\n")));
+    let delimiter = csv::delimiter(lines.first()?);
+    let text = Zeroizing::new(lines.join("\n"));
     let mut rows = csv::parser(delimiter).from_reader(text.as_bytes()).into_records().flatten();
     let first = rows.next().filter(|row| row.len() > 1)?;
-    let mut all =
-        std::iter::once(first.clone()).chain(rows).take_while(|it| it.len() == first.len());
-    let row = all.find(|row| row.iter().any(holds_key))?;
+
+    let mut table_rows =
+        std::iter::once(first.clone()).chain(rows).take_while(|row| row.len() == first.len());
+    let row = table_rows.find(|row| row.iter().any(holds_key))?;
+
     let has_text = row.iter().any(|cell| !embedded::keys(cell.trim()).is_empty());
     let sample = (row == first).then(|| row.iter().map(str::to_owned).collect());
     (has_text && row.iter().any(|cell| is_host_name(cell.trim())))
@@ -88,38 +94,46 @@ fn starts_with(line: &str, start: &str) -> bool {
 fn format_at(lines: &[&str], at: usize, overrides: &ColumnOverrides) -> Option<(usize, Format)> {
     let line = *lines.get(at).filter(|line| !is_blank_or_comment(line))?;
     let next = lines.get(at + 1).copied().unwrap_or_default();
+
     if is_json(line) {
         let is_in_rows = lines.iter().take(at).any(|line| line.trim() == FOR_JSON_COLUMN);
         return Some((at, Format::Json { is_in_rows }));
     }
+
     if let Some(layout) = wrapped::Layout::detect(lines.get(at..)?, overrides) {
         return Some((at, Format::Wrapped(layout)));
     }
+
     if LDIF_LINES.iter().any(|start| starts_with(line, start)) {
         return Some((0, Format::Ldif));
     }
     if saved::is_key_line(line) {
         return Some((0, Format::Saved));
     }
+
     // French headings also have a space before the colon, but no value.
     if list::is_property(line) && (!line.trim_end().ends_with(':') || list::is_property(next)) {
         return Some((at, Format::List));
     }
+
     if columns::is_ruler(next) {
         let row = lines.get(at + 2).copied().unwrap_or_default();
         let is_wanted =
             columns::is_header(line, next, overrides) || is_record(row) && !is_json(row);
         return is_wanted.then_some((at, Format::Columns { sample: None }));
     }
+
     if columns::is_dsquery_header(line) {
         return Some((at, Format::Columns { sample: None }));
     }
+
     let delimiter = csv::delimiter(line);
     let cells = csv::cells(line, delimiter);
     if cells.len() > 1 && cells.iter().any(|cell| is_key(cell.trim())) {
         let (at, sample) = without_header(lines, at, |line| csv::cells(line, delimiter));
         return Some((at, Format::Delimited { delimiter, sample }));
     }
+
     // A sentence can contain a comma and a column's name, but no row follows it.
     let mut rows = lines.iter().skip(at + 1).filter(|row| !row.trim().is_empty());
     let has_row = rows.next().is_none_or(|row| {
@@ -128,11 +142,13 @@ fn format_at(lines: &[&str], at: usize, overrides: &ColumnOverrides) -> Option<(
     if cells.len() > 1 && has_row && names_columns(&cells, overrides) {
         return Some((at, Format::Delimited { delimiter, sample: None }));
     }
+
     let words = columns::words(line);
     if words.iter().any(|word| is_key(word)) && words.iter().any(|word| is_guid(word)) {
         let (at, sample) = without_header(lines, at, columns::words);
         return sample.is_some().then_some((at, Format::Columns { sample }));
     }
+
     None
 }
 
@@ -154,6 +170,7 @@ fn without_header(
     {
         return (first, None);
     }
+
     let is_filled = |cell: &&String| !cell.trim().is_empty() && cell.trim() != "NULL";
     let rows = lines.iter().skip(at).rev().map(|line| split(line));
     let rows = rows.filter(|row| row.len() == width && row.iter().any(|cell| is_key(cell.trim())));
@@ -182,12 +199,14 @@ pub(super) fn fallback(lines: &[&str]) -> Result<(usize, Format), &'static str> 
         !is_comment && !is_blank_or_comment(line)
     });
     let Some((at, line)) = first else { return Ok((0, Format::Ldif)) };
+
     if line.trim_start().starts_with('<') {
         return Err("this is HTML: export a table as CSV instead (PowerShell: Export-Csv)");
     }
     if line.trim_start().starts_with(['{', '[']) {
         return Ok((at, Format::Json { is_in_rows: false }));
     }
+
     let (name, _) = line.split_once(':').unwrap_or_default();
     let is_attribute = |byte: u8| byte.is_ascii_alphanumeric() || b"-;. ".contains(&byte);
     // The concatenated snapd output of several devices looks like LDIF. Read it as a table, because

@@ -11,12 +11,15 @@ use super::{Computer, Entry, ImportResult, IncompleteSource};
 
 /// Advice text that names the Active Directory permissions and server needed to read recovery
 /// passwords.
-pub(super) const REQUIRED_RIGHTS: &str = "the rights \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects, which only domain \
-    administrators have by default; and a domain controller on port 389 or 636, since a global catalogue (3268, 3269) has no passwords";
+pub(super) const REQUIRED_RIGHTS: &str = "the rights \"read all properties\" and \"control \
+    access\" on msFVE-RecoveryInformation objects, which only domain administrators have by \
+    default; and a domain controller on port 389 or 636, since a global catalogue (3268, 3269) \
+    has no passwords";
 
 pub(super) const PASSWORD: &str = "msfve-recoverypassword";
 const GUID: &str = "msfve-recoveryguid";
-const MULTIPLE_KEYS_REASON: &str = "is in an entry with several recovery passwords or ids, and none of them is imported: export whole entries, each with its dn";
+const MULTIPLE_KEYS_REASON: &str = "is in an entry with several recovery passwords or ids, and \
+     none of them is imported: export whole entries, each with its dn";
 
 /// The Active Directory attributes that the importer uses, in lower case. Sources may omit all
 /// others.
@@ -61,47 +64,58 @@ impl DirectoryImporter {
     /// computer. Ignores other entries.
     pub fn add_entry(&mut self, entry: Entry, results: &mut ImportResult) {
         self.entries = self.entries.saturating_add(1);
+
         let text = |name: &str| entry.text(name);
         let dn = if entry.dn.is_empty() { text("distinguishedname") } else { Some(&*entry.dn) };
-        let named = ParsedDn::new(dn.unwrap_or_default());
-        let is = |class: &str| {
+        let parsed_dn = ParsedDn::new(dn.unwrap_or_default());
+        let has_class = |class: &str| {
             entry.attributes.iter().any(|(name, value)| {
                 name == "objectclass" && value.eq_ignore_ascii_case(class.as_bytes())
             })
         };
+
         let password = text(PASSWORD).filter(|password| !password.is_empty());
         let has = |name| entry.value(name).is_some_and(|value| !value.is_empty());
-        if has(PASSWORD) || has(GUID) || named.id.is_some() || is("msFVE-RecoveryInformation") {
+        if has(PASSWORD)
+            || has(GUID)
+            || parsed_dn.id.is_some()
+            || has_class("msFVE-RecoveryInformation")
+        {
             self.objects = self.objects.saturating_add(1);
             let in_name = ["name", "cn"].iter().find_map(|name| names::id_in_name(text(name)?));
-            self.add_recovery_object(&entry, named, in_name, password, results);
+            self.add_recovery_object(&entry, parsed_dn, in_name, password, results);
             return;
         }
+
         let account = text("samaccountname").unwrap_or_default();
         // Service accounts also have the object class "computer".
-        let is_service = is("msDS-GroupManagedServiceAccount") || is("msDS-ManagedServiceAccount");
+        let is_service =
+            has_class("msDS-GroupManagedServiceAccount") || has_class("msDS-ManagedServiceAccount");
         let host = text("dnshostname").unwrap_or_default().split('.').next().unwrap_or_default();
-        if is_service || !(is("computer") || account.ends_with('$') || !host.is_empty()) {
+        if is_service || !(has_class("computer") || account.ends_with('$') || !host.is_empty()) {
             return;
         }
+
         // The directory truncates a computer's name to 15 characters, so prefer the DNS host name.
-        if !host.is_empty() && !host.eq_ignore_ascii_case(&named.computer.name) {
-            let known = Computer { name: host.to_owned(), ..named.computer.clone() };
-            results.aliases.push((named.computer.clone(), known));
+        if !host.is_empty() && !host.eq_ignore_ascii_case(&parsed_dn.computer.name) {
+            let known = Computer { name: host.to_owned(), ..parsed_dn.computer.clone() };
+            results.aliases.push((parsed_dn.computer.clone(), known));
         }
-        results.add_computer(&named.computer);
+
+        results.add_computer(&parsed_dn.computer);
     }
 
     fn add_recovery_object(
         &mut self,
         entry: &Entry,
-        named: ParsedDn,
+        parsed_dn: ParsedDn,
         in_name: Option<ProtectorId>,
         password: Option<&str>,
         results: &mut ImportResult,
     ) {
         let text = |name: &str| entry.text(name);
-        let in_name = named.id.or(in_name);
+
+        let in_name = parsed_dn.id.or(in_name);
         let guid = entry.value(GUID).filter(|guid| !guid.is_empty()).map(names::id_of_attribute);
         let single = [PASSWORD, GUID, "distinguishedname", "name", "cn"];
         let id = if single.iter().any(|name| values(entry, name).nth(1).is_some()) {
@@ -111,18 +125,20 @@ impl DirectoryImporter {
         } else {
             names::same_id(guid.flatten(), in_name)
         };
+
         // For a deleted object, only this attribute identifies the former parent.
         let parent = text("lastknownparent").map(|parent| ParsedDn::new(parent).computer);
         let deleted =
-            named.computer.deleted || text("isdeleted").and_then(names::flag) == Some(true);
+            parsed_dn.computer.deleted || text("isdeleted").and_then(names::flag) == Some(true);
         // The attribute also remains on an object that was restored or moved.
-        let computer = parent.filter(|_| deleted || named.computer.name.is_empty());
-        let computer = computer.unwrap_or(named.computer);
+        let computer = parent.filter(|_| deleted || parsed_dn.computer.name.is_empty());
+        let computer = computer.unwrap_or(parsed_dn.computer);
+
         let named_at = ["name", "cn"].iter().find_map(|name| names::time(text(name)?));
         let stored_at = text("whencreated").and_then(names::time);
         let volume = entry.value("msfve-volumeguid").and_then(names::id_of_attribute);
-        let about = KeyMetadata {
-            created: results.key_time(named.created.or(named_at), stored_at),
+        let metadata = KeyMetadata {
+            created: results.key_time(parsed_dn.created.or(named_at), stored_at),
             volume: volume.and_then(names::volume_of_guid),
             deleted: deleted || computer.deleted,
             package: entry
@@ -130,17 +146,19 @@ impl DirectoryImporter {
                 .map(|package| Zeroizing::new(package.to_vec())),
             ..KeyMetadata::new(entry.location.clone(), computer, id.unwrap_or(in_name))
         };
-        match (id, password, about.protector) {
-            (Err(why), ..) => {
+
+        match (id, password, metadata.protector) {
+            (Err(reason), ..) => {
                 for password in values(entry, PASSWORD).filter_map(|key| str::from_utf8(key).ok()) {
                     results.handled.add(password);
                 }
-                about.refuse(why, results);
+                metadata.refuse(reason, results);
             }
-            (Ok(_), Some(password), _) => key::add_folded(about, password, results),
-            (Ok(_), None, Some(id)) => about.record_listed(id, REQUIRED_RIGHTS, results),
+            (Ok(_), Some(password), _) => key::add_folded(metadata, password, results),
+            (Ok(_), None, Some(id)) => metadata.record_listed(id, REQUIRED_RIGHTS, results),
             (Ok(_), None, None) => {
-                about.refuse("has neither a readable recovery password nor a readable id", results);
+                metadata
+                    .refuse("has neither a readable recovery password nor a readable id", results);
             }
         }
     }
@@ -148,22 +166,24 @@ impl DirectoryImporter {
     /// Records signs of missing keys in the import result, after the directory's last entry.
     /// `complete` is true if the server confirmed that its response is complete.
     pub fn finish(self, complete: bool, results: &mut ImportResult) {
-        let mut short = |what: String, remedy: &str| {
+        let mut report_incomplete = |symptom: String, remedy: &str| {
             let source = Arc::clone(&self.source);
             results.incomplete.push(IncompleteSource {
                 source,
-                symptom: what,
+                symptom,
                 remedy: remedy.to_owned(),
             });
         };
+
         if self.entries == 0 {
-            short(
-                "it has no entries: an account without rights gets an empty response instead of an error"
+            report_incomplete(
+                "it has no entries: an account without rights gets an empty response instead of \
+                 an error"
                     .to_owned(),
                 REQUIRED_RIGHTS,
             );
         } else if !complete && SERVER_LIMITS.contains(&self.entries) {
-            short(
+            report_incomplete(
                 format!(
                     "it has exactly {} entries, a limit at which servers truncate a response",
                     self.entries
@@ -171,9 +191,11 @@ impl DirectoryImporter {
                 "a paged search (ldapsearch -E pr=1000/noprompt)",
             );
         }
+
         if self.entries > 0 && self.objects == 0 {
             results.notes.push(format!(
-                "{}: no recovery keys are among its {} entries. If some should be, the account lacks {REQUIRED_RIGHTS}.",
+                "{}: no recovery keys are among its {} entries. If some should be, the account \
+                 lacks {REQUIRED_RIGHTS}.",
                 self.source, self.entries
             ));
         }
@@ -182,6 +204,6 @@ impl DirectoryImporter {
 
 /// Returns all values of a directory entry's attribute.
 fn values<'a>(entry: &'a Entry, name: &str) -> impl Iterator<Item = &'a [u8]> {
-    let all = entry.attributes.iter().filter(move |(other, _)| other == name);
-    all.map(|(_, value)| value.as_slice())
+    let attributes = entry.attributes.iter().filter(move |(other, _)| other == name);
+    attributes.map(|(_, value)| value.as_slice())
 }

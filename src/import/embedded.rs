@@ -1,6 +1,6 @@
-//! Recovery keys within the text of a table cell, such as `Drive C: recovery key: ...`. Scripts write
-//! such text into the notes of an asset or into a custom field. A key's id and drive are found by
-//! their position, so the text can be in any language.
+//! Recovery keys within the text of a table cell, such as `Drive C: recovery key: ...`. Scripts
+//! write such text into the notes of an asset or into a custom field. A key's id and drive are
+//! found by their position, so the text can be in any language.
 
 use holdfast_core::domain::ProtectorId;
 
@@ -37,28 +37,35 @@ pub(super) fn keys(text: &str) -> Vec<EmbeddedKey<'_>> {
     {
         return Vec::new();
     }
-    let (all, mut found) = (tokens(text), Vec::new());
+
+    let all_tokens = tokens(text);
+    let mut embedded = Vec::new();
     // In a text that begins with a drive, each drive is the heading of what follows it.
-    let has_headings = all.first().is_some_and(|first| first.kind == Kind::Drive);
-    for part in all.chunk_by(|_, next| !has_headings || next.kind != Kind::Drive) {
+    let has_headings = all_tokens.first().is_some_and(|first| first.kind == Kind::Drive);
+    for part in all_tokens.chunk_by(|_, next| !has_headings || next.kind != Kind::Drive) {
         let heading = part.first().filter(|_| has_headings).map(|drive| drive.text);
         let keys = part.iter().filter(|token| token.kind == Kind::Key);
         for ((key, id), drive) in keys.zip(pair(part, Kind::Id)).zip(pair(part, Kind::Drive)) {
             let id = id.and_then(|id| id.parse().ok());
-            found.push(EmbeddedKey { key: key.text, drive: heading.or(drive), id });
+            embedded.push(EmbeddedKey { key: key.text, drive: heading.or(drive), id });
         }
     }
-    found
+
+    embedded
 }
 
 /// Returns the keys, ids and drives of a text; none if the text has nothing but keys.
 fn tokens(text: &str) -> Vec<Token<'_>> {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '-';
-    let (mut found, mut has_prose) = (Vec::new(), false);
-    let (mut label, mut line, mut previous) = (["", ""], 0, "");
+    let mut tokens = Vec::new();
+    let mut has_prose = false;
+    let mut label = ["", ""];
+    let mut line = 0;
+    let mut previous = "";
+
     for part in text.split_inclusive(|c| !is_word(c)) {
         let word = part.trim_end_matches(|c| !is_word(c));
-        let mut add = |kind| found.push(Token { kind, text: word, line });
+        let mut add = |kind| tokens.push(Token { kind, text: word, line });
         if holds_key(word) {
             add(Kind::Key);
             label = ["", ""];
@@ -68,26 +75,32 @@ fn tokens(text: &str) -> Vec<Token<'_>> {
             if !names_other_id(if is_bare { before } else { last }) {
                 add(Kind::Id);
             }
-            (label, has_prose) = (["", ""], true);
+            label = ["", ""];
+            has_prose = true;
         } else if part.contains(char::is_alphabetic) {
             if word.len() == 1 && part.ends_with(':') && !previous.ends_with(char::is_alphabetic) {
                 add(Kind::Drive);
             }
-            (label, has_prose) = ([label[1], word], true);
+            label = [label[1], word];
+            has_prose = true;
         }
+
         line += usize::from(part.ends_with('\n'));
         previous = part;
     }
-    if has_prose { found } else { Vec::new() }
+
+    if has_prose { tokens } else { Vec::new() }
 }
 
 /// Returns for each key the token of this kind that belongs to it, if their order shows that.
 fn pair<'t>(tokens: &[Token<'t>], kind: Kind) -> Vec<Option<&'t str>> {
     let is_key = |token: &Token<'_>| token.kind == Kind::Key;
-    let all: Vec<_> = tokens.iter().copied().filter(|it| is_key(it) || it.kind == kind).collect();
-    let (keys, values): (Vec<Token<'_>>, Vec<_>) = all.iter().partition(|token| is_key(token));
+    let relevant: Vec<_> =
+        tokens.iter().copied().filter(|token| is_key(token) || token.kind == kind).collect();
+    let (keys, values): (Vec<Token<'_>>, Vec<_>) = relevant.iter().partition(|token| is_key(token));
+
     // A line with one key and one value needs no further evidence.
-    let lines = all.chunk_by(|one, next| one.line == next.line).flat_map(|line| {
+    let lines = relevant.chunk_by(|token, next| token.line == next.line).flat_map(|line| {
         let value = line.iter().find(|token| line.len() == 2 && !is_key(token));
         line.iter().filter(|token| is_key(token)).map(move |_| value.map(|value| value.text))
     });
@@ -95,12 +108,14 @@ fn pair<'t>(tokens: &[Token<'t>], kind: Kind) -> Vec<Option<&'t str>> {
     if by_line.iter().any(Option::is_some) {
         return by_line;
     }
-    let gaps: Vec<_> = all.split(is_key).collect();
+
+    let gaps: Vec<_> = relevant.split(is_key).collect();
     // A list of values precedes or follows a list of keys.
     let is_list = |gap: &&[Token<'_>]| gap.len() == keys.len() && gap.len() == values.len();
     if gaps.first().is_some_and(is_list) || gaps.last().is_some_and(is_list) {
         return values.iter().map(|value| Some(value.text)).collect();
     }
+
     let text = |token: Option<&Token<'t>>| token.map(|token| Some(token.text));
     let before: Option<_> = gaps.iter().take(keys.len()).map(|gap| text(gap.last())).collect();
     let after = || gaps.iter().skip(1).map(|gap| text(gap.first())).collect();

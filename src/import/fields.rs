@@ -136,26 +136,31 @@ pub(super) fn names_columns(names: &[String], overrides: &ColumnOverrides) -> bo
     })
 }
 
-/// Returns the index of the column that an override names. A path may omit its beginning if only one
-/// column ends like it, and `*` stands for a name that differs between records.
+/// Returns the index of the column that an override names. A path may omit its beginning if only
+/// one column ends like it, and `*` stands for a name that differs between records.
 pub(super) fn find_column(names: &[&str], wanted: &str) -> Option<usize> {
     let parts = |path: &str| -> Vec<String> {
         let parts = path.split(['.', '/']).map(|part| part.split('[').next().unwrap_or_default());
         let parts = parts.map(|part| if part == "*" { part.to_owned() } else { plain(part) });
         parts.filter(|part| !part.is_empty()).rev().collect()
     };
+
     let by_path = || {
         let wanted = parts(wanted);
         let mut matching = names.iter().enumerate().filter(|(_, name)| {
-            let own = parts(name);
-            own.first().is_some_and(|last| Some(last) == wanted.first())
-                && own.iter().zip(&wanted).all(|(a, b)| a == b || a == "*" || b == "*")
-                && wanted.iter().skip(own.len()).all(|it| WRAPPER_FIELDS.contains(&it.as_str()))
+            let path = parts(name);
+            path.first().is_some_and(|last| Some(last) == wanted.first())
+                && path.iter().zip(&wanted).all(|(a, b)| a == b || a == "*" || b == "*")
+                && wanted
+                    .iter()
+                    .skip(path.len())
+                    .all(|part| WRAPPER_FIELDS.contains(&part.as_str()))
         });
         matching.next().filter(|_| matching.next().is_none()).map(|(at, _)| at)
     };
     let by_name = || names.iter().position(|name| plain(name) == plain(wanted) && wanted != "*");
     let by_number = || wanted.parse::<usize>().ok()?.checked_sub(1).filter(|at| *at < names.len());
+
     names
         .iter()
         .position(|name| *name == wanted)
@@ -202,12 +207,13 @@ pub(super) fn is_record(text: &str) -> bool {
 /// several cells fit the id or the computer, that field is left to a proposal.
 pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
     let cells: Vec<&str> = cells.iter().map(|cell| cell.trim()).collect();
-    let find = |is: &dyn Fn(&str) -> bool| cells.iter().position(|cell| is(cell));
+    let find = |matches: &dyn Fn(&str) -> bool| cells.iter().position(|cell| matches(cell));
     let is_kind = |cell: &str| {
         let words = ["volume", "data", "operatingsystem", "drive"];
         names::volume_kind(cell).is_some() && words.iter().any(|word| plain(cell).contains(word))
     };
     let is_host = |cell: &str| is_host_name(cell) && !is_kind(cell);
+
     let has_one_guid = cells.iter().filter(|cell| is_guid(cell)).count() == 1;
     // The last two columns of the manual's MBAM query are numbers that only their place identifies.
     let is_mbam_query = matches!(cells.as_slice(), [_, _, _, _, _, _, "0" | "1", _])
@@ -215,6 +221,7 @@ pub(super) fn guess(cells: &[String]) -> Vec<(&'static str, usize)> {
     let has_one_name = cells.iter().filter(|cell| is_host(cell)).count() == 1;
     let computer = find(&is_host).filter(|_| has_one_name || is_mbam_query);
     let domain = computer.map(|at| at + 1).filter(|at| cells.get(*at).is_some_and(|c| is_host(c)));
+
     let guesses = [
         ("disclosed", is_mbam_query.then_some(6)),
         ("volume", is_mbam_query.then_some(7)),
@@ -270,6 +277,7 @@ pub(super) fn split(text: &str) -> Vec<&str> {
     if !words.is_empty() && words.iter().all(|word| matches!(word.matches('-').count(), 4 | 7)) {
         return words;
     }
+
     if words.is_empty()
         || is_scientific_notation(text)
         || is_key(text)
@@ -286,8 +294,8 @@ pub(super) fn placeholder_computer(device: &str) -> Computer {
     Computer { name: names::displayable(device).to_lowercase(), ..Computer::default() }
 }
 
-/// Returns the serial number in a cell, in upper case. It is empty for a manufacturer's placeholder,
-/// and `None` if the text cannot be a serial number.
+/// Returns the serial number in a cell, in upper case. It is empty for a manufacturer's
+/// placeholder, and `None` if the text cannot be a serial number.
 pub(super) fn serial_number(text: &str) -> Option<String> {
     let serial = Text::serial_number("serial_number", text).ok();
     let serial = serial.filter(|_| !is_cut_off(text) && !holds_key(text) && !is_key(text))?;
@@ -298,6 +306,7 @@ pub(super) fn serial_number(text: &str) -> Option<String> {
 pub(super) fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) -> Computer {
     let serial_number = cell("serial").and_then(serial_number).unwrap_or_default();
     let named = named_computer(cell, dn);
+
     // A placeholder has the id as its name.
     let id = cell("device").filter(|id| placeholder_computer(id).name != named.name);
     let guid = id.and_then(|id| uuid::Uuid::try_parse(id).ok());
@@ -306,9 +315,13 @@ pub(super) fn computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Compute
     let is_id =
         |id: &&str| !is_firmware_placeholder(id) && !id.contains([':', '\\']) && !is_cut_off(id);
     let other_id = id.filter(|_| guid.is_none()).filter(is_id).map(placeholder_computer);
+
     Computer {
         serial_number,
-        source_guid: guid.filter(|it| !it.is_nil()).map(|it| it.to_string()).unwrap_or_default(),
+        source_guid: guid
+            .filter(|guid| !guid.is_nil())
+            .map(|guid| guid.to_string())
+            .unwrap_or_default(),
         source_id: other_id.unwrap_or_default().name,
         ..named
     }
@@ -319,6 +332,7 @@ fn named_computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) ->
     if !dn.name.is_empty() {
         return dn.clone();
     }
+
     let is_whole = |name: &&str| names::id_in_name(name).is_none() && !is_cut_off(name);
     let Some(name) = cell("computer").filter(is_whole) else {
         return cell("device").map(placeholder_computer).unwrap_or_default();
@@ -326,6 +340,7 @@ fn named_computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) ->
     if name.contains(",DC=") {
         return names::ParsedDn::new(name).computer;
     }
+
     computer_named(name, cell("domain").filter(|domain| !is_cut_off(domain)).unwrap_or_default())
 }
 
@@ -334,13 +349,14 @@ fn named_computer<'r>(cell: &impl Fn(&str) -> Option<&'r str>, dn: &Computer) ->
 pub(super) fn group_heading(line: &str) -> Option<Computer> {
     let (label, name) = line.trim().split_once(':')?;
     let is_label = label.chars().all(|c| c.is_alphabetic() || c == ' ') && !label.ends_with(' ');
-    let (label, name) = (plain(label), name.trim());
+    let label = plain(label);
+    let name = name.trim();
     let is_name = name.chars().all(|c| c.is_alphanumeric() || "-_.$\\".contains(c));
-    (is_label && !holds_key(name) && label != "name" && field_of(&label) == Some("computer")).then(
-        || {
-            if is_name { computer_named(name, "") } else { names::ParsedDn::new(name).computer }
-        },
-    )
+    if !is_label || holds_key(name) || label == "name" || field_of(&label) != Some("computer") {
+        return None;
+    }
+
+    Some(if is_name { computer_named(name, "") } else { names::ParsedDn::new(name).computer })
 }
 
 /// Returns the computer with a name such as `PC`, `CORP\PC$` or `PC.corp.example`. A `domain` that
@@ -348,6 +364,7 @@ pub(super) fn group_heading(line: &str) -> Option<Computer> {
 pub(super) fn computer_named(name: &str, domain: &str) -> Computer {
     let (prefix, name) = name.rsplit_once('\\').unwrap_or(("", name));
     let (name, suffix) = name.split_once('.').unwrap_or((name, ""));
+
     let domain = [domain, prefix, suffix];
     let domain = domain.into_iter().find(|domain| !domain.is_empty()).unwrap_or_default();
     let name = names::displayable(name.trim_end_matches('$')).to_owned();

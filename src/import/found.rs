@@ -88,9 +88,9 @@ pub struct Proposal {
 
 impl ImportResult {
     /// Adds a proposal unless an earlier source has the same one.
-    pub(super) fn propose(&mut self, new: Proposal) {
-        if self.noted.insert(format!("--column {}={}", new.field, new.column)) {
-            self.proposals.push(new);
+    pub(super) fn propose(&mut self, proposal: Proposal) {
+        if self.noted.insert(format!("--column {}={}", proposal.field, proposal.column)) {
+            self.proposals.push(proposal);
         }
     }
 

@@ -41,24 +41,27 @@ pub(super) fn read(
     let text = RecordLimiter(text, objects.meter.clone());
     let text = JsonFilter::new(text, section.offset + 1, section.skipped.clone(), is_in_rows);
     let mut input = serde_json::Deserializer::from_reader(text);
+
     while input.end().is_err() {
-        let read = DocumentVisitor(&mut objects).deserialize(&mut input);
-        let read = read.and_then(|value| objects.add_value(value).map_err(Error::custom));
-        if let Some(what) = objects.fault.take() {
-            return Err(objects.error(what));
+        let outcome = DocumentVisitor(&mut objects).deserialize(&mut input);
+        let outcome = outcome.and_then(|value| objects.add_value(value).map_err(Error::custom));
+
+        if let Some(problem) = objects.fault.take() {
+            return Err(objects.error(problem));
         }
-        if let Err(error) = read {
+        if let Err(error) = outcome {
             // Do not show the parser's message: it may contain part of a key.
-            let what = match error.classify() {
+            let problem = match error.classify() {
                 Category::Io => "an object is longer than 1 MiB, or the file can't be read",
                 Category::Eof | Category::Syntax if is_in_rows => CUT_ROWS,
                 Category::Eof => "the file ends in the middle of an object",
                 Category::Syntax | Category::Data => "this is not valid JSON",
             };
             let line = u64::try_from(error.line()).unwrap_or_default();
-            return Err(section.malformed(line, what.to_owned()));
+            return Err(section.malformed(line, problem.to_owned()));
         }
     }
+
     objects.finish()
 }
 
@@ -97,6 +100,7 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_, '_> {
                 self.0.add_part(std::mem::take(&mut part)).map_err(A::Error::custom)?;
             }
         }
+
         Ok(part.into())
     }
 
@@ -105,10 +109,11 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_, '_> {
         while let Some(reading) = map.next_key::<String>()? {
             self.0.open.push(OpenObject { members, reading });
             let value = map.next_value_seed(DocumentVisitor(&mut *self.0))?;
-            let own = self.0.open.pop().unwrap_or_default();
-            members = own.members;
-            members.insert(own.reading, value);
+            let object = self.0.open.pop().unwrap_or_default();
+            members = object.members;
+            members.insert(object.reading, value);
         }
+
         Ok(members.into())
     }
 
@@ -116,7 +121,13 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_, '_> {
         Ok(Value::Null)
     }
 
-    visit_scalars!(visit_str: &str, visit_bool: bool, visit_u64: u64, visit_i64: i64, visit_f64: f64);
+    visit_scalars!(
+        visit_str: &str,
+        visit_bool: bool,
+        visit_u64: u64,
+        visit_i64: i64,
+        visit_f64: f64
+    );
 }
 
 /// An object whose end has not been read yet.
@@ -160,8 +171,11 @@ impl<'a> ObjectImporter<'a> {
         }
     }
 
-    fn error(&self, what: String) -> ReadError {
-        ReadError::Format { place: SourceLocation::of_record(&self.source, self.number), what }
+    fn error(&self, problem: String) -> ReadError {
+        ReadError::Format {
+            place: SourceLocation::of_record(&self.source, self.number),
+            what: problem,
+        }
     }
 
     /// Imports a part of the list that is being read, with the values that precede that list.
@@ -186,17 +200,20 @@ impl<'a> ObjectImporter<'a> {
             }
             _ => return Ok(()),
         };
+
         // The id and the status of a response in Graph's batch do not form a record.
         if object.get("status").is_some_and(Value::is_number)
             && let Some(body @ Value::Object(_)) = object.get_mut("body")
         {
             return self.add_value(body.take());
         }
+
         for list in WRAPPER_FIELDS {
             if wraps_records(&object, list) {
                 self.add_value(object.remove(list).unwrap_or_default())?;
             }
         }
+
         // Output of PowerShell's Get-BitLockerVolume: a volume with its key protectors, some of
         // which are recovery passwords.
         match object.remove("KeyProtector") {
@@ -204,6 +221,7 @@ impl<'a> ObjectImporter<'a> {
             Some(protector @ Value::Object(_)) => return self.add_volume(object, vec![protector]),
             other => object.extend(other.map(|text| ("KeyProtector".to_owned(), text))),
         }
+
         let has_more = object.contains_key("@odata.nextLink");
         self.has_more |= has_more;
         object.retain(|name, _| !name.starts_with('@'));
@@ -216,6 +234,7 @@ impl<'a> ObjectImporter<'a> {
             Some(Value::String(error)) if !error.is_empty() => self.report_error(error),
             _ => {}
         }
+
         // Fleet responds like this for a host without a key, and to an account that may not read
         // the key.
         if let (Some(Value::String(message)), Some(_)) =
@@ -226,15 +245,18 @@ impl<'a> ObjectImporter<'a> {
             }
             return Ok(());
         }
+
         // Crypt-Server's record of a request for a key. Its "secret" field is a key's row number,
         // not a key.
         if object.get("model").is_some_and(|model| model == "server.request") {
             return Ok(());
         }
+
         if object.is_empty() {
             self.has_more = has_more;
             return Ok(());
         }
+
         self.number = self.number.saturating_add(1);
         let location = SourceLocation::of_record(&self.source, self.number);
         if let (Some(Value::String(dn)), Some(Value::Object(attributes))) =
@@ -245,6 +267,7 @@ impl<'a> ObjectImporter<'a> {
             self.directory.get_or_insert_with(directory).add_entry(entry, self.results);
             return Ok(());
         }
+
         self.number -= 1;
         nested::rows(&flatten_object(object), &mut |cells| self.add_row(cells))
     }
@@ -252,12 +275,14 @@ impl<'a> ObjectImporter<'a> {
     fn add_row(&mut self, cells: Vec<nested::Cell>) -> Result<(), &'static str> {
         self.number = self.number.saturating_add(1);
         let location = SourceLocation::of_record(&self.source, self.number);
+
         let (names, labels): (Vec<_>, Vec<_>) =
             cells.iter().map(|cell| (cell.path.as_str(), cell.label.as_str())).unzip();
-        if let Err(what) = self.table.set_labelled_header(&names, &labels) {
-            self.fault = Some(what);
+        if let Err(problem) = self.table.set_labelled_header(&names, &labels) {
+            self.fault = Some(problem);
             return Err("invalid names");
         }
+
         let cells = cells.into_iter().map(|cell| cell.text).collect();
         self.rows = self.rows.saturating_add(1);
         self.table.add_row(&Row { location, cells }, self.results);
@@ -274,6 +299,7 @@ impl<'a> ObjectImporter<'a> {
         if let Some(kind) = volume.get_mut("VolumeType") {
             *kind = nested::volume_type(kind);
         }
+
         let rows = self.rows;
         // PowerShell writes the protector type either by name or by number.
         let is_password = |kind: &Value| kind == "RecoveryPassword" || kind == 3;
@@ -285,9 +311,9 @@ impl<'a> ObjectImporter<'a> {
                         || protector.values().any(nested::holds_keys)
                         || protector.get("KeyProtectorType").is_some_and(is_password)
                     {
-                        let mut both = volume.clone();
-                        both.extend(protector);
-                        self.add_value(Value::Object(both))?;
+                        let mut record = volume.clone();
+                        record.extend(protector);
+                        self.add_value(Value::Object(record))?;
                     }
                 }
                 name if is_password(&name)
@@ -301,19 +327,20 @@ impl<'a> ObjectImporter<'a> {
                 _ => {}
             }
         }
+
         if self.rows == rows { self.add_value(Value::Object(volume)) } else { Ok(()) }
     }
 
     fn report_error(&mut self, error: &str) {
-        let what = format!("it contains an error instead of a result: {}", displayable(error));
-        self.report_incomplete(what, "an account that may read keys");
+        let symptom = format!("it contains an error instead of a result: {}", displayable(error));
+        self.report_incomplete(symptom, "an account that may read keys");
     }
 
-    fn report_incomplete(&mut self, what: String, remedy: &str) {
+    fn report_incomplete(&mut self, symptom: String, remedy: &str) {
         let source = Arc::clone(&self.source);
         self.results.incomplete.push(IncompleteSource {
             source,
-            symptom: what,
+            symptom,
             remedy: remedy.to_owned(),
         });
     }
@@ -321,14 +348,16 @@ impl<'a> ObjectImporter<'a> {
     fn finish(mut self) -> Result<(), ReadError> {
         // Any single record may lack a field that the others have.
         if self.rows > 0 {
-            self.table.check_overrides().map_err(|what| self.error(what))?;
+            self.table.check_overrides().map_err(|problem| self.error(problem))?;
         }
+
         if self.has_more {
             self.report_incomplete(
                 "it ends with a link to a further page".to_owned(),
                 "all pages: each one's @odata.nextLink is the address of the next",
             );
         }
+
         let is_directory = self.directory.is_some();
         if let Some(directory) = self.directory {
             directory.finish(false, self.results);
@@ -336,6 +365,7 @@ impl<'a> ObjectImporter<'a> {
         if self.rows > 0 || !is_directory {
             self.table.finish(self.results);
         }
+
         Ok(())
     }
 }
@@ -353,13 +383,14 @@ fn wraps_records(object: &Map<String, Value>, name: &str) -> bool {
     let is_records =
         |value: &Value| !nested::is_scalar(value) || *value == Value::Array(Vec::new());
     let is_keyless = || !object.values().any(nested::holds_keys);
+
     object.get(name).is_some_and(is_records) && (!object.iter().any(describes) || is_keyless())
 }
 
 /// Flattens a Fleet or Crypt-Server JSON object so that its fields are table columns. A computer
 /// that is referenced by number gets an id prefixed with the system that assigned the number.
 fn flatten_object(mut object: Map<String, Value>) -> Map<String, Value> {
-    let id = |of: &str, number: &Value| Value::String(format!("{of} {number}"));
+    let id = |prefix: &str, number: &Value| Value::String(format!("{prefix} {number}"));
     if object.get("encryption_key").is_some_and(Value::is_object)
         && let Some(Value::Object(key)) = object.remove("encryption_key")
     {
@@ -381,6 +412,7 @@ fn flatten_object(mut object: Map<String, Value>) -> Map<String, Value> {
         fields.insert("device_id".to_owned(), id("crypt-server computer", &number));
         return fields;
     }
+
     object
 }
 
@@ -407,13 +439,15 @@ fn attributes_of(attributes: &Map<String, Value>) -> Vec<(String, Zeroizing<Vec<
         let bytes = encoded.and_then(|encoded| STANDARD.decode(encoded).ok());
         bytes.or_else(|| text(value).map(String::into_bytes)).map(Zeroizing::new)
     };
-    let mut all = Vec::new();
+
+    let mut pairs = Vec::new();
     for (name, value) in attributes {
         let name = name.to_ascii_lowercase();
         if ATTRIBUTES.contains(&name.as_str()) {
             let values = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-            all.extend(values.iter().filter_map(bytes).map(|value| (name.clone(), value)));
+            pairs.extend(values.iter().filter_map(bytes).map(|value| (name.clone(), value)));
         }
     }
-    all
+
+    pairs
 }

@@ -20,10 +20,12 @@ const DIGITS: usize = GROUPS * GROUP_DIGITS;
 const ZEROS_REPAIR: &str = "leading zeros were missing";
 const LAST_DIGIT_REPAIR: &str =
     "its last digit was missing, as ldapsearch writes that on the next line";
-const NUMBER_REASON: &str = "was converted to a number and lost most of its digits: export it again, with dashes or as text";
+const NUMBER_REASON: &str = "was converted to a number and lost most of its digits: export it \
+     again, with dashes or as text";
 const CUT_OFF_REASON: &str =
     "was cut off to fit a column: export it with Export-Csv, or with Out-String -Width 4096";
-const AMBIGUOUS_REASON: &str = "has 5 digits in group 8: either a leading zero or the last digit is missing, and both would fit. Export it again as text";
+const AMBIGUOUS_REASON: &str = "has 5 digits in group 8: either a leading zero or the last digit \
+     is missing, and both would fit. Export it again as text";
 
 /// The metadata that an import source provides for a recovery key, such as its computer, id and
 /// creation time.
@@ -93,7 +95,9 @@ impl KeyMetadata {
     ) {
         let Self { location, computer, volume_kind, volume, created, .. } = self;
         results.add_computer(&computer);
-        let (protector, remedy) = (id, remedy.to_owned());
+
+        let protector = id;
+        let remedy = remedy.to_owned();
         let listed =
             ListedKey { protector, location, computer, volume_kind, volume, created, remedy };
         results.listed.push(listed);
@@ -136,6 +140,7 @@ impl ImportResult {
         let (Some(in_name), Some(of_object)) = (in_name, of_object) else {
             return in_name.or(of_object);
         };
+
         let is_ahead = in_name > of_object.plus_days(1);
         self.redated += u64::from(is_ahead || of_object > in_name.plus_days(1));
         Some(if is_ahead { of_object } else { in_name })
@@ -210,15 +215,18 @@ fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
     if is_cut_off(text) && !is_key(text.trim_end_matches(['.', '…'])) {
         return Err(CUT_OFF_REASON.to_owned());
     }
+
     let digits = text.bytes().filter(u8::is_ascii_digit);
     // Programs that treat a key as a number keep 15 to 17 digits and pad with zeros. A group of
     // zeros is divisible by 11, so it would pass validation.
     if digits.clone().rev().take_while(|digit| *digit == b'0').count() >= DIGITS / 2 {
         return Err(NUMBER_REASON.to_owned());
     }
+
     if let Ok(key) = RecoveryKey::parse_lenient(BITLOCKER, text) {
         return Ok((key, (digits.count() < DIGITS).then_some(ZEROS_REPAIR)));
     }
+
     let mut groups: Vec<&str> =
         text.split(|c: char| !c.is_alphanumeric()).filter(|group| !group.is_empty()).collect();
     if !text.bytes().any(|byte| byte.is_ascii_digit())
@@ -227,6 +235,7 @@ fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
     {
         return parse_non_numeric(text, &groups);
     }
+
     if groups.len() == 1 && (DIGITS - 1..=DIGITS).contains(&text.len()) {
         groups = (0..GROUPS)
             .filter_map(|at| {
@@ -234,8 +243,9 @@ fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
             })
             .collect();
     }
+
     let plain = Zeroizing::new(groups.join("-"));
-    let snapd = match RecoveryKey::parse(SNAPD, &plain) {
+    let snapd_error = match RecoveryKey::parse(SNAPD, &plain) {
         Ok(key) => return Ok((key, None)),
         Err(error) => error,
     };
@@ -243,25 +253,28 @@ fn parse_key(text: &str, is_folded: bool) -> Result<ParsedKey, String> {
         Ok(key) => return Ok((key, None)),
         Err(error) => error,
     };
+
     match (restore_last_digit(&plain), restore_leading_zeros(&groups)) {
         (Some(_), Some(_)) if !is_folded => return Err(AMBIGUOUS_REASON.to_owned()),
         (Some(key), _) => return Ok((key, Some(LAST_DIGIT_REPAIR))),
         (None, Some(key)) => return Ok((key, Some(ZEROS_REPAIR))),
         (None, None) => {}
     }
-    if let FormatError::Group { group, fault } = snapd
+
+    if let FormatError::Group { group, fault } = snapd_error
         && groups.iter().all(|group| group.len() < GROUP_DIGITS)
     {
         return Err(format!("looks like a snapd key, but group {group} {fault}"));
     }
+
     Err(match error {
         FormatError::Group { group, .. } => {
             let length = groups.get(group.saturating_sub(1)).map_or(0, |group| group.len());
-            let what = match length {
+            let problem = match length {
                 GROUP_DIGITS => "is mistyped: it isn't divisible by 11, or too great".to_owned(),
                 _ => format!("has {length} digits, not 6"),
             };
-            format!("is wrong: group {group} {what}")
+            format!("is wrong: group {group} {problem}")
         }
         FormatError::Groups(_) | FormatError::Separators => {
             let digits: usize = groups.iter().map(|group| group.len()).sum();
@@ -283,6 +296,7 @@ fn restore_last_digit(plain: &str) -> Option<RecoveryKey> {
     if last.len().saturating_add(1) != GROUP_DIGITS {
         return None;
     }
+
     let digit = char::from_digit(last.parse::<u32>().ok()? % 11, 10)?;
     let mut whole = Zeroizing::new(String::with_capacity(plain.len().saturating_add(1)));
     whole.push_str(plain);
@@ -304,22 +318,27 @@ fn parse_non_numeric(text: &str, groups: &[&str]) -> Result<ParsedKey, String> {
     if let Ok(key) = RecoveryKey::parse_lenient(ProtectorKind::Luks2RecoveryKey, text) {
         return Ok((key, None));
     }
+
     // A passphrase that is in one case only has been converted, or is an id.
     if let Ok(key) = RecoveryKey::parse(ProtectorKind::FleetPassphrase, text)
         && is_fleet(text)
     {
         return Ok((key, None));
     }
+
     Err(if is_scientific_notation(text) {
         NUMBER_REASON
     } else if text.starts_with("gAAAA") {
-        "is still encrypted: export it with the server's own program (Crypt-Server: manage.py dumpdata server), not out of its database"
+        "is still encrypted: export it with the server's own program (Crypt-Server: manage.py \
+         dumpdata server), not out of its database"
     } else if text.starts_with("0x") {
-        "is still encrypted: have the database decrypt it (ConfigMgr: RecoveryAndHardwareCore.DecryptString(RecoveryKey, DEFAULT))"
+        "is still encrypted: have the database decrypt it (ConfigMgr: \
+         RecoveryAndHardwareCore.DecryptString(RecoveryKey, DEFAULT))"
     } else if groups.len() == 6 && groups.iter().all(|group| group.len() == 4) {
         "is a recovery key of FileVault (macOS), which is not supported"
     } else {
-        "is neither a recovery password of BitLocker nor a recovery key of systemd, snapd or Fleet for LUKS2"
+        "is neither a recovery password of BitLocker nor a recovery key of systemd, snapd or \
+         Fleet for LUKS2"
     }
     .to_owned())
 }

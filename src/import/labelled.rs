@@ -30,6 +30,7 @@ fn parse(line: &str, labels: Labels) -> Option<(&str, &str, &str)> {
     let is_label = label.chars().all(|c| c.is_alphabetic() || " -'_".contains(c))
         && !label.ends_with(' ')
         && !plain(label).starts_with("msfve");
+
     let unknown = (labels == Labels::All && !value.is_empty()).then_some(label);
     Some((field_of(&plain(label)).or(unknown).filter(|_| is_label)?, label, value.trim()))
 }
@@ -37,15 +38,17 @@ fn parse(line: &str, labels: Labels) -> Option<(&str, &str, &str)> {
 /// Returns the labels to read if the lines hold labelled records. In the output of `manage-bde` and
 /// in a saved key file, the key has a line of its own and its id has another label.
 pub(super) fn detect(lines: &[&str]) -> Option<Labels> {
-    let all: Vec<_> = lines.iter().filter_map(|line| parse(line, Labels::All)).collect();
-    let has_label = |name: &str| all.iter().any(|(_, label, _)| plain(label) == name);
-    let has_field = |name: &str| all.iter().any(|(field, ..)| *field == name);
+    let parsed: Vec<_> = lines.iter().filter_map(|line| parse(line, Labels::All)).collect();
+    let has_label = |name: &str| parsed.iter().any(|(_, label, _)| plain(label) == name);
+    let has_field = |name: &str| parsed.iter().any(|(field, ..)| *field == name);
     let is_viewer = has_label("recoverypassword") && has_label("passwordid");
-    let has_key = all.iter().any(|(.., value)| is_key(value));
+    let has_key = parsed.iter().any(|(.., value)| is_key(value));
+
     if is_viewer && !has_key || has_key && ["key", "id", "computer"].into_iter().all(has_field) {
         return Some(Labels::Known);
     }
-    (has_key && all.iter().any(|(.., value)| !is_key(value))).then_some(Labels::All)
+
+    (has_key && parsed.iter().any(|(.., value)| !is_key(value))).then_some(Labels::All)
 }
 
 /// One labelled value of a record.
@@ -65,20 +68,27 @@ pub(super) fn read(
 ) -> Result<(), ReadError> {
     // Windows prints the id of a key with the label "ID".
     let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides).with_id_of_key();
+
     let mut add_row = |record: &[Value], line| {
         let labels: Vec<&str> = record.iter().map(|value| value.label.as_str()).collect();
-        table.set_header(&labels).map_err(|what| input.malformed(line, what))?;
+        table.set_header(&labels).map_err(|problem| input.malformed(line, problem))?;
         let cells = record.iter().map(|value| Some(value.text.clone())).collect();
         table.add_row(&Row { location: input.location(line), cells }, results);
         Ok::<(), ReadError>(())
     };
-    let (mut order, mut record) = (Vec::<String>::new(), Vec::<Value>::new());
-    let (mut first, mut next) = (0, 0);
+
+    let mut order = Vec::<String>::new();
+    let mut record = Vec::<Value>::new();
+    let mut first = 0;
+    let mut next = 0;
     for number in 1.. {
         let Some(line) = text::line(text).map_err(|error| input.unreadable(error))? else { break };
         let line = Zeroizing::new(text::decode(&line));
-        let fits = |field: &str| order.len() < MAX_LABELS || order.iter().any(|it| it == field);
-        let Some((field, label, value)) = parse(&line, labels).filter(|it| fits(it.0)) else {
+
+        let fits =
+            |field: &str| order.len() < MAX_LABELS || order.iter().any(|known| known == field);
+        let Some((field, label, value)) = parse(&line, labels).filter(|(field, ..)| fits(field))
+        else {
             let is_open = |last: &&mut Value| {
                 last.field == "key" && !is_key(&last.text) && last.text.len() < MAX_RECORD_BYTES
             };
@@ -90,12 +100,17 @@ pub(super) fn read(
             }
             continue;
         };
-        let at = order.iter().position(|known| *known == field).unwrap_or_else(|| {
-            order.insert(next, field.to_owned());
-            next
-        });
+
+        let at = match order.iter().position(|known| *known == field) {
+            Some(at) => at,
+            None => {
+                order.insert(next, field.to_owned());
+                next
+            }
+        };
         if at < next {
             add_row(&record, first)?;
+
             // A computer that is named first applies to all keys below it.
             let chosen = input.overrides.get("computer").map(|name| plain(name));
             let first_known = order.iter().position(|field| field_of(field).is_some());
@@ -106,16 +121,20 @@ pub(super) fn read(
                 is_computer && is_heading(&value.field)
             });
         }
+
         if at < next || first == 0 {
             first = number;
         }
         next = at + 1;
+
         let text = Zeroizing::new(value.to_owned());
         record.push(Value { field: field.to_owned(), label: label.to_owned(), text });
     }
+
     if !record.is_empty() {
         add_row(&record, first)?;
     }
+
     table.finish(results);
     Ok(())
 }

@@ -26,22 +26,27 @@ pub(super) fn read(
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let mut ldif = LdifParser::new(input);
+
     // The current line joined with its continuation lines, and the number of its first line.
-    let (mut whole, mut begin) = (Zeroizing::new(Vec::new()), 0);
+    let mut whole = Zeroizing::new(Vec::new());
+    let mut begin = 0;
     for number in input.offset + 1.. {
         let Some(line) = text::line(text).map_err(|error| input.unreadable(error))? else { break };
         match line.strip_prefix(b" ") {
             Some(rest) if !whole.is_empty() => whole.extend_from_slice(rest),
             _ => {
                 ldif.line(begin, &whole, results)?;
-                (whole, begin) = (line, number);
+                whole = line;
+                begin = number;
             }
         }
+
         if whole.len().saturating_add(ldif.bytes) >= MAX_RECORD_BYTES {
-            let what = format!("the entry at line {begin} is longer than 1 MiB");
-            return Err(input.unreadable(io::Error::other(what)));
+            let problem = format!("the entry at line {begin} is longer than 1 MiB");
+            return Err(input.unreadable(io::Error::other(problem)));
         }
     }
+
     ldif.line(begin, &whole, results)?;
     Ok(ldif.finish(results)?)
 }
@@ -97,12 +102,14 @@ impl LdifParser {
             self.referral(&String::from_utf8_lossy(url), results);
             return Ok(());
         }
+
         // With -L, ldapsearch writes everything that is not LDIF as comments.
         let line =
             line.strip_prefix(b"# pagedresults").map_or(line, |_| line.get(2..).unwrap_or(line));
         if line.starts_with(b"#") {
             return Ok(());
         }
+
         let is_name =
             |colon: &usize| !line.get(..*colon).unwrap_or_default().trim_ascii().contains(&b' ');
         let Some(colon) = line.iter().position(|byte| *byte == b':').filter(is_name) else {
@@ -110,6 +117,7 @@ impl LdifParser {
             return Ok(());
         };
         let (name, value) = line.split_at(colon);
+
         // AdFind prefixes attributes with ">" and Ldp with a tab. Neither writes base64.
         let is_listing = matches!(name, [b'>' | b'\t', ..]);
         let value =
@@ -117,6 +125,7 @@ impl LdifParser {
         let name =
             String::from_utf8_lossy(name).trim_matches(['>', ' ', '\t']).to_ascii_lowercase();
         let name = name.split(';').next().unwrap_or_default();
+
         let (is_file, value) = match value {
             [b':', b':', value @ ..] => (false, self.decode(name, value, number, results)),
             [b':', b'<', ..] => (true, Vec::new()),
@@ -125,6 +134,7 @@ impl LdifParser {
         };
         let value = Zeroizing::new(value);
         let text = || String::from_utf8_lossy(&value).into_owned();
+
         match name {
             "dn" => {
                 // Lines filtered by grep have no empty lines between entries.
@@ -144,6 +154,7 @@ impl LdifParser {
             }
             _ => return Ok(()),
         }
+
         if self.entry.location.line == 0 {
             self.entry.location.line = number;
         }
@@ -160,6 +171,7 @@ impl LdifParser {
                 remedy: "the file as it was exported".to_owned(),
             });
         }
+
         decoded.unwrap_or_default()
     }
 
@@ -167,7 +179,9 @@ impl LdifParser {
     /// queried too, as the LDAP reader does.
     fn referral(&self, url: &str, results: &mut ImportResult) {
         let Some(domain) = other_domain(url.trim()) else { return };
-        let (source, domain) = (&self.source, displayable(&domain));
+
+        let source = &self.source;
+        let domain = displayable(&domain);
         let note = format!("{source} has no keys of {domain}: ask a domain controller there too");
         results.note_once(&note, &note);
     }
@@ -208,6 +222,7 @@ impl LdifParser {
     fn end_entry(&mut self, results: &mut ImportResult) -> Result<(), SpillError> {
         let mut entry = mem::replace(&mut self.entry, entry(&self.source));
         self.bytes = 0;
+
         let earlier = mem::take(&mut self.unseparated);
         if is_split_certain(&earlier, &entry)? {
             for entry in earlier.iter() {
@@ -217,15 +232,17 @@ impl LdifParser {
             // An entry with several keys or ids is refused.
             entry = join(&earlier, entry, results)?;
         }
+
         if mem::take(&mut self.is_password_external) {
             let ParsedDn { id, computer, .. } = ParsedDn::new(&entry.dn);
-            let why = "has its password in a separate file: export it without -t and -tt";
-            let (location, computer) = (entry.location, computer.name);
+            let reason = "has its password in a separate file: export it without -t and -tt";
+            let location = entry.location;
+            let computer = computer.name;
             results.refused.push(RefusedKey {
                 location,
                 computer,
                 protector: id,
-                reason: why.to_owned(),
+                reason: reason.to_owned(),
             });
         } else if !entry.dn.is_empty()
             || entry.attributes.iter().any(|(name, _)| {
@@ -235,11 +252,13 @@ impl LdifParser {
         {
             self.directory.add_entry(entry, results);
         }
+
         Ok(())
     }
 
     fn finish(mut self, results: &mut ImportResult) -> Result<(), SpillError> {
         self.end_entry(results)?;
+
         if self.has_more {
             results.incomplete.push(IncompleteSource {
                 source: Arc::clone(&self.source),
@@ -247,12 +266,15 @@ impl LdifParser {
                 remedy: PAGED_SEARCH_REMEDY.to_owned(),
             });
         }
+
         if self.skipped_packages > 0 {
             results.notes.push(format!(
-                "{}: {} key packages are skipped because the file does not contain them as base64 (ldapsearch: without -t).",
+                "{}: {} key packages are skipped because the file does not contain them as base64 \
+                 (ldapsearch: without -t).",
                 self.source, self.skipped_packages
             ));
         }
+
         self.directory.finish(self.is_complete, results);
         Ok(())
     }
@@ -267,11 +289,13 @@ fn is_split_certain(earlier: &SpillList<Entry>, last: &Entry) -> Result<bool, Sp
         let mut names = entry.attributes.iter().map(|(name, _)| name);
         names.all(|name| last.value(name).is_some() && (seen.insert(name) || name == "objectclass"))
     };
+
     for entry in earlier.iter() {
         if !fits(&entry?) {
             return Ok(false);
         }
     }
+
     Ok(earlier.is_empty() || fits(last))
 }
 
@@ -282,11 +306,13 @@ fn join(
     last: Entry,
     results: &mut ImportResult,
 ) -> Result<Entry, SpillError> {
-    let (mut joined, mut location) = (entry(&last.location.source), None);
+    let mut joined = entry(&last.location.source);
+    let mut location = None;
     for part in earlier.iter().chain([Ok(last)]) {
         let part = part?;
         location.get_or_insert(part.location);
         joined.dn = part.dn;
+
         for (name, value) in part.attributes {
             let mut values = joined.attributes.iter().filter(|(other, _)| *other == name);
             let is_kept = match name.as_str() {
@@ -302,6 +328,7 @@ fn join(
             }
         }
     }
+
     Ok(Entry { location: location.unwrap_or(joined.location), ..joined })
 }
 

@@ -90,6 +90,7 @@ pub fn read(
 ) -> Result<(), ReadError> {
     let name: Arc<str> = name.into();
     let failed = |error| ReadError::Io { name: Arc::clone(&name), error };
+
     // Check this before decoding the file as text: a binary key of 16 bytes may start like any
     // encoding.
     let head = text::head(&mut reader).map_err(failed)?;
@@ -97,6 +98,7 @@ pub fn read(
         keys.add_to(&name, results);
         return Ok(());
     }
+
     let seen = unread::SeenKeys::default();
     results.handled = unread::HandledKeys::default();
     let mut text = text::open(head, reader, &seen);
@@ -106,13 +108,17 @@ pub fn read(
         offset: 0,
         skipped: SkippedLines::default(),
     };
+
     check_is_text(text.fill_buf().map_err(failed)?)
-        .map_err(|what| input.malformed(1, what.to_owned()))?;
-    let (mut sections, mut has_data) = (Sections::new(text, input.skipped.clone()), false);
+        .map_err(|problem| input.malformed(1, problem.to_owned()))?;
+
+    let mut sections = Sections::new(text, input.skipped.clone());
+    let mut has_data = false;
     while let Some(first_line) = sections.next_section() {
         input.offset = first_line - 1;
         has_data |= read_section(&mut input, &mut sections, results)?;
     }
+
     if !has_data {
         results.incomplete.push(IncompleteSource {
             source: Arc::clone(&name),
@@ -120,6 +126,7 @@ pub fn read(
             remedy: "a table with column names, LDIF or JSON".to_owned(),
         });
     }
+
     input.skipped.report(&name, results)?;
     let handled = std::mem::take(&mut results.handled);
     results.incomplete.extend(seen.unread(&name, &handled)?);
@@ -130,12 +137,14 @@ fn check_is_text(head: &[u8]) -> Result<(), &'static str> {
     if head.starts_with(b"PK\x03") || head.starts_with(b"PK\x05") {
         return Err("this is a workbook or an archive: save the table as CSV");
     }
+
     // bcp writes a zero byte for an empty string, so a zero byte in a field of its own is text.
     let is_border = |byte: &u8| b"\t,;|\r\n".contains(byte);
-    let is_binary = |bytes: &[u8]| matches!(bytes, [one, 0] | [0, one] if !is_border(one));
+    let is_binary = |bytes: &[u8]| matches!(bytes, [byte, 0] | [0, byte] if !is_border(byte));
     if head.windows(2).any(is_binary) {
         return Err("this is not a text file: expected LDIF, CSV or JSON (bcp: use -c or -w)");
     }
+
     Ok(())
 }
 
@@ -150,21 +159,24 @@ fn read_section(
     let raw: Vec<&[u8]> = head.split_inclusive(|byte| *byte == b'\n').collect();
     let lines: Vec<_> = raw.iter().map(|line| Zeroizing::new(text::decode(line))).collect();
     let lines: Vec<&str> = lines.iter().map(|line| line.trim_end_matches('\n')).collect();
+
     let data = match detect::find_data(&lines, input.overrides) {
-        None if input.offset == 0 && !sections.is_before_prompt() => {
-            Some(detect::fallback(&lines).map_err(|what| input.malformed(1, what.to_owned()))?)
-        }
+        None if input.offset == 0 && !sections.is_before_prompt() => Some(
+            detect::fallback(&lines).map_err(|problem| input.malformed(1, problem.to_owned()))?,
+        ),
         data => data,
     };
-    let before = data.as_ref().map_or(lines.len(), |(before, _)| *before);
-    for line in lines.iter().take(before) {
+
+    let skipped_lines = data.as_ref().map_or(lines.len(), |(skipped_lines, _)| *skipped_lines);
+    for line in lines.iter().take(skipped_lines) {
         if !text::is_blank_or_comment(line) && !csv::is_rule(line) {
             input.skip(1);
         }
         input.offset += 1;
     }
+
     let Some((_, format)) = data else { return Ok(false) };
-    let start = raw.iter().take(before).map(|line| line.len()).sum();
+    let start = raw.iter().take(skipped_lines).map(|line| line.len()).sum();
     let mut text = BufReader::new(head.get(start..).unwrap_or_default().chain(sections));
     match format {
         Format::Json { is_in_rows } => json::read(input, text, is_in_rows, results),
@@ -176,9 +188,10 @@ fn read_section(
         Format::Saved => saved::read(input, &mut text, results).map_err(|e| input.unreadable(e)),
         Format::Columns { sample } => columns::read(input, &mut text, sample, results),
         Format::Delimited { delimiter, sample } => {
-            csv::read(input, text, (delimiter, sample), results)
+            csv::read(input, text, delimiter, sample, results)
         }
     }?;
+
     Ok(true)
 }
 

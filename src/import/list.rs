@@ -30,12 +30,16 @@ pub(super) fn read(
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
-    let (mut names, mut cells): (Vec<String>, Vec<Zeroizing<String>>) = Default::default();
-    let (mut first, mut is_grouped) = (0, false);
+    let mut names = Vec::<String>::new();
+    let mut cells = Vec::<Zeroizing<String>>::new();
+    let mut first = 0;
+    let mut is_grouped = false;
+
     for number in 1.. {
         let bytes = text::line(text).map_err(|error| input.unreadable(error))?;
         let line =
             Zeroizing::new(bytes.as_ref().map(|line| text::decode(line)).unwrap_or_default());
+
         if let Some((name, value)) = line.split_once(':').filter(|_| is_property(&line)) {
             if names.is_empty() {
                 first = number;
@@ -45,7 +49,7 @@ pub(super) fn read(
         } else if line.trim().is_empty() {
             if !names.is_empty() {
                 let titles: Vec<&str> = names.iter().map(String::as_str).collect();
-                table.set_header(&titles).map_err(|what| input.malformed(first, what))?;
+                table.set_header(&titles).map_err(|problem| input.malformed(first, problem))?;
                 let cells = std::mem::take(&mut cells).into_iter().map(Some).collect();
                 table.add_row(&Row { location: input.location(first), cells }, results);
                 names.clear();
@@ -61,10 +65,12 @@ pub(super) fn read(
         } else {
             input.skip(number);
         }
+
         if bytes.is_none() {
             break;
         }
     }
+
     table.finish(results);
     Ok(())
 }

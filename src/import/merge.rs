@@ -61,14 +61,26 @@ pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
     let mut counts = Counts { redated: results.redated, ..Counts::default() };
     let keys = resolve_dates(keys, &results.date_columns)?;
     let (keys, listed) = resolve_listed(keys, listed, &refused)?;
-    let keys =
-        apply_aliases(keys, &aliases, |key| key.computer.clone(), |key, to| key.computer = to)?;
-    let listed =
-        apply_aliases(listed, &aliases, |key| key.computer.clone(), |key, to| key.computer = to)?;
-    let computers = apply_aliases(computers, &aliases, Computer::clone, |from, to| *from = to)?;
+
+    let keys = apply_aliases(
+        keys,
+        &aliases,
+        |key| key.computer.clone(),
+        |key, target| key.computer = target,
+    )?;
+    let listed = apply_aliases(
+        listed,
+        &aliases,
+        |key| key.computer.clone(),
+        |key, target| key.computer = target,
+    )?;
+    let computers =
+        apply_aliases(computers, &aliases, Computer::clone, |computer, target| *computer = target)?;
     let by_name = |key: &RefusedKey| Computer { name: key.computer.clone(), ..Computer::default() };
-    let refused = apply_aliases(refused, &aliases, by_name, |key, to| key.computer = to.name)?;
+    let refused =
+        apply_aliases(refused, &aliases, by_name, |key, target| key.computer = target.name)?;
     drop(aliases);
+
     let mut merged = MergedImport {
         keys: SpillList::sorted(by_id),
         without_key: SpillList::sorted(Computer::order),
@@ -79,10 +91,12 @@ pub fn merge(results: ImportResult) -> Result<MergedImport, SpillError> {
         proposals: results.proposals,
         ..MergedImport::default()
     };
+
     let keys = normalise_domains(keys, &computers)?;
     let keys = merged.remove_duplicates(keys, &mut counts)?;
     let keys = merged.refuse_ambiguous(keys)?;
     merged.add_by_computer(keys, &computers, &mut counts)?;
+
     counts.add_notes(&mut merged.notes);
     merged.report_incomplete()?;
     merged.check()?;
@@ -97,46 +111,50 @@ fn resolve_dates(
     if !columns.iter().any(DateColumn::has_ambiguous_dates) {
         return Ok(keys);
     }
+
     let mut resolved = keys.empty_like();
-    for found in keys.iter() {
-        let mut found = found?;
-        if let Some(date) = found.ambiguous_date.take() {
-            found.created = columns.get(date.column).and_then(|column| column.resolve(date));
+    for key in keys.iter() {
+        let mut key = key?;
+        if let Some(date) = key.ambiguous_date.take() {
+            key.created = columns.get(date.column).and_then(|column| column.resolve(date));
         }
-        resolved.push(found);
+        resolved.push(key);
     }
+
     Ok(resolved)
 }
 
-fn by_id(found: &FoundKey, key: &mut SortKey<'_>) {
-    key.id(found.protector).number(found.location.line);
+fn by_id(found_key: &FoundKey, key: &mut SortKey<'_>) {
+    key.id(found_key.protector).number(found_key.location.line);
 }
 
 /// Sorts by the secret first, then records with an id before those without, then the most complete
 /// and the newest record.
-fn by_secret(found: &FoundKey, key: &mut SortKey<'_>) {
-    let Computer { name, domain, .. } = &found.computer;
-    key.text(found.key.expose_secret()).flag(found.protector.is_none()).id(found.protector);
-    key.flag(found.deleted).flag(name.is_empty()).flag(is_unnamed(&found.computer));
+fn by_secret(found_key: &FoundKey, key: &mut SortKey<'_>) {
+    let Computer { name, domain, .. } = &found_key.computer;
+    key.text(found_key.key.expose_secret())
+        .flag(found_key.protector.is_none())
+        .id(found_key.protector);
+    key.flag(found_key.deleted).flag(name.is_empty()).flag(is_unnamed(&found_key.computer));
     key.flag(domain.is_empty());
-    for identifier in found.computer.identifiers() {
+    for identifier in found_key.computer.identifiers() {
         key.flag(identifier.is_empty());
     }
-    key.flag(found.repaired.is_some());
-    newest_first(found.created, key);
+    key.flag(found_key.repaired.is_some());
+    newest_first(found_key.created, key);
     key.text(name);
 }
 
 /// Sorts by host name, then by computer and volume, with the newest key of each volume first.
-fn by_volume(found: &FoundKey, key: &mut SortKey<'_>) {
-    found.computer.by_name(key);
-    found.computer.order(key);
-    match &found.volume {
+fn by_volume(found_key: &FoundKey, key: &mut SortKey<'_>) {
+    found_key.computer.by_name(key);
+    found_key.computer.order(key);
+    match &found_key.volume {
         None => key.flag(false).uuid(None),
         Some(VolumeName::Guid(id)) => key.flag(false).uuid(Some(VolumeId::as_bytes(id))),
         Some(VolumeName::Label(label)) => key.flag(true).text(label),
     };
-    newest_first(found.created, key);
+    newest_first(found_key.created, key);
 }
 
 fn newest_first(created: Option<Timestamp>, key: &mut SortKey<'_>) {
@@ -153,39 +171,49 @@ fn resolve_listed(
     if listed.is_empty() {
         return Ok((keys, listed));
     }
+
     let mut refused_ids = SpillList::<ProtectorId>::sorted(|id, key| _ = key.id(Some(*id)));
     for refused in refused.iter() {
         refused_ids.extend(refused?.protector);
     }
-    let (mut completed, mut withheld) = (keys.empty_like(), listed.empty_like());
+
+    let mut completed = keys.empty_like();
+    let mut withheld = listed.empty_like();
     let keys = keys.into_sorted(by_id)?;
-    let (mut keys, mut listed, mut refused_ids) = (keys.iter(), listed.iter(), refused_ids.iter());
+    let mut keys = keys.iter();
+    let mut listed = listed.iter();
+    let mut refused_ids = refused_ids.iter();
+
     while let Some(mut last) = listed.next().transpose()? {
         let id = last.protector;
         while let Some(later) = listed.next_if(|later| later.protector == id)? {
             last = later;
         }
-        while let Some(found) = keys.next_if(|found| found.protector < Some(id))? {
-            completed.push(found);
+
+        while let Some(key) = keys.next_if(|key| key.protector < Some(id))? {
+            completed.push(key);
         }
-        if keys.peek()?.is_none_or(|found| found.protector != Some(id)) {
+
+        if keys.peek()?.is_none_or(|key| key.protector != Some(id)) {
             if !refused_ids.skip_to(&id)? {
                 withheld.push(last);
             }
             continue;
         }
-        while let Some(mut found) = keys.next_if(|found| found.protector == Some(id))? {
-            if found.computer.name.is_empty() {
-                found.computer.clone_from(&last.computer);
-                found.volume_kind = last.volume_kind;
-                found.volume = found.volume.or_else(|| last.volume.clone());
-                found.created = found.created.or(last.created);
+
+        while let Some(mut key) = keys.next_if(|key| key.protector == Some(id))? {
+            if key.computer.name.is_empty() {
+                key.computer.clone_from(&last.computer);
+                key.volume_kind = last.volume_kind;
+                key.volume = key.volume.or_else(|| last.volume.clone());
+                key.created = key.created.or(last.created);
             }
-            completed.push(found);
+            completed.push(key);
         }
     }
-    for found in keys {
-        completed.push(found?);
+
+    for key in keys {
+        completed.push(key?);
     }
     Ok((completed, withheld))
 }
@@ -196,20 +224,25 @@ fn normalise_domains(
     keys: SpillList<FoundKey>,
     computers: &SpillList<Computer>,
 ) -> Result<SpillList<FoundKey>, SpillError> {
-    let (mut computers, mut normalised) = (computers.iter(), SpillList::sorted(by_secret));
+    let mut computers = computers.iter();
+    let mut normalised = SpillList::sorted(by_secret);
     let mut group = SameName::read(&mut computers)?;
-    for found in keys.iter() {
-        let mut found = found?;
-        let name = found.computer.name.to_lowercase();
+
+    for key in keys.iter() {
+        let mut key = key?;
+        let name = key.computer.name.to_lowercase();
         while group.as_ref().is_some_and(|group| group.name < name) {
             group = SameName::read(&mut computers)?;
         }
+
         if let Some(group) = group.as_ref().filter(|group| group.name == name) {
-            group.normalise(&mut found.computer);
+            group.normalise(&mut key.computer);
         }
-        found.deleted |= found.computer.deleted;
-        normalised.push(found);
+
+        key.deleted |= key.computer.deleted;
+        normalised.push(key);
     }
+
     Ok(normalised)
 }
 
@@ -221,7 +254,8 @@ impl MergedImport {
         keys: SpillList<FoundKey>,
         counts: &mut Counts,
     ) -> Result<SpillList<FoundKey>, SpillError> {
-        let (mut keys, mut distinct) = (keys.iter(), SpillList::sorted(by_id));
+        let mut keys = keys.iter();
+        let mut distinct = SpillList::sorted(by_id);
         while let Some(mut kept) = keys.next().transpose()? {
             while let Some(mut next) = keys.next_if(|next| {
                 next.key == kept.key
@@ -240,6 +274,7 @@ impl MergedImport {
             }
             distinct.push(kept);
         }
+
         Ok(distinct)
     }
 
@@ -249,7 +284,8 @@ impl MergedImport {
         &mut self,
         keys: SpillList<FoundKey>,
     ) -> Result<SpillList<FoundKey>, SpillError> {
-        let (mut keys, mut remaining) = (keys.iter(), SpillList::sorted(by_volume));
+        let mut keys = keys.iter();
+        let mut remaining = SpillList::sorted(by_volume);
         while let Some(first) = keys.next().transpose()? {
             let has_same_id =
                 |key: &FoundKey| key.protector.is_some() && key.protector == first.protector;
@@ -258,23 +294,26 @@ impl MergedImport {
                 continue;
             };
             let second = second.location.clone();
-            let mut refuse = |found: &FoundKey| {
-                let other =
-                    if found.location == first.location { &second } else { &first.location };
+
+            let mut refuse = |key: &FoundKey| {
+                let other = if key.location == first.location { &second } else { &first.location };
                 self.refused.push(RefusedKey {
-                    location: found.location.clone(),
-                    computer: found.computer.name.clone(),
-                    protector: found.protector,
+                    location: key.location.clone(),
+                    computer: key.computer.name.clone(),
+                    protector: key.protector,
                     reason: format!(
-                        "differs from the key with the same id at {other}: find out which one is right"
+                        "differs from the key with the same id at {other}: find out which one is \
+                         right"
                     ),
                 });
             };
+
             refuse(&first);
-            while let Some(found) = keys.next_if(has_same_id)? {
-                refuse(&found);
+            while let Some(key) = keys.next_if(has_same_id)? {
+                refuse(&key);
             }
         }
+
         Ok(remaining)
     }
 
@@ -286,38 +325,41 @@ impl MergedImport {
         computers: &SpillList<Computer>,
         counts: &mut Counts,
     ) -> Result<(), SpillError> {
-        let (mut keys, mut computers) = (keys.iter(), computers.iter());
+        let mut keys = keys.iter();
+        let mut computers = computers.iter();
         while let Some(group) = SameName::read(&mut computers)? {
             let mut with_key = BTreeSet::new();
-            while let Some(found) = keys.peek()? {
-                let name = found.computer.name.to_lowercase();
+            while let Some(key) = keys.peek()? {
+                let name = key.computer.name.to_lowercase();
                 if name > group.name {
                     break;
                 }
                 if name == group.name {
-                    let domain = found.computer.domain.to_lowercase();
-                    with_key.insert((domain, found.computer.identifiers().map(String::clone)));
+                    let domain = key.computer.domain.to_lowercase();
+                    with_key.insert((domain, key.computer.identifiers().map(String::clone)));
                 }
                 self.add_next_computer(&mut keys, counts)?;
             }
+
             self.computers += group.computers.len();
             counts.shared_names += u64::from(group.has_several_machines());
             self.without_key.extend(group.computers.into_iter().filter(|computer| {
                 let domain = computer.domain.to_lowercase();
-                let own = computer.identifiers();
-                !computer.deleted
-                    && !with_key.iter().any(|(other_domain, other)| {
+                let identifiers = computer.identifiers();
+                let is_same_computer =
+                    |(other_domain, other_identifiers): &(String, [String; 3])| {
+                        let mut pairs = identifiers.iter().zip(other_identifiers);
                         may_be_same_domain(&domain, other_domain)
-                            && own
-                                .iter()
-                                .zip(other)
-                                .all(|(own, other)| own.is_empty() || *own == other)
-                    })
+                            && pairs.all(|(value, other)| value.is_empty() || *value == other)
+                    };
+                !computer.deleted && !with_key.iter().any(is_same_computer)
             }));
         }
+
         while keys.peek()?.is_some() {
             self.add_next_computer(&mut keys, counts)?;
         }
+
         Ok(())
     }
 
@@ -329,26 +371,32 @@ impl MergedImport {
         keys: &mut Records<'_, FoundKey>,
         counts: &mut Counts,
     ) -> Result<(), SpillError> {
-        let Some(computer) = keys.peek()?.map(|found| found.computer.clone()) else {
+        let Some(computer) = keys.peek()?.map(|key| key.computer.clone()) else {
             return Ok(());
         };
+
         // Keys without a computer may come from different computers, so none replaces another.
         let has_name = !computer.name.is_empty();
-        let (mut newest, mut system_volume, mut has_several) = (None, None, false);
-        while let Some(mut found) = keys.next_if(|found| found.computer == computer)? {
-            let is_system = found.volume_kind == VolumeKind::OperatingSystem;
-            if has_name && (found.volume.is_some() || is_system) {
-                newest.take_if(|(volume, _)| *volume != found.volume);
-                let (_, time) = newest.get_or_insert_with(|| (found.volume.clone(), found.created));
-                found.disclosed &= found.created >= *time || found.created.is_none();
+        let mut newest = None;
+        let mut system_volume = None;
+        let mut has_several = false;
+        while let Some(mut key) = keys.next_if(|key| key.computer == computer)? {
+            let is_system = key.volume_kind == VolumeKind::OperatingSystem;
+            if has_name && (key.volume.is_some() || is_system) {
+                newest.take_if(|(volume, _)| *volume != key.volume);
+                let (_, time) = newest.get_or_insert_with(|| (key.volume.clone(), key.created));
+                key.disclosed &= key.created >= *time || key.created.is_none();
             }
-            if let Some(volume) = found.volume.as_ref().filter(|_| has_name && is_system) {
+
+            if let Some(volume) = key.volume.as_ref().filter(|_| has_name && is_system) {
                 has_several |= system_volume.get_or_insert_with(|| volume.clone()) != volume;
             }
-            counts.without_computer += u64::from(!has_name && found.protector.is_some());
+
+            counts.without_computer += u64::from(!has_name && key.protector.is_some());
             counts.only_device_id += u64::from(super::fields::is_guid(&computer.name));
-            self.keys.push(found);
+            self.keys.push(key);
         }
+
         counts.several_system_volumes += u64::from(has_several);
         Ok(())
     }
@@ -360,10 +408,12 @@ impl MergedImport {
             let ListedKey { location, remedy, .. } = listed?;
             *missing.entry((location.source, remedy)).or_default() += 1;
         }
+
         self.incomplete.extend(missing.into_iter().map(|((source, remedy), count)| {
             let symptom = format!("recovery keys that it lists without their secret: {count}");
             IncompleteSource { source, symptom, remedy }
         }));
+
         if self.keys.is_empty() && self.refused.is_empty() && self.incomplete.is_empty() {
             self.incomplete.push(IncompleteSource {
                 source: "all sources".into(),
@@ -371,6 +421,7 @@ impl MergedImport {
                 remedy: REQUIRED_RIGHTS.to_owned(),
             });
         }
+
         Ok(())
     }
 
@@ -383,7 +434,7 @@ impl MergedImport {
 
 impl Counts {
     fn add_notes(&self, notes: &mut SpillList<String>) {
-        let all = [
+        let findings = [
             (
                 self.without_computer,
                 "keys without a computer, which can be found only by their ids",
@@ -396,18 +447,21 @@ impl Counts {
             ),
             (
                 self.several_system_volumes,
-                "computers with keys of several volumes that are all listed as operating system volumes",
+                "computers with keys of several volumes that are all listed as operating system \
+                 volumes",
                 " Some may be data volumes, because Active Directory does not record the kind.",
             ),
             (
                 self.repeated,
-                "records that repeat a key, for example after a computer was deleted and joined again",
+                "records that repeat a key, for example after a computer was deleted and joined \
+                 again",
                 " Each key is imported once.",
             ),
             (
                 self.shared_names,
                 "computer names that the sources use for several serial numbers or device ids",
-                " Each becomes a device of its own, also if it is one machine that was joined again.",
+                " Each becomes a device of its own, also if it is one machine that was joined \
+                 again.",
             ),
             (
                 self.only_device_id,
@@ -415,8 +469,10 @@ impl Counts {
                 " Either the device was deleted, or the list of devices is not among the sources.",
             ),
         ];
-        let found = all.into_iter().filter(|(count, ..)| *count > 0);
-        notes.extend(found.map(|(count, what, more)| format!("{what}: {count}.{more}")));
+
+        let nonzero = findings.into_iter().filter(|(count, ..)| *count > 0);
+        notes
+            .extend(nonzero.map(|(count, subject, advice)| format!("{subject}: {count}.{advice}")));
     }
 }
 
@@ -426,13 +482,13 @@ fn is_unnamed(computer: &Computer) -> bool {
 }
 
 /// Returns true if two records name different computers. One of them may lack the domain.
-fn are_different(one: &Computer, other: &Computer) -> bool {
-    let has_domains = !one.domain.is_empty() && !other.domain.is_empty();
-    !is_unnamed(one)
+fn are_different(computer: &Computer, other: &Computer) -> bool {
+    let has_domains = !computer.domain.is_empty() && !other.domain.is_empty();
+    !is_unnamed(computer)
         && !is_unnamed(other)
-        && (!one.name.eq_ignore_ascii_case(&other.name)
-            || identifiers_differ(one.identifiers(), other.identifiers())
-            || has_domains && !one.domain.eq_ignore_ascii_case(&other.domain))
+        && (!computer.name.eq_ignore_ascii_case(&other.name)
+            || identifiers_differ(computer.identifiers(), other.identifiers())
+            || has_domains && !computer.domain.eq_ignore_ascii_case(&other.domain))
 }
 
 impl FoundKey {

@@ -34,6 +34,7 @@ impl ParsedDn {
         let parts = if dn.contains('=') { parts(&unescape_csvde(dn)) } else { canonical_parts(dn) };
         let id = parts.first().and_then(|(_, name)| id_in_name(name));
         let created = parts.first().filter(|_| id.is_some()).and_then(|(_, name)| time(name));
+
         let domain: Vec<&str> = parts
             .iter()
             .filter(|(kind, _)| kind == "dc")
@@ -50,12 +51,13 @@ impl ParsedDn {
                 let name = if is_container { "" } else { name };
                 let deleted = is_container || mark.starts_with("DEL:");
                 let domain = domain.join(".");
-                let (domain, name) =
-                    (displayable(&domain).to_owned(), displayable(name).to_owned());
+                let domain = displayable(&domain).to_owned();
+                let name = displayable(name).to_owned();
                 Computer { domain, name, deleted, ..Computer::default() }
             }
             _ => Computer::default(),
         };
+
         Self { id, created, computer }
     }
 }
@@ -76,7 +78,9 @@ fn canonical_parts(name: &str) -> Vec<(String, String)> {
 /// Splits a distinguished name into pairs of lower-case attribute and unescaped value.
 fn parts(dn: &str) -> Vec<(String, String)> {
     let mut parts = Vec::new();
-    let (mut part, mut bytes) = (Vec::new(), dn.bytes().peekable());
+    let mut part = Vec::new();
+    let mut bytes = dn.bytes().peekable();
+
     let mut end = |part: &mut Vec<u8>| {
         let text = String::from_utf8_lossy(part).into_owned();
         if let Some((kind, value)) = text.split_once('=') {
@@ -84,6 +88,7 @@ fn parts(dn: &str) -> Vec<(String, String)> {
         }
         part.clear();
     };
+
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => {
@@ -102,6 +107,7 @@ fn parts(dn: &str) -> Vec<(String, String)> {
             _ => part.push(byte),
         }
     }
+
     end(&mut part);
     parts
 }
@@ -149,6 +155,7 @@ pub(super) fn id(text: &str) -> Option<ProtectorId> {
     if let Some(id) = STANDARD.decode(text).ok().and_then(|bytes| id_from_bytes(&bytes)) {
         return Some(id);
     }
+
     let numbers = text.split(|c: char| !c.is_ascii_digit()).filter(|number| !number.is_empty());
     let bytes: Result<Vec<u8>, _> = numbers.take(17).map(str::parse).collect();
     id_from_bytes(&bytes.ok()?)
@@ -166,11 +173,13 @@ pub(super) fn volume(text: &str) -> Option<VolumeName> {
     if let Some(guid) = id(text).or_else(in_braces) {
         return volume_of_guid(guid);
     }
+
     // PowerShell prints the first four bytes of a GUID, which distinguish a computer's volumes.
     let shown = ["...}", "…}"].iter().find_map(|end| text.strip_suffix(*end));
     if let Some(first) = shown.and_then(bytes).filter(|first| first.len() >= 4) {
         return Some(VolumeName::Label(hex::encode(first)));
     }
+
     let label = text.trim_end_matches([':', '\\']);
     let is_label = (1..=20).contains(&label.len()) && label.chars().all(char::is_alphanumeric);
     is_label.then(|| VolumeName::Label(label.to_uppercase()))
@@ -182,6 +191,7 @@ pub(super) fn bytes(text: &str) -> Option<Vec<u8>> {
     if let Some(hex) = text.strip_prefix("X'").or_else(|| text.strip_prefix("0x")) {
         return hex::decode(hex.trim_end_matches('\'').replace(" 0x", "")).ok();
     }
+
     let numbers = text.split([' ', ',', '{', '}']).filter(|number| !number.is_empty());
     let numbers: Result<Vec<u8>, _> = numbers.map(str::parse).collect();
     numbers.ok().or_else(|| STANDARD.decode(text).ok()).filter(|bytes| !bytes.is_empty())
@@ -196,14 +206,15 @@ pub(super) fn same_id(
     name: Option<ProtectorId>,
 ) -> Result<Option<ProtectorId>, &'static str> {
     match (attribute, name) {
-        (Some(one), Some(other)) if one != other => {
-            Err(if Uuid::from_bytes_le(*one.as_bytes()) == other.uuid() {
-                "has an id with a different byte order than in the object's name: export the id as text, or leave it out"
+        (Some(attribute), Some(name)) if attribute != name => {
+            Err(if Uuid::from_bytes_le(*attribute.as_bytes()) == name.uuid() {
+                "has an id with a different byte order than in the object's name: export the id \
+                 as text, or leave it out"
             } else {
                 "has a different id than in the object's name"
             })
         }
-        (one, other) => Ok(one.or(other)),
+        (attribute, name) => Ok(attribute.or(name)),
     }
 }
 
@@ -215,6 +226,7 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
     if text.is_empty() {
         return None;
     }
+
     // .NET on Linux and recent Windows put a narrow space before AM and PM.
     let text = text.split('{').next()?.trim().replace('\u{202f}', " ").replace("\\+", "+");
     let text = text.as_str();
@@ -222,6 +234,7 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
         time.to_zoned_datetime(jiff::tz::TimeZone::UTC).ok().map(|time| time.timestamp())
     };
     let date = || text.trim_start_matches(['/', '\\']).strip_prefix("Date(")?.split(')').next();
+
     let time = if let Some(ms) = date() {
         jiff::Timestamp::from_millisecond(ms.parse().ok()?).ok()
     } else if text.len() >= 14 && text.bytes().take(14).all(|byte| byte.is_ascii_digit()) {
@@ -233,7 +246,8 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
             "%d.%m.%Y %H:%M",
             "%Y/%m/%d %H:%M:%S",
         ];
-        let local = || formats.iter().find_map(|f| jiff::civil::DateTime::strptime(f, text).ok());
+        let local =
+            || formats.iter().find_map(|format| jiff::civil::DateTime::strptime(format, text).ok());
         let plain = || {
             let time = text.parse::<jiff::civil::DateTime>().ok().or_else(local);
             time.and_then(civil)
@@ -242,6 +256,7 @@ pub(super) fn time(text: &str) -> Option<Timestamp> {
         let joined = text.replace(" +", "+").replace(" -", "-");
         joined.parse::<jiff::Timestamp>().ok().or_else(plain)
     };
+
     u64::try_from(time?.as_millisecond()).ok().map(Timestamp::from_millis)
 }
 
@@ -280,6 +295,10 @@ pub(super) fn flag(text: &str) -> Option<bool> {
 pub(super) fn other_domain(url: &str) -> Option<String> {
     let (_, dn) = url.split_once("://")?.1.split_once('/')?;
     let dn = dn.split('?').next()?.replace("dc=", "DC=");
-    let own = ["CN=", "DC=DomainDnsZones,", "DC=ForestDnsZones,"];
-    (!own.iter().any(|own| dn.starts_with(own))).then(|| dn.replace("DC=", "").replace(',', "."))
+    let partitions = ["CN=", "DC=DomainDnsZones,", "DC=ForestDnsZones,"];
+    if partitions.iter().any(|partition| dn.starts_with(partition)) {
+        return None;
+    }
+
+    Some(dn.replace("DC=", "").replace(',', "."))
 }

@@ -46,20 +46,25 @@ impl Headings {
             }
             return false;
         }
+
         if let Some(kind) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             self.kind = names::volume_kind(kind).or(self.kind);
             return false;
         }
+
         if line.starts_with(r"Volume \\?\") {
-            (self.volume, self.kind) = (names::volume(line), None);
+            self.volume = names::volume(line);
+            self.kind = None;
             return true;
         }
+
         let Some((label, value)) = line.split_once(':') else { return false };
         if let Some(letter) = label.strip_prefix("Volume ").map(|name| name.trim_matches('"')) {
             self.volume = names::volume(letter);
             self.kind = fields::kind_of_drive(letter);
             return true;
         }
+
         let is_computer =
             ["computername", "computer", "hostname"].contains(&&*fields::plain(label));
         if is_computer {
@@ -78,15 +83,19 @@ pub(super) fn read(
     results: &mut ImportResult,
 ) -> io::Result<()> {
     // The id of the next key; `Err` if it is damaged.
-    let (mut id, mut is_password) = (Ok(None), false);
+    let mut id = Ok(None);
+    let mut is_password = false;
     let mut headings = Headings::default();
+
     for line in 1.. {
         let Some(bytes) = text::line(text)? else { break };
         let words = zeroize::Zeroizing::new(text::decode(&bytes));
         if headings.read(words.trim(), results) {
-            (id, is_password) = (Ok(None), false);
+            id = Ok(None);
+            is_password = false;
             continue;
         }
+
         let metadata = |id| KeyMetadata {
             volume: headings.volume.clone(),
             volume_kind: headings.kind.unwrap_or(VolumeKind::OperatingSystem),
@@ -95,25 +104,32 @@ pub(super) fn read(
         if is_key_line(&words) {
             match std::mem::replace(&mut id, Ok(None)) {
                 Ok(id) => key::add(metadata(id), &words, results),
-                Err(why) => metadata(None).refuse_key(&words, why, results),
+                Err(reason) => metadata(None).refuse_key(&words, reason, results),
             }
         } else if words.trim() == HEADING {
-            (id, is_password) = (Ok(None), true);
+            id = Ok(None);
+            is_password = true;
         } else if let Some(word) = words.split_whitespace().last() {
             match names::id(word) {
-                Some(found) => {
-                    id = Ok(Some(found));
+                Some(protector) => {
+                    id = Ok(Some(protector));
                     // Reported as missing unless a source provides this key.
                     if std::mem::take(&mut is_password) {
-                        metadata(Some(found)).record_listed(found, UNLOCKED_VOLUME_REMEDY, results);
+                        metadata(Some(protector)).record_listed(
+                            protector,
+                            UNLOCKED_VOLUME_REMEDY,
+                            results,
+                        );
                     }
                 }
                 None if is_like_id(word) => {
-                    (id, is_password) = (Err(names::INCOMPLETE_ID_REASON), false)
+                    id = Err(names::INCOMPLETE_ID_REASON);
+                    is_password = false;
                 }
                 None => {}
             }
         }
     }
+
     Ok(())
 }

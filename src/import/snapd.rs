@@ -50,15 +50,18 @@ impl SnapdKeys {
         let keys = |recovery, reinstall: Option<&str>| {
             Some(Self { recovery: owned(recovery), reinstall: reinstall.map(owned) })
         };
+
         if let Ok(bytes) = file.try_into()
             && Path::new(name).extension().is_some_and(|ending| ending == "key")
         {
             let recovery = owned(RecoveryKey::from_snapd_bytes(bytes).expose_secret());
             return Some(Self { recovery, reinstall: None });
         }
+
         if let Ok(ApiResponse { result }) = serde_json::from_slice(file) {
             return keys(result.recovery_key, result.reinstall_key);
         }
+
         let words: Vec<&str> = std::str::from_utf8(file).ok()?.split_whitespace().take(5).collect();
         match words[..] {
             [key] if is_snapd(key) => keys(key, None),
@@ -75,19 +78,23 @@ impl SnapdKeys {
         let file = file.unwrap_or_default();
         let host = [".key", ".txt", ".json"].iter().find_map(|ending| file.strip_suffix(ending));
         let host = names::displayable(host.unwrap_or(file));
+
         let metadata = |line, computer| {
             KeyMetadata::new(SourceLocation::of_line(source, line), computer, None)
         };
         if host.is_empty() || COMMON_NAMES.contains(&host) {
-            let why =
+            let reason =
                 "has no computer name: name the file after its computer, such as laptop-7.key";
-            return metadata(1, Computer::default()).refuse(why, results);
+            return metadata(1, Computer::default()).refuse(reason, results);
         }
+
         // Add the note only once: one for each of thousands of files would hide all other notes.
         let note = format!("{FILE_NAME_NOTE}, such as {host} for {source}.");
         results.note_once(FILE_NAME_NOTE, &note);
+
         let (name, domain) = host.split_once('.').unwrap_or((host, ""));
-        let (name, domain) = (name.to_owned(), domain.to_owned());
+        let name = name.to_owned();
+        let domain = domain.to_owned();
         let computer = Computer { domain, name, ..Computer::default() };
         key::add(metadata(1, computer.clone()), &self.recovery, results);
         if let Some(key) = self.reinstall {

@@ -27,7 +27,8 @@ const BUFFER_BYTES: usize = if cfg!(test) { 2048 } else { 4 << 20 };
 /// A failure to write or read a temporary file, usually because its disk is full.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "cannot use a temporary file in {}: {error}. Free some space there, or set TMPDIR to another directory, and run the import again",
+    "cannot use a temporary file in {}: {error}. Free some space there, or set TMPDIR to another \
+     directory, and run the import again",
     directory.display()
 )]
 pub struct SpillError {
@@ -105,6 +106,7 @@ impl<T: Serialize + DeserializeOwned> SpillList<T> {
     fn store(&mut self, record: &T) -> io::Result<()> {
         let order = self.order;
         self.buffer.push_frame(|buffer| order(record, &mut SortKey(buffer)), record)?;
+
         if self.buffer.len() >= BUFFER_BYTES {
             self.runs.add(&self.buffer)?;
             self.buffer.clear();
@@ -181,6 +183,7 @@ impl<T: DeserializeOwned> Iterator for Records<'_, T> {
         if let Some(record) = self.peeked.take() {
             return Some(Ok(record));
         }
+
         let next = match &mut self.merge {
             Ok(merge) => merge.pop(|block, frame| frame.record(block)).map_err(SpillError::from),
             Err(error) => Err(error.clone()),
@@ -188,6 +191,7 @@ impl<T: DeserializeOwned> Iterator for Records<'_, T> {
         if next.is_err() {
             self.merge = Ok(Merge::default());
         }
+
         next.transpose()
     }
 }

@@ -29,10 +29,14 @@ const MAX_UNUSED_COLUMNS: usize = 40;
 /// The number of digits from which a text in a column of notes may be a damaged key.
 const MIN_DAMAGED_KEY_DIGITS: usize = 24;
 
-const EXTRA_CELLS_REASON: &str = "is in a row with more cells than the table has columns: put cells that hold the separator in quotes";
-const TYPE_NAME_REASON: &str = "has the name of a type, such as System.Byte[], for its id: export the id as text, or the object's name";
-const MASTER_KEY_REMEDY: &str = "ConfigMgr: the node on which the database's master key is open (it is closed after a failover); otherwise an account that may read keys";
-const SELECT_KEY_REMEDY: &str = "a request for each key: GET /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
+const EXTRA_CELLS_REASON: &str = "is in a row with more cells than the table has columns: put \
+     cells that hold the separator in quotes";
+const TYPE_NAME_REASON: &str = "has the name of a type, such as System.Byte[], for its id: export \
+     the id as text, or the object's name";
+const MASTER_KEY_REMEDY: &str = "ConfigMgr: the node on which the database's master key is open \
+     (it is closed after a failover); otherwise an account that may read keys";
+const SELECT_KEY_REMEDY: &str = "a request for each key: GET \
+     /informationProtection/bitlocker/recoveryKeys/{id}?$select=key, as the list has none";
 
 /// Returns true if a cell is nothing but a key, in a format that its content identifies.
 fn is_whole_key(cell: &str) -> bool {
@@ -48,9 +52,26 @@ impl KeyMetadata {
             self.volume = key.drive.and_then(names::volume);
         } else if count > 1 {
             // The keys may belong to different volumes, so none may supersede another.
-            (self.created, self.ambiguous_date) = (None, None);
+            self.created = None;
+            self.ambiguous_date = None;
         }
     }
+}
+
+/// The values of one column that cannot be interpreted.
+#[derive(Debug)]
+struct IgnoredValues {
+    count: u64,
+    /// The position of the first one in its source.
+    first: String,
+}
+
+/// A row count that a database client printed below a table.
+#[derive(Debug, Clone, Copy)]
+struct RowCount {
+    /// The number of rows that were read before the count.
+    read: u64,
+    printed: u64,
 }
 
 /// Importer that extracts recovery keys and computers from the rows of one table, identifying
@@ -69,9 +90,8 @@ pub struct TableImporter<'a> {
     with_key: u64,
     /// Whether a row had a key's id in the name of a recovery object, or in the text of its key.
     has_named_id: bool,
-    /// For each column with values that cannot be interpreted: their count, and the position of the
-    /// first.
-    ignored: BTreeMap<String, (u64, String)>,
+    /// The values that cannot be interpreted, by the name of their column.
+    ignored: BTreeMap<String, IgnoredValues>,
     /// The columns from which each field of a key was read.
     used: BTreeSet<(&'static str, String)>,
     /// The index of each time column in [`ImportResult::date_columns`], by its name.
@@ -84,16 +104,19 @@ pub struct TableImporter<'a> {
     unused: BTreeSet<String>,
     /// The computer that a heading names for the current rows.
     group: Option<Computer>,
-    /// The number of rows that were read before a database client printed its count, and that count.
-    counted: Option<(u64, u64)>,
+    /// The first count that a database client printed after a key.
+    counted: Option<RowCount>,
 }
 
 impl<'a> TableImporter<'a> {
     /// Creates a table importer whose columns are not known until the header is set.
     pub fn new(source: Arc<str>, overrides: &'a ColumnOverrides) -> Self {
-        let (names, columns) = (Vec::new(), BTreeMap::new());
+        let names = Vec::new();
+        let columns = BTreeMap::new();
         let named = overrides.iter().filter(|(_, name)| !name.is_empty());
-        let (ignored, unused) = (BTreeMap::new(), BTreeSet::new());
+        let ignored = BTreeMap::new();
+        let unused = BTreeSet::new();
+
         Self {
             source,
             overrides,
@@ -146,6 +169,7 @@ impl<'a> TableImporter<'a> {
     ) -> Result<(), String> {
         let numbers: Vec<String> = (1..=sample.len()).map(|number| number.to_string()).collect();
         self.set_header(&numbers.iter().map(String::as_str).collect::<Vec<_>>())?;
+
         for (field, column) in fields::guess(sample) {
             if !self.columns.values().any(|chosen| *chosen == column)
                 && !self.overrides.contains_key(field)
@@ -153,6 +177,7 @@ impl<'a> TableImporter<'a> {
                 self.columns.entry(field).or_insert(column);
             }
         }
+
         results.notes.push(format!(
             "{}: it has no header line, so its columns were identified by their content.",
             self.source
@@ -187,12 +212,14 @@ impl<'a> TableImporter<'a> {
         if names == self.names && labels == self.labels {
             return Ok(());
         }
+
         self.labels = labels.iter().map(|label| (*label).to_owned()).collect();
         if names.iter().any(|name| is_whole_key(name)) {
             return Err(
                 "it begins with a key instead of column names: add a header line".to_owned()
             );
         }
+
         let plain: Vec<String> = labels.iter().map(|name| plain(name)).collect();
         let find = |name: &str| plain.iter().position(|other| other == name);
         self.columns.clear();
@@ -206,19 +233,22 @@ impl<'a> TableImporter<'a> {
             };
             self.columns.extend(column.map(|column| (field, column)));
         }
+
         // A column that was named for one field is not guessed for another.
         let chosen = |field: &&str| self.overrides.contains_key(*field);
         let named: Vec<_> =
             self.columns.iter().filter(|(field, _)| chosen(field)).map(|(_, at)| *at).collect();
         self.columns.retain(|field, at| chosen(field) || !named.contains(at));
         self.names = names.iter().map(|name| (*name).to_owned()).collect();
-        // In a record of a computer, "id" usually identifies the computer. A volume's kind shows that
-        // the record is that of a key, as in Entra.
+
+        // In a record of a computer, "id" usually identifies the computer. A volume's kind shows
+        // that the record is that of a key, as in Entra.
         let has = |field| self.columns.contains_key(field);
         let is_of_computer = (has("computer") || has("serial")) && !has("kind");
         if self.has_generic_id() && is_of_computer && !self.is_id_of_key {
             self.columns.remove("id");
         }
+
         Ok(())
     }
 
@@ -227,8 +257,9 @@ impl<'a> TableImporter<'a> {
         if self.columns.contains_key("key") || self.overrides.contains_key("key") {
             return;
         }
-        let find = |is: &dyn Fn(&str) -> bool| {
-            row.cells.iter().position(|cell| cell.as_ref().is_some_and(|cell| is(cell)))
+
+        let find = |matches: &dyn Fn(&str) -> bool| {
+            row.cells.iter().position(|cell| cell.as_ref().is_some_and(|cell| matches(cell)))
         };
         let in_list = || find(&|cell| split(cell).into_iter().all(is_whole_key));
         let in_text = || find(&|cell| !self.embedded_keys(cell).is_empty());
@@ -239,7 +270,8 @@ impl<'a> TableImporter<'a> {
     /// Returns the time of a row's keys, or both of its meanings if only the column can decide.
     fn key_time(
         &mut self,
-        (named_at, in_cell): (Option<Timestamp>, Option<CellTime>),
+        named_at: Option<Timestamp>,
+        in_cell: Option<CellTime>,
         results: &mut ImportResult,
     ) -> (Option<Timestamp>, Option<AmbiguousDate>) {
         let time = in_cell.and_then(|time| match time {
@@ -255,6 +287,7 @@ impl<'a> TableImporter<'a> {
                 Some(results.date_columns.get_mut(index)?.add(index, time))
             }
         });
+
         (results.key_time(named_at, time.and_then(Result::ok)), time.and_then(Result::err))
     }
 
@@ -267,19 +300,23 @@ impl<'a> TableImporter<'a> {
         self.has_keys_in_text |= !embedded.is_empty();
         self.count_ignored(row);
         self.count_columns(row);
+
         let cell = |field: &str| cell(&self.columns, row, field);
         // csvde writes text that is not ASCII in hexadecimal.
         let dn = cell("dn").unwrap_or_default();
         let decoded = dn.starts_with("X'").then(|| String::from_utf8(names::bytes(dn)?).ok());
         let dn = ParsedDn::new(decoded.flatten().as_deref().unwrap_or(dn));
+
         let name = row.cells.iter().flatten().find(|cell| names::id_in_name(cell).is_some());
         let name = name.map(|name| name.as_str()).unwrap_or_default();
         let in_name = dn.id.or_else(|| names::id_in_name(name));
         let has_id = in_name.is_some() || embedded.iter().any(|key| key.id.is_some());
         self.has_named_id |= has_id;
+
         let named_at = dn.created.or_else(|| names::time(name));
-        let (created, ambiguous_date) = self.key_time((named_at, fields::time(&cell)), results);
+        let (created, ambiguous_date) = self.key_time(named_at, fields::time(&cell), results);
         self.sample_row(row, has_id, !dn.computer.name.is_empty() || self.group.is_some());
+
         let cell = |field: &str| fields::cell(&self.columns, row, field);
         let metadata = |protector| KeyMetadata {
             protector,
@@ -287,6 +324,7 @@ impl<'a> TableImporter<'a> {
             ambiguous_date,
             ..self.metadata(row, &dn)
         };
+
         // Text without several groups of digits cannot be a damaged key.
         let is_prose = |text: &&str| {
             self.has_keys_in_text
@@ -303,23 +341,27 @@ impl<'a> TableImporter<'a> {
             if cell("protector").is_some_and(|kind| !is_password(kind)) {
                 return results.add_computer(&metadata(None).computer);
             }
+
             return match self.listed_ids(row, in_name) {
                 Ok(ids) if ids.is_empty() => self.add_keyless_row(&metadata(None), row, results),
                 Ok(ids) => ids
                     .into_iter()
                     .for_each(|id| metadata(Some(id)).record_listed(id, self.remedy(), results)),
-                Err(why) => metadata(None).refuse(format!("is missing, and {why}"), results),
+                Err(reason) => metadata(None).refuse(format!("is missing, and {reason}"), results),
             };
         };
-        self.add_keys((row, in_name), (text, &embedded), metadata, results);
+
+        self.add_keys(row, in_name, text, &embedded, metadata, results);
         self.with_key = self.with_key.saturating_add(1);
     }
 
     /// Adds the keys in the text of a row's key cell. `embedded` is not empty if that is free text.
     fn add_keys(
         &self,
-        (row, in_name): (&Row, Option<ProtectorId>),
-        (text, embedded): (&str, &[EmbeddedKey<'_>]),
+        row: &Row,
+        in_name: Option<ProtectorId>,
+        text: &str,
+        embedded: &[EmbeddedKey<'_>],
         metadata: impl Fn(Option<ProtectorId>) -> KeyMetadata,
         results: &mut ImportResult,
     ) {
@@ -330,21 +372,23 @@ impl<'a> TableImporter<'a> {
                 remedy: "all of it (PowerShell: $FormatEnumerationLimit = -1)".to_owned(),
             });
         }
+
         let keys = match embedded {
             [] => split(text),
-            all => all.iter().map(|one| one.key).collect(),
+            _ => embedded.iter().map(|embedded| embedded.key).collect(),
         };
         let ids = self.pair_ids(row, &keys, in_name);
+
         for (at, key) in keys.iter().enumerate() {
             match &ids {
                 Ok(ids) => {
                     let mut metadata = metadata(ids.get(at).copied());
-                    if let Some(own) = embedded.get(at) {
-                        metadata.describe_by(own, embedded.len());
+                    if let Some(embedded_key) = embedded.get(at) {
+                        metadata.describe_by(embedded_key, embedded.len());
                     }
                     key::add(metadata, key, results);
                 }
-                Err(why) => metadata(in_name).refuse_key(key, why, results),
+                Err(reason) => metadata(in_name).refuse_key(key, reason, results),
             }
         }
     }
@@ -353,10 +397,12 @@ impl<'a> TableImporter<'a> {
     fn metadata(&self, row: &Row, dn: &ParsedDn) -> KeyMetadata {
         let cell = |field: &str| cell(&self.columns, row, field);
         let is_set = |field| cell(field).and_then(names::flag).unwrap_or(false);
+
         // Entra gives the time of the deletion.
         let deleted = dn.computer.deleted
             || is_set("deleted")
             || cell("deleted").and_then(names::cell_time).is_some();
+
         let parent =
             cell("parent").filter(|_| deleted).map(|parent| ParsedDn::new(parent).computer);
         let mut computer = computer(&cell, parent.as_ref().unwrap_or(&dn.computer));
@@ -367,12 +413,14 @@ impl<'a> TableImporter<'a> {
             computer.clone_from(group);
         }
         computer.deleted |= deleted && dn.id.is_none();
+
         let kind = cell("kind").and_then(names::volume_kind);
         let kind = kind.or_else(|| cell("drive").and_then(fields::kind_of_drive));
         // Different removable drives get the same letter. A computer has one system volume.
         let drive = cell("drive").filter(|_| kind != Some(VolumeKind::RemovableData));
         let system = (kind == Some(VolumeKind::OperatingSystem)).then(|| "C".to_owned());
         let volume = [cell("volume"), drive].into_iter().flatten().find_map(names::volume);
+
         KeyMetadata {
             volume_kind: kind.unwrap_or(VolumeKind::OperatingSystem),
             volume: volume.or(system.map(VolumeName::Label)),
@@ -389,14 +437,16 @@ impl<'a> TableImporter<'a> {
         if cell(&self.columns, row, "key").is_none() {
             return;
         }
+
         for (field, at) in &self.columns {
             let name = self.names.get(*at).map_or("", |name| name.trim());
-            if !self.used.iter().any(|(known, own)| known == field && own == name)
+            if !self.used.iter().any(|(known, known_name)| known == field && known_name == name)
                 && self.used.len() < MAX_UNUSED_COLUMNS
             {
                 self.used.insert((field, name.to_owned()));
             }
         }
+
         for (at, (name, value)) in self.names.iter().zip(&row.cells).enumerate() {
             // The name of a recovery object gives the key's id and time, in whichever column it is.
             let is_unused = |value: &str| !value.is_empty() && names::id_in_name(value).is_none();
@@ -428,7 +478,8 @@ impl<'a> TableImporter<'a> {
         ] {
             if is_ignored && cell("key").is_some() {
                 let column = names::displayable(self.name_of(field)).to_owned();
-                self.ignored.entry(column).or_insert_with(|| (0, row.location.position())).0 += 1;
+                let unseen = || IgnoredValues { count: 0, first: row.location.position() };
+                self.ignored.entry(column).or_insert_with(unseen).count += 1;
             }
         }
     }
@@ -456,6 +507,7 @@ impl<'a> TableImporter<'a> {
             Some(id) => Some(vec![id]),
             None => split(text).into_iter().map(names::id).collect(),
         };
+
         let is_row_number = || {
             self.has_generic_id()
                 && text.len() < 8
@@ -481,6 +533,7 @@ impl<'a> TableImporter<'a> {
         if row.cells.iter().skip(self.names.len()).flatten().any(|cell| !cell.trim().is_empty()) {
             return Err(EXTRA_CELLS_REASON.to_owned());
         }
+
         let ids = match self.ids(row, in_name) {
             // Ignore snapd's key ids: users never look up a key by them.
             Err(_) if keys.iter().all(|key| is_snapd(key)) => Vec::new(),
@@ -489,6 +542,7 @@ impl<'a> TableImporter<'a> {
         if ids.is_empty() || ids.len() == keys.len() {
             return Ok(ids);
         }
+
         Err(format!(
             "can't be matched with an id (ids: {}, keys: {}): export one row for each key",
             ids.len(),
@@ -506,6 +560,7 @@ impl<'a> TableImporter<'a> {
         if !self.has_generic_id() {
             return ids;
         }
+
         // In a list of computers, "id" identifies the computer.
         let is_of_keys = ["key", "kind"].iter().any(|field| self.columns.contains_key(field));
         Ok(ids.ok().filter(|_| is_of_keys).unwrap_or_else(|| Vec::from_iter(in_name)))
@@ -530,12 +585,14 @@ impl<'a> TableImporter<'a> {
         if let Some(device) = cell("device") {
             results.aliases.push((placeholder_computer(device), metadata.computer.clone()));
         }
+
         // Entra also lists phones, and a directory lists objects of every class.
         let is_other =
             |field, word| cell(field).is_some_and(|cell| !cell.to_lowercase().contains(word));
         if has("device") && is_other("system", "windows") || is_other("class", "computer") {
             return;
         }
+
         results.add_computer(&metadata.computer);
     }
 }

@@ -70,6 +70,7 @@ fn imported(files: &[&str]) -> Imported {
         let name = format!("file{number}");
         read(&name, file.as_bytes(), &ColumnOverrides::new(), &mut imported).unwrap();
     }
+
     let imported = merged(imported);
     let shown = format!("{imported:?}");
     assert!(!shown.contains("052107") && !shown.contains("324522"), "{shown}");
@@ -78,9 +79,9 @@ fn imported(files: &[&str]) -> Imported {
 
 /// Returns the computer, id and secret of each key, in the format of `expected.txt`.
 fn keys(imported: &Imported) -> Vec<String> {
-    let line = |found: &FoundKey| {
-        let id = found.protector.map_or_else(|| "-".to_owned(), |id| id.to_string());
-        format!("{} {id} {}", found.computer.name, found.key.expose_secret())
+    let line = |key: &FoundKey| {
+        let id = key.protector.map_or_else(|| "-".to_owned(), |id| id.to_string());
+        format!("{} {id} {}", key.computer.name, key.key.expose_secret())
     };
     let mut lines: Vec<String> = imported.keys.iter().map(line).collect();
     lines.sort();
@@ -106,9 +107,11 @@ fn all_ldif_variants_of_ldapsearch_and_ldbsearch_are_read() {
         sample!("ldbsearch.ldif"),
     ] {
         let imported = imported(&[file, &file.replace('\n', "\r\n")]);
+
         assert_eq!(keys(&imported), expected());
         assert!(imported.incomplete.is_empty() && imported.refused.is_empty(), "{imported:?}");
-        let without: Vec<_> = imported.without_key.iter().map(|c| c.name.as_str()).collect();
+        let without: Vec<_> =
+            imported.without_key.iter().map(|computer| computer.name.as_str()).collect();
         assert_eq!(without, ["PC-0003"]);
         assert!(imported.keys.iter().all(|key| key.repaired.is_none() && key.created.is_some()));
         assert!(imported.keys.iter().all(|key| key.computer.domain == "corp.example"));
@@ -119,22 +122,27 @@ fn all_ldif_variants_of_ldapsearch_and_ldbsearch_are_read() {
 fn incomplete_directory_export_is_reported() {
     let cut = imported(&[sample!("ldapsearch-cut.ldif")]);
     assert!(cut.incomplete[0].symptom.contains("4 Size limit exceeded"), "{cut:?}");
+
     let first_page = sample!("ldapsearch-paged.ldif").split("# extended").nth(1).unwrap();
     assert!(
         imported(&[&format!("#{first_page}")]).incomplete[0].symptom.contains("isn't the last")
     );
+
     // The account can list the names but may not read the passwords.
     let names = imported(&[sample!("ldapsearch-nopw.ldif")]);
     assert!(
         names.incomplete[0].symptom.ends_with(": 6")
             && names.incomplete[0].remedy.contains("control access")
     );
+
     for empty in [sample!("ldapsearch-empty.ldif"), ""] {
         assert!(imported(&[empty]).incomplete[0].remedy.contains("control access"));
     }
+
     let elsewhere = imported(&[sample!("ldapsearch-tt.ldif")]);
     assert_eq!(elsewhere.refused.len(), 6);
     assert!(elsewhere.refused[0].reason.contains("without -t"));
+
     let entry = |n| format!("dn: CN=PC-{n},DC=corp,DC=example\nobjectClass: computer\n\n");
     let computers: String = (0..1000).map(entry).collect();
     assert!(imported(&[&computers]).incomplete[0].symptom.contains("exactly 1000"));
@@ -149,22 +157,24 @@ fn incomplete_directory_export_is_reported() {
 fn lost_last_digit_and_leading_zeros_are_repaired_and_reported() {
     let grep = imported(&[sample!("ldapsearch-grep.ldif")]);
     let whole = |line: &String| line.split_once(' ').map(|(_, rest)| rest.to_owned());
-    let found: Vec<_> = keys(&grep).iter().filter_map(whole).collect();
+    let repaired_keys: Vec<_> = keys(&grep).iter().filter_map(whole).collect();
     let mut expected_keys: Vec<_> = expected().iter().filter_map(whole).collect();
     expected_keys.sort();
-    assert_eq!(found, expected_keys);
+    assert_eq!(repaired_keys, expected_keys);
     assert!(grep.keys.iter().all(|key| key.repaired.is_some() && key.computer.name.is_empty()));
+
     let zeros =
         KEY.split('-').map(|group| group.trim_start_matches('0')).collect::<Vec<_>>().join("-");
     assert_ne!(zeros, KEY);
     let third = "471207-278498-422125-177177-561902-537405-468006-693451";
     let file = format!("Computer,Key\nPC1,{zeros}\nPC2,{}\nPC3,{}\n", &third[..54], &OTHER[..54]);
     let mixed = imported(&[&file]);
-    let mut found: Vec<_> = mixed.keys.iter().map(|key| key.key.expose_secret()).collect();
-    found.sort_unstable();
+
+    let mut secrets: Vec<_> = mixed.keys.iter().map(|key| key.key.expose_secret()).collect();
+    secrets.sort_unstable();
     let mut expected_keys = [KEY, third];
     expected_keys.sort_unstable();
-    assert_eq!(found, expected_keys);
+    assert_eq!(secrets, expected_keys);
     assert!(mixed.keys.iter().all(|key| key.repaired.is_some()));
     assert!(reasons(&mixed)[0].contains("both would fit"), "{:?}", reasons(&mixed));
 }
@@ -174,7 +184,8 @@ fn exactly_one_last_digit_fits_each_group() {
     for number in 0..65_536 {
         let group = format!("{:06}", 11 * number);
         let rest: u32 = group[..5].parse().unwrap();
-        let fitting: Vec<u32> = (0..10).filter(|d| (10 * rest + d).is_multiple_of(11)).collect();
+        let fitting: Vec<u32> =
+            (0..10).filter(|digit| (10 * rest + digit).is_multiple_of(11)).collect();
         assert_eq!(fitting, [rest % 11]);
         assert_eq!(group[5..].parse(), Ok(rest % 11));
     }
@@ -184,25 +195,29 @@ fn exactly_one_last_digit_fits_each_group() {
 fn deleted_object_belongs_to_its_last_known_parent() {
     let entry = |dn: &str, more: &str| {
         format!(
-            "dn: {dn}\nobjectClass: msFVE-RecoveryInformation\nmsFVE-RecoveryPassword: {KEY}\n{more}\n"
+            "dn: {dn}\nobjectClass: msFVE-RecoveryInformation\nmsFVE-RecoveryPassword: \
+             {KEY}\n{more}\n"
         )
     };
     let name = format!("CN=2026-03-29T03:15:00\\2B02:00{{{}}}", ID.to_uppercase());
     let deleted = format!(
         "{name}\\0ADEL:3c991f09-0000-4000-8000-000000000000,CN=Deleted Objects,DC=corp,DC=example"
     );
-    let parent = "lastKnownParent: CN=PC\\, 1\\0ADEL:4c991f09-0000-4000-8000-000000000000,CN=Deleted Objects,DC=corp,DC=example\n";
+    let parent = "lastKnownParent: CN=PC\\, \
+         1\\0ADEL:4c991f09-0000-4000-8000-000000000000,CN=Deleted Objects,DC=corp,DC=example\n";
+
     for (file, computer, is_deleted) in [
         (entry(&format!("{name},CN=PC-0042,OU=A\\,B,DC=corp,DC=example"), ""), "PC-0042", false),
         (entry(&deleted, parent), "PC, 1", true),
         (entry(&deleted, ""), "", true),
     ] {
         let imported = imported(&[&file]);
-        let found = &imported.keys[0];
-        assert_eq!((&*found.computer.name, found.computer.deleted), (computer, is_deleted));
-        assert_eq!(found.protector.unwrap().to_string(), ID);
-        assert_eq!(found.created.unwrap().as_millis(), 1_774_746_900_000);
+        let key = &imported.keys[0];
+        assert_eq!((&*key.computer.name, key.computer.deleted), (computer, is_deleted));
+        assert_eq!(key.protector.unwrap().to_string(), ID);
+        assert_eq!(key.created.unwrap().as_millis(), 1_774_746_900_000);
     }
+
     let other = entry(
         &format!("{name},CN=PC,DC=corp,DC=example"),
         "msFVE-RecoveryGuid:: 9S1jIx6wS6qGiexkR+SxMQ==\n",
@@ -228,8 +243,10 @@ fn text_of_any_encoding_is_read() {
     let text = format!("Computer;KeyId;Key\r\nMÜLLER-😀;{ID};{KEY}\r\n");
     let utf16 =
         |order: fn(u16) -> [u8; 2]| -> Vec<u8> { text.encode_utf16().flat_map(order).collect() };
-    let (little, big) = (utf16(u16::to_le_bytes), utf16(u16::to_be_bytes));
+    let little = utf16(u16::to_le_bytes);
+    let big = utf16(u16::to_be_bytes);
     let latin1 = text.replace("😀", "1").chars().map(|c| u8::try_from(c).unwrap()).collect();
+
     for (bytes, name) in [
         (text.clone().into_bytes(), "MÜLLER-😀"),
         ([b"\xef\xbb\xbf", text.as_bytes()].concat(), "MÜLLER-😀"),
@@ -261,6 +278,7 @@ fn unambiguous_timestamps_are_parsed() {
         let time = dates::DateColumn::default().add(0, names::cell_time(text).unwrap());
         assert_eq!(time.unwrap().as_millis(), 1_774_746_901_000, "{text}");
     }
+
     assert!(names::time("3/4/2026 10:00").is_none() && names::time("1901-01-01").is_none());
 }
 
@@ -269,15 +287,20 @@ fn entra_device_names_are_resolved_from_another_file() {
     let device = "1ab40ab2-32a8-4b00-b6b5-ba724e407de9";
     let page = |key: &str, next: &str| {
         format!(
-            "{{\"@odata.context\":\"x\",{next}\"value\":[{{\"id\":\"{ID}\",\"createdDateTime\":\"2026-02-03T09:00:00.0000000Z\",\"volumeType\":\"fixedDataVolume\",\"deviceId\":\"{device}\"{key}}}]}}"
+            "{{\"@odata.context\":\"x\",{next}\"value\":[{{\"id\":\"{ID}\",\
+             \"createdDateTime\":\"2026-02-03T09:00:00.0000000Z\",\
+             \"volumeType\":\"fixedDataVolume\",\"deviceId\":\"{device}\"{key}}}]}}"
         )
     };
     let devices = format!(
-        "{{\"value\":[{{\"id\":\"x\",\"deviceId\":\"{}\",\"displayName\":\"PC-0042\",\"operatingSystem\":\"Windows\",\"alternativeSecurityIds\":[{{\"key\":\"WA==\"}}]}},{{\"deviceId\":\"{OTHER_ID}\",\"displayName\":\"Phone\",\"operatingSystem\":\"iOS\"}}]}}",
+        "{{\"value\":[{{\"id\":\"x\",\"deviceId\":\"{}\",\"displayName\":\"PC-0042\",\
+         \"operatingSystem\":\"Windows\",\"alternativeSecurityIds\":[{{\"key\":\"WA==\"}}]}},\
+         {{\"deviceId\":\"{OTHER_ID}\",\"displayName\":\"Phone\",\"operatingSystem\":\"iOS\"}}]}}",
         device.to_uppercase()
     );
     let whole = page(&format!(",\"key\":\"{KEY}\""), "");
     let single = format!("{{\"@odata.context\":\"x\",\"id\":\"{ID}\",\"key\":\"{KEY}\"}}");
+
     for files in
         [[&whole, &devices, ""], [&devices, &whole, &whole], [&page("", ""), &single, &devices]]
     {
@@ -287,6 +310,7 @@ fn entra_device_names_are_resolved_from_another_file() {
         assert_eq!(imported.keys[0].volume_kind, VolumeKind::FixedData);
         assert!(imported.incomplete.is_empty() && imported.without_key.is_empty(), "{imported:?}");
     }
+
     assert!(imported(&[&page("", "")]).incomplete[0].remedy.contains("$select=key"));
     let next = page(&format!(",\"key\":\"{KEY}\""), "\"@odata.nextLink\":\"https://graph\",");
     assert!(imported(&[&next]).incomplete[0].remedy.contains("all pages"));
@@ -299,19 +323,37 @@ fn entra_device_names_are_resolved_from_another_file() {
 #[test]
 fn dumps_of_other_key_servers_are_read() {
     for files in [
-        vec![format!("{{\"host_id\":8,\"encryption_key\":{{\"key\":\"{KEY}\",\"updated_at\":\"2026-01-02T03:04:05Z\"}}}}"),
-             "{\"hosts\":[{\"id\":8,\"hostname\":\"PC-0042\",\"platform\":\"windows\",\"osquery_version\":\"5\",\"uuid\":\"x\"}]}".to_owned()],
-        vec![format!("[{{\"model\":\"server.secret\",\"pk\":5,\"fields\":{{\"computer\":1,\"secret\":\"{KEY}\",\"secret_type\":\"recovery_key\",\"rotation_required\":false}}}},{{\"model\":\"server.computer\",\"pk\":1,\"fields\":{{\"serial\":\"X\",\"username\":\"anna\",\"computername\":\"PC-0042\"}}}}]")],
+        vec![
+            format!(
+                "{{\"host_id\":8,\"encryption_key\":{{\"key\":\"{KEY}\",\
+                 \"updated_at\":\"2026-01-02T03:04:05Z\"}}}}"
+            ),
+            "{\"hosts\":[{\"id\":8,\"hostname\":\"PC-0042\",\"platform\":\"windows\",\
+             \"osquery_version\":\"5\",\"uuid\":\"x\"}]}"
+                .to_owned(),
+        ],
+        vec![format!(
+            "[{{\"model\":\"server.secret\",\"pk\":5,\"fields\":{{\"computer\":1,\
+             \"secret\":\"{KEY}\",\"secret_type\":\"recovery_key\",\
+             \"rotation_required\":false}}}},\
+             {{\"model\":\"server.computer\",\"pk\":1,\"fields\":{{\"serial\":\"X\",\
+             \"username\":\"anna\",\"computername\":\"PC-0042\"}}}}]"
+        )],
         vec![format!("[{{\"serial\":\"X\",\"computername\":\"PC-0042\",\"secret\":\"{KEY}\"}}]")],
     ] {
         let files: Vec<&str> = files.iter().map(String::as_str).collect();
         assert_eq!(keys(&imported(&files)), [format!("PC-0042 - {KEY}")]);
     }
+
     let vest = imported(&[&format!(
-        ")]}}',\n[{{\"hostname\":\"PC-0042\",\"recovery_guid\":\"{ID}\",\"recovery_key\":\"{KEY}\",\"volume_uuid\":\"{OTHER_ID}\",\"id\":\"agx\",\"when_created\":\"2019-01-01 00:00:00\",\"force_rekeying\":\"True\"}}]"
+        ")]}}',\n[{{\"hostname\":\"PC-0042\",\"recovery_guid\":\"{ID}\",\
+         \"recovery_key\":\"{KEY}\",\"volume_uuid\":\"{OTHER_ID}\",\"id\":\"agx\",\
+         \"when_created\":\"2019-01-01 \
+         00:00:00\",\"force_rekeying\":\"True\"}}]"
     )]);
     assert_eq!(keys(&vest), [format!("PC-0042 {ID} {KEY}")]);
     assert!(vest.keys[0].disclosed);
+
     let ldap3 = imported(&[sample!("ldap3.json")]);
     assert_eq!(keys(&ldap3), [format!("PC-0042 {ID} {KEY}")]);
     assert_eq!(ldap3.keys[0].package.as_ref().unwrap().as_slice(), [0, 1, 255]);
@@ -329,6 +371,7 @@ fn other_records_in_dumps_are_neither_keys_nor_computers() {
            {{"host_id":8,"encryption_key":{{"key":"{KEY}"}}}}
            {{"message":"Resource Not Found","errors":[{{"name":"base","reason":"not set"}}]}}"#
     );
+
     for file in [&crypt, &fleet] {
         let imported = imported(&[file]);
         assert_eq!(keys(&imported), [format!("PC-0042 - {KEY}")]);
@@ -343,9 +386,10 @@ fn other_records_in_dumps_are_neither_keys_nor_computers() {
             "{imported:?}"
         );
     }
+
     let denied = imported(&[&fleet.replace("Resource Not Found", "forbidden")]);
     assert!(
-        denied.incomplete.iter().any(|short| short.symptom.contains("forbidden")),
+        denied.incomplete.iter().any(|source| source.symptom.contains("forbidden")),
         "{denied:?}"
     );
 }
@@ -355,6 +399,7 @@ fn duplicates_are_merged_and_conflicting_keys_are_refused() {
     let table = |id: &str, key: &str| format!("Name,RecoveryKeyId,RecoveryKey\nPC1,{id},{key}\n");
     let same = imported(&[&table(ID, KEY), &table(ID, &KEY.replace('-', "")), &table("", KEY)]);
     assert_eq!(keys(&same), [format!("PC1 {ID} {KEY}")]);
+
     let other = imported(&[&table(ID, KEY), &table(ID, OTHER), &table(OTHER_ID, OTHER)]);
     assert_eq!(keys(&other), [format!("PC1 {OTHER_ID} {OTHER}")]);
     let mut locations: Vec<_> =
@@ -387,6 +432,7 @@ fn computer_without_domain_is_matched_by_unique_name() {
         let imported = imported(&[&plain, &format!("Name,Domain\n{others}")]);
         (imported.keys[0].computer.domain.clone(), imported.computers)
     };
+
     assert_eq!(domain("PC1,corp.example\n"), ("corp.example".to_owned(), 1));
     assert_eq!(domain("PC1,corp.example\nPC1,CORP\n"), ("corp.example".to_owned(), 1));
     assert_eq!(domain("PC1,corp.example\nPC1,lab.example\n"), (String::new(), 3));
@@ -406,10 +452,12 @@ fn keys_without_a_computer_are_counted() {
 fn disclosed_key_that_was_replaced_needs_no_rotation() {
     let table = |second: &str| {
         format!(
-            "Name,RecoveryKeyId,RecoveryKey,LastUpdateTime,Disclosed\nPC1,{ID},{KEY},2025-01-01,1\nPC1,{OTHER_ID},{OTHER},{second},0\n"
+            "Name,RecoveryKeyId,RecoveryKey,LastUpdateTime,Disclosed\n\
+             PC1,{ID},{KEY},2025-01-01,1\nPC1,{OTHER_ID},{OTHER},{second},0\n"
         )
     };
     let due = |imported: Imported| imported.keys.iter().any(|key| key.disclosed);
+
     assert!(!due(imported(&[&table("2025-02-01")])));
     assert!(due(imported(&[&table("2024-02-01")])));
     // Two keys without a computer name may belong to different computers.
@@ -431,10 +479,12 @@ fn a_record_of_more_than_a_mebibyte_ends_the_import() {
             read("f", file.as_bytes(), &ColumnOverrides::new(), &mut ImportResult::default());
         assert!(error.is_err(), "{}", &file[..30]);
     }
+
     assert!(
         read("f", &b"PK\x03\x04"[..], &ColumnOverrides::new(), &mut ImportResult::default())
             .is_err()
     );
+
     assert!(
         read(
             "f",
@@ -447,9 +497,9 @@ fn a_record_of_more_than_a_mebibyte_ends_the_import() {
 }
 
 /// Generates text from tokens that are significant to a reader, in random order.
-fn pieces(of: &'static [&'static str]) -> impl Strategy<Value = String> {
+fn pieces(tokens: &'static [&'static str]) -> impl Strategy<Value = String> {
     let piece =
-        prop_oneof![4 => proptest::sample::select(of).prop_map(str::to_owned), 1 => ".{0,6}"];
+        prop_oneof![4 => proptest::sample::select(tokens).prop_map(str::to_owned), 1 => ".{0,6}"];
     proptest::collection::vec(piece, 0..40).prop_map(|pieces| pieces.concat())
 }
 
@@ -458,25 +508,88 @@ fn survives(text: &str) {
     if let Err(error) = read("f", text.as_bytes(), &ColumnOverrides::new(), &mut imported) {
         assert!(!format!("{error:?}{error}").contains("052107"));
     }
+
     let imported = merged(imported);
     assert!(!format!("{imported:?}").contains("052107"));
 }
+
+const LDIF_TOKENS: &[&str] = &[
+    "dn: ",
+    "dn:: ",
+    "\n",
+    "\n ",
+    "\n\n",
+    ":",
+    ":<",
+    "#",
+    "CN=2026-01-01T00:00:00{",
+    ID,
+    "}",
+    "\\",
+    "\\0ADEL:",
+    ",DC=a",
+    "result: ",
+    "4",
+    "pagedresults: cookie=",
+    "msFVE-RecoveryPassword: ",
+    KEY,
+    "msFVE-RecoveryGuid:: ",
+];
+const TABLE_TOKENS: &[&str] = &[
+    "Name",
+    "Key",
+    "Id",
+    "DN",
+    ",",
+    ";",
+    "\t",
+    "\"",
+    "\n",
+    "\r",
+    KEY,
+    ID,
+    "4.2E+47",
+    "sep=",
+    "X'",
+    "System.Byte[]",
+    "-",
+];
+const JSON_TOKENS: &[&str] = &[
+    "{",
+    "}",
+    "[",
+    "]",
+    "\"",
+    "\":",
+    ",",
+    "\"value\":",
+    "\"key\":\"",
+    "\"id\":\"",
+    "\"dn\":",
+    "\"attributes\":{",
+    "\"encryption_key\":{",
+    "\"fields\":{",
+    KEY,
+    ID,
+    "1",
+    "null",
+];
 
 proptest! {
     #![proptest_config(property_config(256))]
 
     #[test]
-    fn arbitrary_ldif_never_panics_or_leaks_a_key(text in pieces(&["dn: ", "dn:: ", "\n", "\n ", "\n\n", ":", ":<", "#", "CN=2026-01-01T00:00:00{", ID, "}", "\\", "\\0ADEL:", ",DC=a", "result: ", "4", "pagedresults: cookie=", "msFVE-RecoveryPassword: ", KEY, "msFVE-RecoveryGuid:: "])) {
+    fn arbitrary_ldif_never_panics_or_leaks_a_key(text in pieces(LDIF_TOKENS)) {
         survives(&format!("dn: x{text}"));
     }
 
     #[test]
-    fn arbitrary_table_never_panics_or_leaks_a_key(text in pieces(&["Name", "Key", "Id", "DN", ",", ";", "\t", "\"", "\n", "\r", KEY, ID, "4.2E+47", "sep=", "X'", "System.Byte[]", "-"])) {
+    fn arbitrary_table_never_panics_or_leaks_a_key(text in pieces(TABLE_TOKENS)) {
         survives(&text);
     }
 
     #[test]
-    fn arbitrary_json_never_panics_or_leaks_a_key(text in pieces(&["{", "}", "[", "]", "\"", "\":", ",", "\"value\":", "\"key\":\"", "\"id\":\"", "\"dn\":", "\"attributes\":{", "\"encryption_key\":{", "\"fields\":{", KEY, ID, "1", "null"])) {
+    fn arbitrary_json_never_panics_or_leaks_a_key(text in pieces(JSON_TOKENS)) {
         survives(&format!("[{text}"));
     }
 }

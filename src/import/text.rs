@@ -43,8 +43,8 @@ impl Input<'_> {
         self.skipped.add(self.offset + line);
     }
 
-    pub(super) fn malformed(&self, line: u64, what: String) -> ReadError {
-        ReadError::Format { place: self.location(line), what }
+    pub(super) fn malformed(&self, line: u64, problem: String) -> ReadError {
+        ReadError::Format { place: self.location(line), what: problem }
     }
 
     pub(super) fn unreadable(&self, error: io::Error) -> ReadError {
@@ -85,6 +85,7 @@ pub(super) fn open<'a>(
         (None, [0, 1..=0xff, 0, 1..=0xff, ..]) => (0, Some(ByteOrder::BigEndian)),
         (None, _) => (0, None),
     };
+
     let bytes = Cursor::new(head.split_off(mark)).chain(reader);
     let text: Box<dyn Read + 'a> = match order {
         Some(order) => Box::new(LossyReader::new(bytes, order)),
@@ -102,6 +103,7 @@ pub(super) fn line(text: &mut impl BufRead) -> io::Result<Option<Zeroizing<Vec<u
     while line.ends_with(b"\n") || line.ends_with(b"\r") {
         line.pop();
     }
+
     Ok((read > 0).then_some(line))
 }
 
@@ -129,11 +131,12 @@ pub(super) struct RecordLimiter<R>(pub(super) R, pub(super) RecordSize);
 impl<R: Read> Read for RecordLimiter<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.0.read(buffer)?;
-        let all = self.1.0.get().saturating_add(read);
-        self.1.0.set(all);
-        if all > MAX_RECORD_BYTES.saturating_add(HEAD_BYTES) {
+        let total = self.1.0.get().saturating_add(read);
+        self.1.0.set(total);
+        if total > MAX_RECORD_BYTES.saturating_add(HEAD_BYTES) {
             return Err(io::Error::other("a record is longer than 1 MiB: is a quote missing?"));
         }
+
         Ok(read)
     }
 }

@@ -29,9 +29,11 @@ fn fingerprint(word: &[u8]) -> Option<u64> {
         hasher.write(word);
         return Some(hasher.finish());
     }
+
     if !(40..=MAX_KEY_BYTES).contains(&word.len()) {
         return None;
     }
+
     let groups: Vec<&[u8]> = if word.len() == 48 && !word.contains(&b'-') {
         let is_whole = std::str::from_utf8(word).is_ok_and(is_key) && !word.ends_with(&[b'0'; 12]);
         word.chunks(6).filter(|_| is_whole).collect()
@@ -39,13 +41,18 @@ fn fingerprint(word: &[u8]) -> Option<u64> {
         word.split(|byte| *byte == b'-').collect()
     };
     let [_, middle @ .., _] = <[&[u8]; 8]>::try_from(groups).ok()?;
+
     let is_digits = |group: &&[u8]| group.iter().all(u8::is_ascii_digit);
     let is_letters = |group: &&[u8]| group.len() == 8 && group.iter().all(u8::is_ascii_alphabetic);
-    (middle.iter().all(is_digits) || middle.iter().all(is_letters)).then(|| {
-        let mut hasher = DefaultHasher::new();
-        middle.iter().for_each(|group| hasher.write(group));
-        hasher.finish()
-    })
+    if !middle.iter().all(is_digits) && !middle.iter().all(is_letters) {
+        return None;
+    }
+
+    let mut hasher = DefaultHasher::new();
+    for group in middle {
+        hasher.write(group);
+    }
+    Some(hasher.finish())
 }
 
 /// A scanner that splits a byte stream into words, and calls back for those that look like recovery
@@ -58,19 +65,21 @@ struct KeyScanner {
 }
 
 impl KeyScanner {
-    fn push(&mut self, bytes: &[u8], mut found: impl FnMut(u64, u64)) {
+    fn push(&mut self, bytes: &[u8], mut on_key: impl FnMut(u64, u64)) {
         for byte in bytes {
             // JSON writes a line break as `\n`, and that letter is not part of the next word.
             let is_escape = self.is_escaped && b"nrt".contains(byte);
             self.is_escaped = *byte == b'\\';
+
             if (byte.is_ascii_alphanumeric() || *byte == b'-') && !is_escape {
                 if self.word.len() <= MAX_KEY_BYTES {
                     self.word.push(*byte);
                 }
                 continue;
             }
+
             if let Some(key) = fingerprint(&self.word) {
-                found(key, self.lines + 1);
+                on_key(key, self.lines + 1);
             }
             self.word.clear();
             self.lines += u64::from(*byte == b'\n');
@@ -78,10 +87,10 @@ impl KeyScanner {
     }
 }
 
-fn each_key(text: &str, mut found: impl FnMut(u64)) {
+fn each_key(text: &str, mut on_key: impl FnMut(u64)) {
     let mut words = KeyScanner::default();
-    words.push(text.as_bytes(), |key, _| found(key));
-    words.push(b" ", |key, _| found(key));
+    words.push(text.as_bytes(), |key, _| on_key(key));
+    words.push(b" ", |key, _| on_key(key));
 }
 
 /// Returns whether the text contains a word that looks like a recovery key.
@@ -133,8 +142,12 @@ impl SeenKeys {
         source: &Arc<str>,
         handled: &HandledKeys,
     ) -> Result<Option<IncompleteSource>, SpillError> {
-        let (seen, mut handled) = (self.0.borrow(), handled.0.iter());
-        let (mut count, mut lines, mut previous) = (0_u64, BTreeSet::new(), None);
+        let seen = self.0.borrow();
+        let mut handled = handled.0.iter();
+        let mut count = 0_u64;
+        let mut lines = BTreeSet::new();
+        let mut previous = None;
+
         for word in seen.iter() {
             let (hash, line) = word?;
             if previous.replace(hash) != Some(hash) && !handled.skip_to(&hash)? {
@@ -145,14 +158,18 @@ impl SeenKeys {
                 }
             }
         }
+
         let lines: Vec<String> = lines.iter().map(u64::to_string).collect();
         Ok((count > 0).then(|| IncompleteSource {
             source: Arc::clone(source),
             symptom: format!(
-                "recovery keys that were not read, because they are in no column of their own or in a second one: {count} (line {})",
+                "recovery keys that were not read, because they are in no column of their own or \
+                 in a second one: {count} (line {})",
                 lines.join(", ")
             ),
-            remedy: "a CSV with one row for each key, and the key, its id and the computer in columns with names".to_owned(),
+            remedy: "a CSV with one row for each key, and the key, its id and the computer in \
+                 columns with names"
+                .to_owned(),
         }))
     }
 }
@@ -168,6 +185,7 @@ impl<R: Read> Read for ScanningReader<R> {
         let count = self.text.read(buffer)?;
         let is_end = count == 0 && !buffer.is_empty();
         let bytes: &[u8] = if is_end { b" " } else { buffer.get(..count).unwrap_or_default() };
+
         let mut seen = self.seen.0.borrow_mut();
         self.words.push(bytes, |key, line| seen.push((key, line)));
         Ok(count)

@@ -14,7 +14,8 @@ use super::{ImportResult, ReadError, Row};
 
 /// Maximum number of lines of one row.
 const MAX_ROW_LINES: usize = 100;
-const MISFIT: &str = "this row does not fit the columns of the wrapped table: export it without wrapping (sqlcmd -w 65535)";
+const MISFIT: &str = "this row does not fit the columns of the wrapped table: export it without \
+     wrapping (sqlcmd -w 65535)";
 
 /// The shape of a wrapped table.
 pub(super) struct Layout {
@@ -44,6 +45,7 @@ impl Layout {
         if count < 2 || ruler.len() != count || header.iter().any(|line| is_record(line)) {
             return None;
         }
+
         let width = ruler.iter().map(|line| line.len()).max()?;
         let has_tabs = ruler.iter().skip(1).all(|line| line.starts_with('\t'));
         let mut layout = Self { lines: count, width, has_tabs, columns: Vec::new() };
@@ -54,6 +56,7 @@ impl Layout {
             }
             start += dashes.len() + 1;
         }
+
         let names: Vec<_> = layout.cells(header)?.iter().map(|name| name.to_string()).collect();
         (names.len() > 1 && names_columns(&names, overrides)).then_some(layout)
     }
@@ -68,8 +71,10 @@ impl Layout {
             if tab > 0 && !line.is_empty() && !line.starts_with('\t') {
                 return None;
             }
+
             row.extend(line.chars().chain(std::iter::repeat_n(' ', padding)).skip(tab));
         }
+
         Some(row)
     }
 
@@ -78,16 +83,20 @@ impl Layout {
     fn cells(&self, lines: &[impl AsRef<str>]) -> Option<Vec<Zeroizing<String>>> {
         let row = self.join(lines)?;
         let part = |at: Range<usize>| row.iter().copied().skip(at.start).take(at.len());
-        let (mut cells, mut end) = (Vec::new(), 0);
+
+        let mut cells = Vec::new();
+        let mut end = 0;
         for column in &self.columns {
             let cell = Zeroizing::new(part(column.clone()).collect::<String>());
             let is_shifted = cell.starts_with(' ') && is_record(&cell);
             if is_shifted || !part(end..column.start).all(is_separator) {
                 return None;
             }
+
             cells.push(Zeroizing::new(cell.trim().to_owned()));
             end = column.end;
         }
+
         part(end..row.len()).all(is_separator).then_some(cells)
     }
 }
@@ -100,11 +109,14 @@ pub(super) fn read(
     results: &mut ImportResult,
 ) -> Result<(), ReadError> {
     let mut table = TableImporter::new(Arc::clone(&input.source), input.overrides);
-    let (mut lines, mut first) = (Zeroizing::new(Vec::<String>::new()), 1);
+    let mut lines = Zeroizing::new(Vec::<String>::new());
+    let mut first = 1;
+
     for number in 1.. {
         let line = text::line(text).map_err(|error| input.unreadable(error))?;
         let line = line.map(|line| Zeroizing::new(text::decode(&line)));
         let count = line.as_ref().and_then(|line| row_count(line));
+
         if let Some(line) = line.as_ref().filter(|_| count.is_none()) {
             if lines.is_empty() {
                 first = number;
@@ -116,12 +128,13 @@ pub(super) fn read(
                 continue;
             }
         }
+
         if lines.iter().any(|line| !line.trim().is_empty()) {
             let cells = layout.cells(lines.as_slice());
             let cells = cells.ok_or_else(|| input.malformed(first, MISFIT.to_owned()))?;
             let texts: Vec<&str> = cells.iter().map(|cell| cell.as_str()).collect();
             if first == 1 {
-                table.set_header(&texts).map_err(|what| input.malformed(first, what))?;
+                table.set_header(&texts).map_err(|problem| input.malformed(first, problem))?;
             } else if lines.len() < layout.lines && !texts.iter().any(|cell| is_record(cell)) {
                 (first..number).for_each(|line| input.skip(line));
             } else if !table.has_header(&texts) && !lines.iter().all(|line| is_ruler(line)) {
@@ -129,15 +142,18 @@ pub(super) fn read(
                 table.add_row(&Row { location: input.location(first), cells }, results);
             }
         }
+
         lines.zeroize();
         if let Some(count) = count {
             input.skip(number);
             table.expect_rows(count);
         }
+
         if line.is_none() {
             break;
         }
     }
+
     table.finish(results);
     Ok(())
 }

@@ -46,7 +46,9 @@ enum State {
 impl<R> JsonFilter<R> {
     /// Creates a filter for text that begins in line `line` of its file.
     pub(super) fn new(input: R, line: u64, skipped: SkippedLines, is_in_rows: bool) -> Self {
-        let (output, number, state) = (Cursor::default(), Vec::new(), State::Structure);
+        let output = Cursor::default();
+        let number = Vec::new();
+        let state = State::Structure;
         Self {
             input,
             output,
@@ -68,7 +70,8 @@ impl<R> JsonFilter<R> {
         match byte {
             b' ' if is_after_row => self.padding += 1,
             b'\n' if is_after_row => {
-                (self.column, self.padding) = (0, 0);
+                self.column = 0;
+                self.padding = 0;
                 self.line += 1;
                 self.joined += 1;
             }
@@ -79,12 +82,14 @@ impl<R> JsonFilter<R> {
                     self.push(b' ', output);
                     self.column += 1;
                 }
+
                 self.push(byte, output);
                 let is_character = byte & 0xc0 != 0x80;
                 self.column =
                     if byte == b'\n' { 0 } else { self.column + usize::from(is_character) };
             }
         }
+
         if self.depth == 0 {
             output.extend(std::iter::repeat_n(b'\n', std::mem::take(&mut self.joined)));
         }
@@ -104,8 +109,10 @@ impl<R> JsonFilter<R> {
                 return self.begin_message();
             }
             output.push(bracket);
-            (self.depth, self.state) = (1, State::Structure);
+            self.depth = 1;
+            self.state = State::Structure;
         }
+
         match (self.state, byte) {
             (State::Message, b'\n') | (State::String, b'"') => self.state = State::Structure,
             (State::Message, _) => return,
@@ -121,6 +128,7 @@ impl<R> JsonFilter<R> {
             (_, b'}' | b']') => self.depth -= 1,
             _ => {}
         }
+
         self.end_number(output);
         self.line += u64::from(byte == b'\n');
         output.push(byte);
@@ -139,14 +147,18 @@ impl<R: Read> Read for JsonFilter<R> {
             if read > 0 || buffer.is_empty() {
                 return Ok(read);
             }
+
             let mut bytes = [0; 4096];
             let count = self.input.read(&mut bytes)?;
             // Text ends with a line feed, so no number is pending.
             if count == 0 {
                 return Ok(0);
             }
+
             let mut output = Vec::with_capacity(bytes.len());
-            bytes.into_iter().take(count).for_each(|byte| self.join_rows(byte, &mut output));
+            for byte in bytes.into_iter().take(count) {
+                self.join_rows(byte, &mut output);
+            }
             self.output = Cursor::new(output);
         }
     }

@@ -43,10 +43,13 @@ fn descend<E>(
     add: &mut impl FnMut(Vec<Cell>) -> Result<(), E>,
 ) -> Result<(), E> {
     let is_map = is_map(object);
-    let (mut cells, mut side, mut children) = (Vec::new(), Vec::new(), Vec::new());
+    let mut cells = Vec::new();
+    let mut side = Vec::new();
+    let mut children = Vec::new();
     let mut has_key = false;
     for (name, value) in object {
-        let (path, is_wanted) = (format!("{prefix}{name}"), is_key_member(name, value));
+        let path = format!("{prefix}{name}");
+        let is_wanted = is_key_member(name, value);
         if is_wanted && (is_map || !is_scalar(value)) {
             children.push((name, value));
         } else if name == "VolumeType" && object.contains_key("KeyProtector") {
@@ -58,28 +61,33 @@ fn descend<E>(
             flatten(path, value, &mut side);
         }
     }
+
     cells.extend(outer.iter().cloned().chain(side));
     if has_key || children.is_empty() {
         add(without_ambiguous_names(cells.clone()))?;
     }
+
     cells.retain(|cell| !cell.text.as_ref().is_some_and(|text| holds_key(text)));
     for cell in &mut cells {
         if !field_of(&cell.label).is_some_and(|field| INHERITED.contains(&field)) {
             cell.label.clear();
         }
     }
+
     for (name, value) in children {
         let path = format!("{prefix}{}", if is_map { "*" } else { name });
         let label = if is_drive(name) { "drive" } else { "" };
-        let own = is_map.then(|| cell(path.clone(), label, &name.as_str().into()));
-        let outer: Vec<_> = own.into_iter().chain(cells.iter().cloned()).collect();
+        let name_cell = is_map.then(|| cell(path.clone(), label, &name.as_str().into()));
+        let outer: Vec<_> = name_cell.into_iter().chain(cells.iter().cloned()).collect();
         let prefix = format!("{path}.");
+
         let scalar = is_scalar(value).then(|| Object::from_iter([("key".into(), value.clone())]));
         match scalar.or_else(|| named_values(value)) {
             Some(child) => descend(&child, &prefix, &outer, add)?,
             None => objects(value).try_for_each(|child| descend(child, &prefix, &outer, add))?,
         }
     }
+
     Ok(())
 }
 
@@ -92,8 +100,8 @@ fn cell(path: String, name: &str, value: &Value) -> Cell {
     Cell { path, label: plain(name), text: super::text(value).map(Zeroizing::new) }
 }
 
-/// Adds the values of an object without keys. Only `--column` gives them a field, because the object
-/// may describe anything.
+/// Adds the values of an object without keys. Only `--column` gives them a field, because the
+/// object may describe anything.
 fn flatten(path: String, value: &Value, cells: &mut Vec<Cell>) {
     if cells.len() >= MAX_SIDE_CELLS {
         return;
@@ -101,6 +109,7 @@ fn flatten(path: String, value: &Value, cells: &mut Vec<Cell>) {
     if is_scalar(value) {
         return cells.push(cell(path, "", value));
     }
+
     let named = named_values(value);
     let only = objects(value).next().filter(|_| objects(value).count() == 1);
     for (name, value) in named.as_ref().or(only).into_iter().flatten() {
@@ -120,13 +129,15 @@ fn without_ambiguous_names(mut cells: Vec<Cell>) -> Vec<Cell> {
         .filter(|(_, name)| *name == "*" || field_of(&plain(name)) == Some("computer"))
         .map(|(parent, _)| parent.to_owned())
         .collect();
+
     for cell in cells.iter_mut().filter(|cell| is_generic(&cell.label)) {
-        if let Some((own, _)) = cell.path.rsplit_once('.')
-            && parents.iter().any(|parent| parent != own)
+        if let Some((own_parent, _)) = cell.path.rsplit_once('.')
+            && parents.iter().any(|parent| parent != own_parent)
         {
             cell.label.clear();
         }
     }
+
     cells
 }
 
@@ -139,6 +150,7 @@ fn named_values(list: &Value) -> Option<Object> {
         let (_, name) = members().find(|(name, _)| is_label(&plain(name)))?;
         Some((super::text(name).filter(|name| !holds_key(name))?, value.clone()))
     };
+
     let entries = list.as_array()?;
     let object: Object = entries.iter().map(pair).collect::<Option<_>>()?;
     let with_keys = entries.iter().filter(|entry| holds_keys(entry)).count();
@@ -160,8 +172,8 @@ pub(super) fn numbered(row: Value) -> Value {
 /// Returns true if the names of an object's members are values, so that it is a list of records.
 fn is_map(object: &Object) -> bool {
     let mut records =
-        object.values().filter(|it| holds_keys(it)).filter_map(|it| objects(it).next());
-    let are_alike = |(one, other): (&Object, &Object)| one.keys().eq(other.keys());
+        object.values().filter(|value| holds_keys(value)).filter_map(|value| objects(value).next());
+    let are_alike = |(first, second): (&Object, &Object)| first.keys().eq(second.keys());
     records.next().zip(records.next()).is_some_and(are_alike)
         || object.iter().any(|(name, value)| is_data(name, value) && holds_keys(value))
 }
@@ -179,7 +191,7 @@ fn is_data(name: &str, value: &Value) -> bool {
 /// Returns true for a value that is the text of one cell.
 pub(super) fn is_scalar(value: &Value) -> bool {
     match value {
-        Value::Array(list) => list.iter().all(|one| !one.is_object() && is_scalar(one)),
+        Value::Array(list) => list.iter().all(|element| !element.is_object() && is_scalar(element)),
         Value::Object(object) => {
             let has_id = object.values().filter_map(Value::as_str).any(is_guid);
             let text = super::text(value).filter(|_| object.values().all(is_scalar));

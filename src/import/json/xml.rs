@@ -34,7 +34,10 @@ fn read_elements(text: impl Read, objects: &mut ObjectImporter<'_>) -> Option<()
     let text = BufReader::new(RecordLimiter(text, objects.meter.clone()));
     let mut reader = quick_xml::Reader::from_reader(text);
     reader.config_mut().expand_empty_elements = true;
-    let (mut buffer, mut content, mut groups) = (Vec::new(), String::new(), Vec::new());
+
+    let mut buffer = Vec::new();
+    let mut content = String::new();
+    let mut groups = Vec::new();
     loop {
         buffer.clear();
         match reader.read_event_into(&mut buffer).ok()? {
@@ -70,12 +73,14 @@ fn read_elements(text: impl Read, objects: &mut ObjectImporter<'_>) -> Option<()
 
 /// Returns the name and the attributes of an element. PowerShell puts the name into an attribute.
 fn element(start: &BytesStart<'_>) -> Option<(String, Map<String, Value>)> {
-    let (tag, mut members) = (decode(start.local_name().as_ref()), Map::new());
+    let tag = decode(start.local_name().as_ref());
+    let mut members = Map::new();
     for attribute in start.attributes() {
         let attribute = attribute.ok()?;
         let value = unescape(&decode(&attribute.value)).ok()?.into_owned();
         members.insert(decode(attribute.key.local_name().as_ref()), value.into());
     }
+
     Some(match members.get(if tag == "Property" { "Name" } else { "N" }).and_then(Value::as_str) {
         Some(name) => (name.to_owned(), Map::new()),
         None => (tag, members),
@@ -95,15 +100,20 @@ fn close(objects: &mut ObjectImporter<'_>, content: &str) -> Option<()> {
         // `ConvertTo-Xml` writes only the number of such a value.
         number.parse::<i64>().ok().into()
     } else {
-        members.extend((!content.is_empty()).then(|| ("textValue".to_owned(), content.into())));
+        if !content.is_empty() {
+            members.insert("textValue".to_owned(), content.into());
+        }
         Value::Object(members)
     };
+
     let Some((parent, outer)) = objects.open.split_last_mut() else {
         return objects.add_value(value).ok();
     };
+
     // Only the outermost list may be imported in parts, so that no record is split.
-    let is_outermost = outer.iter().all(|one| !one.members.contains_key(&one.reading));
+    let is_outermost = outer.iter().all(|object| !object.members.contains_key(&object.reading));
     let is_full = is_outermost && objects.meter.is_half_full();
+
     match parent.members.get_mut(&parent.reading) {
         Some(Value::Array(list)) => {
             let part = is_full.then(|| std::mem::take(list));
@@ -113,5 +123,6 @@ fn close(objects: &mut ObjectImporter<'_>, content: &str) -> Option<()> {
         Some(first) => *first = Value::Array(vec![first.take(), value]),
         None => drop(parent.members.insert(parent.reading.clone(), value)),
     }
+
     Some(())
 }

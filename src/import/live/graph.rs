@@ -76,8 +76,8 @@ pub enum GraphError {
     Login(String, String),
     /// Microsoft Graph denied access (HTTP 401 or 403). Holds the URL and the reason.
     #[error(
-        "{0} is refused: {1}. The application needs BitlockerKey.Read.All and Device.Read.All, granted by an administrator; a person \
-         needs a role besides, such as Security Reader"
+        "{0} is refused: {1}. The application needs BitlockerKey.Read.All and Device.Read.All, \
+         granted by an administrator; a person needs a role besides, such as Security Reader"
     )]
     Forbidden(String, String),
     /// A temporary file cannot be written or read.
@@ -97,10 +97,12 @@ pub async fn read(
     client.log_in(prompt).await?;
     if entra.secret.is_none() {
         results.notes.push(format!(
-            "{}: without a role such as Security Reader, a user sees only the keys of their own devices, and Graph does not report that",
+            "{}: without a role such as Security Reader, a user sees only the keys of their own \
+             devices, and Graph does not report that",
             entra.tenant
         ));
     }
+
     let mut line = 0;
     for path in [DEVICES_PATH, KEYS_PATH] {
         let mut next = Some(format!("{}{path}", entra.graph));
@@ -113,6 +115,7 @@ pub async fn read(
             results.keys.check()?;
         }
     }
+
     Ok(())
 }
 
@@ -147,16 +150,18 @@ impl GraphResponse {
             }
             Err(_) => Value::Null,
         };
+
         Ok(Self { status, retry_after: seconds.map(Duration::from_secs), body })
     }
 
     /// Formats a failed response's HTTP status and its error message from OAuth or Microsoft Graph.
     fn error_message(&self) -> String {
-        let text = |at: &str| self.body.pointer(at).and_then(Value::as_str);
-        let why = text("/error_description")
+        let text = |pointer: &str| self.body.pointer(pointer).and_then(Value::as_str);
+        let reason = text("/error_description")
             .or_else(|| text("/error/message"))
             .or_else(|| text("/error"));
-        let plain = why.unwrap_or("no details given").chars().filter(|c| !c.is_control()).take(300);
+        let plain =
+            reason.unwrap_or("no details given").chars().filter(|c| !c.is_control()).take(300);
         format!("{}: {}", self.status, plain.collect::<String>())
     }
 }
@@ -168,19 +173,25 @@ impl Client<'_> {
         if self.entra.secret.is_some() {
             return self.renew("").await;
         }
+
         let scope = ["BitlockerKey.Read.All", "Device.Read.All"]
             .map(|right| format!("{}/{right}", self.entra.graph));
         let scope = format!("{} offline_access", scope.join(" "));
-        let begun = self.oauth("devicecode", &[("scope", &scope)]).await?;
-        let text = |name: &str| begun.body.get(name).and_then(Value::as_str).unwrap_or_default();
-        let (code, message) = (text("device_code"), text("message"));
+        let authorization = self.oauth("devicecode", &[("scope", &scope)]).await?;
+
+        let text =
+            |name: &str| authorization.body.get(name).and_then(Value::as_str).unwrap_or_default();
+        let code = text("device_code");
+        let message = text("message");
         if code.is_empty() || message.is_empty() {
-            return Err(self.login_error(&begun));
+            return Err(self.login_error(&authorization));
         }
+
         prompt(message);
-        let mut pause = begun.body.get("interval").and_then(Value::as_u64).unwrap_or(5);
+        let mut pause = authorization.body.get("interval").and_then(Value::as_u64).unwrap_or(5);
         loop {
             tokio::time::sleep(Duration::from_secs(pause)).await;
+
             let grant = "urn:ietf:params:oauth:grant-type:device_code";
             let response =
                 self.oauth("token", &[("grant_type", grant), ("device_code", code)]).await?;
@@ -199,6 +210,7 @@ impl Client<'_> {
         if token.access.as_str() != old {
             return Ok(());
         }
+
         let scope = format!("{}/.default", self.entra.graph);
         let response = match (&self.entra.secret, &token.refresh) {
             (Some(secret), _) => {
@@ -215,6 +227,7 @@ impl Client<'_> {
                     .await?
             }
         };
+
         self.store_token(&mut token, &response)
     }
 
@@ -226,6 +239,7 @@ impl Client<'_> {
                 .and_then(Value::as_str)
                 .map(|text| Zeroizing::new(text.to_owned()))
         };
+
         token.access = text("access_token").ok_or_else(|| self.login_error(response))?;
         token.refresh = text("refresh_token").or_else(|| token.refresh.take());
         Ok(())
@@ -237,13 +251,14 @@ impl Client<'_> {
 
     async fn oauth(
         &self,
-        what: &str,
+        endpoint: &str,
         fields: &[(&str, &str)],
     ) -> Result<GraphResponse, GraphError> {
-        let url = format!("{}/{}/oauth2/v2.0/{what}", self.entra.login, self.entra.tenant);
+        let url = format!("{}/{}/oauth2/v2.0/{endpoint}", self.entra.login, self.entra.tenant);
         let mut form = form_urlencoded::Serializer::new(String::new());
         form.append_pair("client_id", &self.entra.client).extend_pairs(fields);
         let form = Bytes::from(form.finish());
+
         let build = || {
             Request::builder()
                 .method(Method::POST)
@@ -261,6 +276,7 @@ impl Client<'_> {
             let mut bearer =
                 bearer.map_err(|_| response_error(url, "the access token is not plain text"))?;
             bearer.set_sensitive(true);
+
             let build = || Request::builder().header(AUTHORIZATION, bearer.clone());
             let response = self.send_with_retries(url, build, Bytes::new()).await?;
             match response.status {
@@ -288,6 +304,7 @@ impl Client<'_> {
         if !page.get("value").is_some_and(Value::is_array) {
             return Err(response_error(&url, "the response has no list"));
         }
+
         *next = self.take_next_link(&url, &mut page)?;
         Ok(Some(page))
     }
@@ -318,6 +335,7 @@ impl Client<'_> {
     ) -> Result<(), GraphError> {
         let entries = page.get_mut("value").and_then(Value::as_array_mut).map(std::mem::take);
         let entries = entries.unwrap_or_default();
+
         let keys = entries.iter().map(|entry| async move {
             let id = entry.get("id").and_then(Value::as_str).unwrap_or_default();
             let id = id
@@ -327,7 +345,8 @@ impl Client<'_> {
         });
         let keys: Vec<_> =
             stream::iter(keys).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
-        let mut full = Vec::new();
+
+        let mut with_secrets = Vec::new();
         for (mut entry, key) in entries.into_iter().zip(keys) {
             *line += 1;
             match (entry.as_object_mut(), key) {
@@ -336,7 +355,7 @@ impl Client<'_> {
                         "key".to_owned(),
                         key.get_mut("key").map_or(Value::Null, Value::take),
                     );
-                    full.push(entry);
+                    with_secrets.push(entry);
                 }
                 _ => results.refused.push(RefusedKey {
                     location: SourceLocation::of_record(&self.entra.graph.as_str().into(), *line),
@@ -349,9 +368,11 @@ impl Client<'_> {
                 }),
             }
         }
+
         if let Some(page) = page.as_object_mut() {
-            page.insert("value".to_owned(), Value::Array(full));
+            page.insert("value".to_owned(), Value::Array(with_secrets));
         }
+
         Ok(())
     }
 
@@ -371,24 +392,28 @@ impl Client<'_> {
                 .header(USER_AGENT, CLIENT_NAME)
                 .header("ocp-client-name", CLIENT_NAME)
                 .header("ocp-client-version", env!("CARGO_PKG_VERSION"));
+
             let sent = self.entra.fetcher.send(url, request, body.clone(), MAX_RESPONSE_BYTES);
             let response = match sent.await {
                 Ok(response) => GraphResponse::parse(url, &response)?,
                 Err(FetchError::Http(_)) if attempt < MAX_ATTEMPTS => continue,
                 Err(error) => return Err(response_error(url, &error.to_string())),
             };
+
             if !matches!(response.status.as_u16(), 429 | 503 | 504) {
                 return Ok(response);
             }
+
             let delay = response.retry_after.unwrap_or(backoff.next_delay());
             tokio::time::sleep(delay.min(MAX_RETRY_DELAY)).await;
         }
+
         Err(response_error(url, "the server is too busy: try again later"))
     }
 }
 
-fn response_error(url: &str, why: &str) -> GraphError {
-    GraphError::GraphResponse(url.to_owned(), why.to_owned())
+fn response_error(url: &str, reason: &str) -> GraphError {
+    GraphError::GraphResponse(url.to_owned(), reason.to_owned())
 }
 
 #[cfg(test)]

@@ -80,7 +80,8 @@ pub struct LdapConfig {
 pub enum DirectoryError {
     /// The address is not a supported LDAP URL.
     #[error(
-        "{0} must be ldaps://HOST or ldap://HOST, with a port if it is not 636 or 389; an IPv6 address needs a name"
+        "{0} must be ldaps://HOST or ldap://HOST, with a port if it is not 636 or 389; an IPv6 \
+         address needs a name"
     )]
     Address(String),
     /// The user name or password is empty, which the server would treat as an anonymous bind.
@@ -97,7 +98,8 @@ pub enum DirectoryError {
     /// The domain controller's certificate is not trusted. Holds its address, the reason and the
     /// certificate's fingerprint.
     #[error(
-        "{0}: its certificate is refused: {1}. If the domain controller itself shows the same fingerprint, give --pin {2}"
+        "{0}: its certificate is refused: {1}. If the domain controller itself shows the same \
+         fingerprint, give --pin {2}"
     )]
     Certificate(Arc<str>, String, Fingerprint),
     /// The domain controller rejected the credentials of the LDAP bind. Holds its address, the user
@@ -141,7 +143,9 @@ pub async fn read(
 ) -> Result<(), DirectoryError> {
     let mut session = Session::open(directory).await?;
     let base = session.base().await?;
-    let (mut names, mut readable) = (SpillList::of_texts(), SpillList::of_texts());
+
+    let mut names = SpillList::of_texts();
+    let mut readable = SpillList::of_texts();
     let mut other_domains = Vec::new();
     session
         .search(&base, ANY_OBJECT, NO_ATTRIBUTES, results, |_, item| match item {
@@ -151,6 +155,7 @@ pub async fn read(
             SearchItem::Referral(url) => other_domains.extend(other_domain(&url)),
         })
         .await?;
+
     session
         .search(&base, SEARCH_FILTER, ATTRIBUTES, results, |results, item| {
             if let SearchItem::Entry(entry) = item {
@@ -161,22 +166,28 @@ pub async fn read(
             }
         })
         .await?;
+
     let (named, hidden) = list_hidden(&session.server, &names, &readable, results)?;
     if hidden > 0 {
         results.incomplete.push(IncompleteSource {
             source: Arc::clone(&session.server),
-            symptom: format!("{hidden} of {named} recovery keys are hidden from {}", directory.user),
-            remedy: "an account that may read msFVE-RecoveryInformation objects (read all properties, and control access); by default \
-                     only domain admins may"
+            symptom: format!(
+                "{hidden} of {named} recovery keys are hidden from {}",
+                directory.user
+            ),
+            remedy: "an account that may read msFVE-RecoveryInformation objects (read all \
+                properties, and control access); by default only domain admins may"
                 .to_owned(),
         });
     }
+
     for domain in other_domains {
         results.notes.push(format!(
             "{} has no keys of {domain}: ask a domain controller there too",
             session.server
         ));
     }
+
     Ok(())
 }
 
@@ -188,8 +199,11 @@ fn list_hidden(
     readable: &SpillList<String>,
     results: &mut ImportResult,
 ) -> Result<(u64, u64), SpillError> {
-    let (mut names, mut readable) = (names.iter(), readable.iter());
-    let (mut named, mut hidden) = (0, 0);
+    let mut names = names.iter();
+    let mut readable = readable.iter();
+    let mut named = 0;
+    let mut hidden = 0;
+
     while let Some(dn) = names.next().transpose()? {
         // A paged search may return an object again if it changes in the meantime.
         while names.next_if(|next| *next == dn)?.is_some() {}
@@ -197,11 +211,13 @@ fn list_hidden(
         if readable.skip_to(&dn)? {
             continue;
         }
+
         hidden += 1;
         let ParsedDn { id: Some(id), computer, .. } = ParsedDn::new(&dn) else { continue };
         let location = SourceLocation::of_record(server, hidden);
         KeyMetadata::new(location, computer, Some(id)).record_listed(id, REQUIRED_RIGHTS, results);
     }
+
     Ok((named, hidden))
 }
 
@@ -209,9 +225,11 @@ fn list_hidden(
 /// names of deleted objects have a further suffix.
 fn is_recovery_key(dn: &str) -> bool {
     let name = dn.get(3..).unwrap_or_default();
-    let time = |at: usize, c: u8| name.as_bytes().get(at) == Some(&c);
+    let has_byte = |at: usize, c: u8| name.as_bytes().get(at) == Some(&c);
     let id = name.split_once('{').and_then(|(_, rest)| rest.split_once('}'));
-    time(4, b'-') && time(10, b'T') && id.is_some_and(|(id, _)| uuid::Uuid::try_parse(id).is_ok())
+    has_byte(4, b'-')
+        && has_byte(10, b'T')
+        && id.is_some_and(|(id, _)| uuid::Uuid::try_parse(id).is_ok())
 }
 
 /// One item of an LDAP search response: an entry or a referral.
@@ -225,12 +243,13 @@ impl SearchItem {
     /// Parses a raw LDAP search result into an entry or a referral. Returns `None` if it is
     /// malformed.
     fn read(raw: ResultEntry, location: SourceLocation) -> Option<Self> {
-        let reference = raw.is_ref();
+        let is_referral = raw.is_ref();
         let mut parts = raw.0.expect_constructed()?.into_iter();
         let first = String::from_utf8(parts.next()?.expect_primitive()?).ok()?;
-        if reference {
+        if is_referral {
             return Some(Self::Referral(first));
         }
+
         let mut attributes = Vec::new();
         for attribute in parts.next()?.expect_constructed()? {
             let mut attribute = attribute.expect_constructed()?.into_iter();
@@ -240,6 +259,7 @@ impl SearchItem {
                 attributes.push((name.clone(), Zeroizing::new(value.expect_primitive()?)));
             }
         }
+
         Some(Self::Entry(Entry { location, dn: first, attributes }))
     }
 }
@@ -263,6 +283,7 @@ impl Session {
         if user.is_empty() || password.is_empty() {
             return Err(DirectoryError::MissingCredentials(address.clone()));
         }
+
         let server: Arc<str> = address.as_str().into();
         let settings = LdapConnSettings::new()
             .set_config(
@@ -271,6 +292,7 @@ impl Session {
             )
             .set_starttls(true)
             .set_conn_timeout(CONNECT_TIMEOUT.min(*timeout));
+
         let tcp = connect(address).await;
         let tcp = tcp
             .map_err(|error| DirectoryError::Connection(Arc::clone(&server), error.to_string()))?;
@@ -278,10 +300,12 @@ impl Session {
         let (connection, ldap) = LdapConnAsync::with_settings(settings, address)
             .await
             .map_err(|error| directory_error(&server, "connection", error))?;
+
         let mut driver = JoinSet::new();
         driver.spawn(async move { drop(connection.drive().await) });
         let mut session =
             Self { server, ldap, deleted: directory.deleted, timeout: *timeout, _driver: driver };
+
         let bound = session.ldap.with_timeout(*timeout).simple_bind(user, password).await;
         match bound.and_then(ldap3::LdapResult::success) {
             Ok(_) => Ok(session),
@@ -310,20 +334,21 @@ impl Session {
     ) -> Result<Option<Entry>, DirectoryError> {
         let search =
             self.ldap.with_timeout(self.timeout).search(dn, Scope::Base, filter, attributes);
-        let found = match search.await.and_then(ldap3::SearchResult::success) {
-            Ok((found, _)) => found,
+        let entries = match search.await.and_then(ldap3::SearchResult::success) {
+            Ok((entries, _)) => entries,
             // noSuchObject.
             Err(LdapError::LdapResult { result }) if result.rc == 32 => return Ok(None),
             Err(error) => return Err(directory_error(&self.server, "search", error)),
         };
-        let Some(raw) = found.into_iter().next() else { return Ok(None) };
+
+        let Some(raw) = entries.into_iter().next() else { return Ok(None) };
         match SearchItem::read(raw, SourceLocation::of_record(&self.server, 1)) {
             Some(SearchItem::Entry(entry)) => Ok(Some(entry)),
             _ => Err(DirectoryError::Broken(Arc::clone(&self.server), "search")),
         }
     }
 
-    /// Runs a paged LDAP search of the subtree at `base`, and passes each item to `each`. A
+    /// Runs a paged LDAP search of the subtree at `base`, and passes each item to `on_item`. A
     /// response that the server truncates is reported as an [`IncompleteSource`].
     async fn search(
         &mut self,
@@ -331,10 +356,11 @@ impl Session {
         filter: &str,
         attributes: &[&str],
         results: &mut ImportResult,
-        mut each: impl FnMut(&mut ImportResult, SearchItem),
+        mut on_item: impl FnMut(&mut ImportResult, SearchItem),
     ) -> Result<(), DirectoryError> {
         const STEP: &str = "search";
         let fail = |error| directory_error(&self.server, STEP, error);
+
         let control = RawControl { ctype: SHOW_DELETED.to_owned(), crit: true, val: None };
         self.ldap.with_timeout(self.timeout);
         self.ldap.with_controls(if self.deleted { vec![control] } else { Vec::new() });
@@ -342,13 +368,15 @@ impl Session {
         let search =
             self.ldap.streaming_search_with(pages, base, Scope::Subtree, filter, attributes);
         let mut search = search.await.map_err(fail)?;
+
         let mut line = 0;
         while let Some(raw) = search.next().await.map_err(fail)? {
             line += 1;
             let location = SourceLocation::of_record(&self.server, line);
             let broken = || DirectoryError::Broken(Arc::clone(&self.server), STEP);
-            each(results, SearchItem::read(raw, location).ok_or_else(broken)?);
+            on_item(results, SearchItem::read(raw, location).ok_or_else(broken)?);
         }
+
         let result = search.finish().await;
         match result.rc {
             0 => Ok(()),
@@ -356,8 +384,13 @@ impl Session {
             3 | 4 | 11 => {
                 results.incomplete.push(IncompleteSource {
                     source: Arc::clone(&self.server),
-                    symptom: format!("the response was truncated after {line} entries (result {})", result.rc),
-                    remedy: "a higher limit for this account there (MaxQueryDuration, MaxPageSize), or another domain controller".to_owned(),
+                    symptom: format!(
+                        "the response was truncated after {line} entries (result {})",
+                        result.rc
+                    ),
+                    remedy: "a higher limit for this account there (MaxQueryDuration, \
+                         MaxPageSize), or another domain controller"
+                        .to_owned(),
                 });
                 Ok(())
             }
@@ -369,13 +402,14 @@ impl Session {
 /// Returns true if `address` is a supported LDAP URL.
 fn is_address(address: &str) -> bool {
     let Ok(uri) = address.parse::<Uri>() else { return false };
-    let plain = uri.authority().is_some_and(|authority| {
+    let is_plain = uri.authority().is_some_and(|authority| {
         let port = authority.port_u16().map_or(String::new(), |port| format!(":{port}"));
         !authority.host().starts_with('[')
             && authority.as_str() == format!("{}{port}", authority.host())
     });
+
     matches!(uri.scheme_str(), Some("ldap" | "ldaps"))
-        && plain
+        && is_plain
         && matches!(uri.path(), "" | "/")
         && uri.query().is_none()
 }
@@ -428,7 +462,7 @@ fn directory_error(server: &Arc<str>, step: &'static str, error: LdapError) -> D
             )
         }
         LdapError::Io { source } => match tls::rejected_certificate(&source) {
-            Some((why, fingerprint)) => DirectoryError::Certificate(server, why, fingerprint),
+            Some((reason, fingerprint)) => DirectoryError::Certificate(server, reason, fingerprint),
             None => DirectoryError::Connection(server, source.to_string()),
         },
         LdapError::EndOfStream | LdapError::ResultRecv { .. } | LdapError::OpSend { .. } => {

@@ -39,7 +39,8 @@ pub const COLUMNS: [&str; 8] = [
 pub enum SqlError {
     /// The SQL Server connection string is invalid or unsupported. Holds the reason.
     #[error(
-        "the connection string must be like server=HOST;database='MBAM Recovery and Hardware';user=NAME;password=...: {0}"
+        "the connection string must be like server=HOST;database='MBAM Recovery and \
+         Hardware';user=NAME;password=...: {0}"
     )]
     Connection(String),
     /// SQL Server returned an error or did not respond. Holds its address, the reason, and a hint
@@ -49,8 +50,9 @@ pub enum SqlError {
     /// The database lacks the expected MBAM or ConfigMgr tables, or the login cannot see them.
     /// Holds the server address and what is missing.
     #[error(
-        "{0}: there is no {1}, or the login may not see it: the database must be MBAM's \"MBAM Recovery and Hardware\" or ConfigMgr's \
-         CM_<site>, and the login needs SELECT on {SCHEMA}"
+        "{0}: there is no {1}, or the login may not see it: the database must be MBAM's \
+         \"MBAM Recovery and Hardware\" or ConfigMgr's CM_<site>, and the login needs SELECT on \
+         {SCHEMA}"
     )]
     Tables(Arc<str>, String),
 }
@@ -69,21 +71,25 @@ pub async fn read(
         config.authentication(AuthMethod::sql_server(user, password.as_str()));
     }
     let mut database = Database::open(config).await?;
+
     let mut tables = Tables::default();
     database.query(&Tables::schema_query(), |_, cells| tables.add(cells)).await?;
     let server = Arc::clone(&database.server);
-    let missing = |what| SqlError::Tables(Arc::clone(&server), what);
-    let (keys, computers) = (tables.keys_query().map_err(missing)?, tables.computers_query());
+    let missing = |table| SqlError::Tables(Arc::clone(&server), table);
+    let keys = tables.keys_query().map_err(missing)?;
+
+    let computers = tables.computers_query();
     database
         .query(&computers, |_, cells| {
             let mut cells = cells
                 .into_iter()
                 .map(|cell| cell.map_or_else(String::new, |cell| cell.to_string()));
-            let (name, domain) =
-                (cells.next().unwrap_or_default(), cells.next().unwrap_or_default());
+            let name = cells.next().unwrap_or_default();
+            let domain = cells.next().unwrap_or_default();
             results.computers.push(Computer { domain, name, ..Computer::default() });
         })
         .await?;
+
     database
         .query(&keys, |line, cells| {
             on_row(results, Row { location: SourceLocation::of_record(&server, line), cells });
@@ -95,18 +101,21 @@ pub async fn read(
 /// specifies. A read-only replica is not requested, because ConfigMgr's master key may be closed
 /// there.
 fn config(connection: &str) -> Result<Config, SqlError> {
-    let wrong = |why: &str| Err(SqlError::Connection(why.to_owned()));
+    let wrong = |reason: &str| Err(SqlError::Connection(reason.to_owned()));
     let plain = connection.to_ascii_lowercase().replace(' ', "");
     if plain.contains("integratedsecurity=") || plain.contains("trusted_connection=") {
         return wrong(
-            "a Windows account can't log in from here: give a login of SQL Server, or export the table as CSV",
+            "a Windows account can't log in from here: give a login of SQL Server, or export the \
+             table as CSV",
         );
     }
+
     // The error message never repeats the connection string.
     let mut config = Config::from_ado_string(connection).or_else(|error| match error {
-        tiberius::error::Error::Conversion(why) => wrong(&why),
+        tiberius::error::Error::Conversion(reason) => wrong(&reason),
         _ => wrong("the port is not a number"),
     })?;
+
     config.encryption(EncryptionLevel::Required);
     config.handshake_timeout(Some(CONNECT_TIMEOUT));
     config.command_timeout(Some(IDLE_TIMEOUT));
@@ -128,48 +137,62 @@ impl Database {
         let late =
             |_| SqlError::Server(Arc::clone(&server), "the connection timed out".to_owned(), "");
         let stream = stream.map_err(late)?.map_err(failed)?;
+
         let client = Client::connect(config, stream.compat_write()).await.map_err(failed)?;
         Ok(Self { server, client })
     }
 
-    /// Runs a query that returns only text columns, and passes each row with its number to `each`.
-    async fn query(&mut self, sql: &str, mut each: impl FnMut(u64, Cells)) -> Result<(), SqlError> {
+    /// Runs a query that returns only text columns, and passes each row with its number to
+    /// `on_row`.
+    async fn query(
+        &mut self,
+        sql: &str,
+        mut on_row: impl FnMut(u64, Cells),
+    ) -> Result<(), SqlError> {
         let failed = |error| failed(&self.server, error);
         let mut rows = self.client.simple_query(sql).await.map_err(failed)?.into_row_stream();
+
         let mut line = 0;
         while let Some(row) = rows.try_next().await.map_err(failed)? {
             line += 1;
             let text =
                 |at| Ok(row.try_get::<&str, _>(at)?.map(|text| Zeroizing::new(text.to_owned())));
             let cells = (0..row.len()).map(text).collect::<Result<_, _>>().map_err(failed)?;
-            each(line, cells);
+            on_row(line, cells);
         }
+
         Ok(())
     }
 }
 
 fn failed(server: &Arc<str>, error: tiberius::error::Error) -> SqlError {
     let hint = error.code().map_or("", hint);
-    let why = match error {
+    let reason = match error {
         // The library's own message gives advice that only a programmer can follow.
         tiberius::error::Error::Tls(_) => {
-            "its certificate is not trusted: add TrustServerCertificateCA=FILE, or HostNameInCertificate=NAME if it has another name".to_owned()
+            "its certificate is not trusted: add TrustServerCertificateCA=FILE, or \
+             HostNameInCertificate=NAME if it has another name"
+                .to_owned()
         }
-        tiberius::error::Error::Server(server_error) => format!("{} (error {})", server_error.message(), server_error.code()),
+        tiberius::error::Error::Server(server_error) => {
+            format!("{} (error {})", server_error.message(), server_error.code())
+        }
         error => error.to_string(),
     };
-    SqlError::Server(Arc::clone(server), why, hint)
+    SqlError::Server(Arc::clone(server), reason, hint)
 }
 
 /// Returns advice to append to the message for a SQL Server error code; empty if there is none.
 const fn hint(code: u32) -> &'static str {
     match code {
         18456 => {
-            ": the name or the password is wrong, or the server accepts only Windows accounts (then export the table as CSV)"
+            ": the name or the password is wrong, or the server accepts only Windows accounts \
+             (then export the table as CSV)"
         }
         4060 => ": specify the database, and grant the login access to it",
         229 | 230 => {
-            ": the login needs SELECT on the schema RecoveryAndHardwareCore, and for ConfigMgr EXECUTE on its DecryptString"
+            ": the login needs SELECT on the schema RecoveryAndHardwareCore, and for ConfigMgr \
+             EXECUTE on its DecryptString"
         }
         _ => "",
     }
@@ -200,14 +223,17 @@ impl Tables {
         else {
             return;
         };
+
         let short = table.strip_prefix(&format!("{}_", SCHEMA.to_lowercase())).map(str::to_owned);
         self.configmgr |= short.is_some();
         self.columns.entry(short.unwrap_or(table)).or_default().insert(column);
     }
 
     fn has(&self, table: &str, columns: &[&str]) -> bool {
-        let has = self.columns.get(&table.to_lowercase());
-        has.is_some_and(|has| columns.iter().all(|column| has.contains(&column.to_lowercase())))
+        let visible = self.columns.get(&table.to_lowercase());
+        visible.is_some_and(|visible| {
+            columns.iter().all(|column| visible.contains(&column.to_lowercase()))
+        })
     }
 
     fn name(&self, table: &str) -> String {
@@ -250,20 +276,24 @@ impl Tables {
         {
             return Err(format!("table {} with {}", self.name(table), columns.join(", ")));
         }
+
         let (domain, join) = self.domain();
         let typed = self.has("Volumes", &["Id", "VolumeTypeId"])
             && self.has("VolumeTypes", &["Id", "TypeName"]);
         let (kind, types) = if typed {
-            let (volumes, types) = (self.name("Volumes"), self.name("VolumeTypes"));
+            let volumes = self.name("Volumes");
+            let types = self.name("VolumeTypes");
             (
                 "t.TypeName",
                 format!(
-                    " LEFT JOIN {volumes} v ON v.Id = k.VolumeId LEFT JOIN {types} t ON t.Id = v.VolumeTypeId"
+                    " LEFT JOIN {volumes} v ON v.Id = k.VolumeId LEFT JOIN {types} t ON t.Id = \
+                     v.VolumeTypeId"
                 ),
             )
         } else {
             ("CAST(NULL AS nvarchar(1))", String::new())
         };
+
         let key = if self.configmgr {
             format!("{SCHEMA}.DecryptString(k.RecoveryKey, DEFAULT)")
         } else {
@@ -274,10 +304,13 @@ impl Tables {
         };
         let time = optional("LastUpdateTime", "CONVERT(nvarchar(33), k.LastUpdateTime, 126)");
         let disclosed = optional("Disclosed", "CONVERT(nvarchar(5), k.Disclosed)");
+
         Ok(format!(
-            "SELECT m.Name, {domain}, {kind}, CONVERT(nvarchar(36), k.RecoveryKeyId), CONVERT(nvarchar(100), {key}), {time}, {disclosed}, \
+            "SELECT m.Name, {domain}, {kind}, CONVERT(nvarchar(36), k.RecoveryKeyId), \
+             CONVERT(nvarchar(100), {key}), {time}, {disclosed}, \
              CONVERT(nvarchar(36), k.VolumeId) \
-             FROM {} k LEFT JOIN {} mv ON mv.VolumeId = k.VolumeId LEFT JOIN {} m ON m.Id = mv.MachineId{join}{types}",
+             FROM {} k LEFT JOIN {} mv ON mv.VolumeId = k.VolumeId \
+             LEFT JOIN {} m ON m.Id = mv.MachineId{join}{types}",
             self.name("Keys"),
             self.name("Machines_Volumes"),
             self.name("Machines")

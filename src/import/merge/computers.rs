@@ -18,13 +18,16 @@ pub(super) fn apply_aliases<T: Serialize + DeserializeOwned>(
     if aliases.is_empty() || records.is_empty() {
         return Ok(records);
     }
+
     let mut wanted = SpillList::<(Computer, u64)>::sorted(|(computer, _), key| computer.order(key));
     for (position, record) in (0..).zip(records.iter()) {
         wanted.push((computer_of(&record?), position));
     }
-    let mut found =
+
+    let mut replacements =
         SpillList::<(u64, Computer)>::sorted(|(position, _), key| _ = key.number(*position));
-    let (mut aliases, mut last) = (aliases.iter(), None);
+    let mut aliases = aliases.iter();
+    let mut last = None;
     for wanted in wanted.iter() {
         let (computer, position) = wanted?;
         // If an alias is defined several times, the last definition applies.
@@ -32,18 +35,21 @@ pub(super) fn apply_aliases<T: Serialize + DeserializeOwned>(
             last = Some(alias);
         }
         if let Some((_, known)) = last.as_ref().filter(|(alias, _)| *alias == computer) {
-            found.push((position, known.clone()));
+            replacements.push((position, known.clone()));
         }
     }
     drop(wanted);
-    let (mut found, mut renamed) = (found.iter(), records.empty_like());
+
+    let mut replacements = replacements.iter();
+    let mut renamed = records.empty_like();
     for (position, record) in (0..).zip(records.iter()) {
         let mut record = record?;
-        if let Some((_, known)) = found.next_if(|(at, _)| *at == position)? {
+        if let Some((_, known)) = replacements.next_if(|(at, _)| *at == position)? {
             rename(&mut record, known);
         }
         renamed.push(record);
     }
+
     Ok(renamed)
 }
 
@@ -76,30 +82,37 @@ impl SameName {
         while let Some(next) = list.next_if(|next| next.name.to_lowercase() == group.name)? {
             group.computers.insert(next);
         }
+
         // A single computer has nothing to be matched with.
         if group.computers.len() > 1 {
             let long = group.computers.iter().filter(|computer| computer.domain.contains('.'));
-            group.domains =
-                long.map(|one| (first_label(&one.domain), one.domain.clone())).collect();
+            group.domains = long
+                .map(|computer| (first_label(&computer.domain), computer.domain.clone()))
+                .collect();
             group.normalise_all();
+
             let mut named = group.computers.iter().filter(|computer| !computer.domain.is_empty());
             group.only = named
                 .next()
-                .filter(|first| named.all(|one| one.domain.eq_ignore_ascii_case(&first.domain)))
+                .filter(|first| {
+                    named.all(|computer| computer.domain.eq_ignore_ascii_case(&first.domain))
+                })
                 .cloned();
             group.normalise_all();
-            for one in &group.computers {
-                let known = group.identifiers.entry(one.domain.to_lowercase());
+
+            for computer in &group.computers {
+                let known = group.identifiers.entry(computer.domain.to_lowercase());
                 let known = known.or_insert_with(|| Some(Default::default()));
-                known.take_if(|known| identifiers_differ(known.each_ref(), one.identifiers()));
-                for (known, own) in known.iter_mut().flatten().zip(one.identifiers()) {
+                known.take_if(|known| identifiers_differ(known.each_ref(), computer.identifiers()));
+                for (known, value) in known.iter_mut().flatten().zip(computer.identifiers()) {
                     if known.is_empty() {
-                        known.clone_from(own);
+                        known.clone_from(value);
                     }
                 }
             }
             group.normalise_all();
         }
+
         Ok(Some(group))
     }
 
@@ -123,15 +136,17 @@ impl SameName {
         {
             computer.domain.clone_from(domain);
         }
+
         if let Some(known) = self.only.as_ref().filter(|_| computer.domain.is_empty()) {
             computer.name.clone_from(&known.name);
             computer.domain.clone_from(&known.domain);
         }
+
         if let Some(Some(only)) = self.identifiers.get(&computer.domain.to_lowercase()) {
             let Computer { serial_number, source_guid, source_id, .. } = computer;
-            for (own, only) in [serial_number, source_guid, source_id].into_iter().zip(only) {
-                if own.is_empty() {
-                    own.clone_from(only);
+            for (value, only) in [serial_number, source_guid, source_id].into_iter().zip(only) {
+                if value.is_empty() {
+                    value.clone_from(only);
                 }
             }
         }
@@ -139,10 +154,11 @@ impl SameName {
 }
 
 /// Returns true if two sets of [`Computer::identifiers`] disagree in a value that both have.
-pub(super) fn identifiers_differ(one: [&String; 3], other: [&String; 3]) -> bool {
-    one.into_iter()
-        .zip(other)
-        .any(|(one, other)| !one.is_empty() && !other.is_empty() && one != other)
+pub(super) fn identifiers_differ(first: [&String; 3], second: [&String; 3]) -> bool {
+    first
+        .into_iter()
+        .zip(second)
+        .any(|(first, second)| !first.is_empty() && !second.is_empty() && first != second)
 }
 
 fn first_label(domain: &str) -> String {

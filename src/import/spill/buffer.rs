@@ -65,6 +65,7 @@ impl Buffer {
         write_key(self);
         let value = self.len();
         postcard::serialize_with_flavor(record, &mut *self).map_err(io::Error::other)?;
+
         let length = |bytes| u32::try_from(bytes).map(u32::to_le_bytes).map_err(io::Error::other);
         let header = [length(value - start - HEADER_BYTES)?, length(self.len() - value)?];
         let slot = self.get_mut(start..start + HEADER_BYTES).ok_or(io::ErrorKind::InvalidData)?;

@@ -33,12 +33,14 @@ impl Runs {
         let first = self.level(0)?;
         buffer.sorted_frames().try_for_each(|frame| first.write(frame))?;
         first.end_run()?;
+
         let mut at = 0;
         while self.level(at)?.runs.len() >= MAX_RUNS_PER_LEVEL {
             let full = std::mem::replace(self.level(at)?, Level::new()?);
             at += 1;
             full.merge_into(self.level(at)?)?;
         }
+
         Ok(())
     }
 
@@ -56,6 +58,7 @@ impl Runs {
         block.resize(buffer.len());
         block.clear();
         buffer.sorted_frames().for_each(|frame| block.append(frame));
+
         let newest = Cursor { block, ..Cursor::default() };
         Merge::new(self.0.iter().rev().flat_map(Level::cursors).chain([newest]))
     }
@@ -77,7 +80,9 @@ impl Level {
         let mut key = Zeroizing::new([0; 32]);
         aws_lc_rs::rand::fill(key.as_mut()).map_err(io::Error::other)?;
         let key = UnboundKey::new(&AES_256_GCM, key.as_ref()).map_err(io::Error::other)?;
-        let (file, key) = (tempfile::tempfile()?, LessSafeKey::new(key));
+
+        let file = tempfile::tempfile()?;
+        let key = LessSafeKey::new(key);
         Ok(Self { file, key, runs: Vec::new(), end: 0, block: Buffer::default() })
     }
 
@@ -100,9 +105,11 @@ impl Level {
         let tag =
             self.key.seal_in_place_separate_tag(nonce(self.end), Aad::empty(), &mut self.block);
         self.block.append(tag.map_err(io::Error::other)?.as_ref());
+
         let length = self.block.len() as u64;
         self.file.write_all_at(&length.to_le_bytes(), self.end)?;
         self.file.write_all_at(&self.block, self.end + LENGTH_BYTES)?;
+
         self.end += LENGTH_BYTES + length;
         self.block.clear();
         Ok(())
@@ -113,13 +120,17 @@ impl Level {
         let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged");
         let mut length = [0; size_of::<u64>()];
         self.file.read_exact_at(&mut length, rest.start)?;
-        let (start, length) = (rest.start + LENGTH_BYTES, u64::from_le_bytes(length));
+        let start = rest.start + LENGTH_BYTES;
+        let length = u64::from_le_bytes(length);
         let end = start.checked_add(length).filter(|end| *end <= rest.end).ok_or_else(damaged)?;
+
         block.resize(usize::try_from(length).map_err(|_| damaged())?);
         self.file.read_exact_at(block, start)?;
+
         let plain = self.key.open_in_place(nonce(rest.start), Aad::empty(), block);
         let length = plain.map_err(|_| damaged())?.len();
         block.resize(length);
+
         rest.start = end;
         Ok(())
     }
@@ -137,7 +148,7 @@ impl Level {
 
 fn nonce(offset: u64) -> Nonce {
     let mut bytes = [0; NONCE_LEN];
-    bytes.iter_mut().zip(offset.to_le_bytes()).for_each(|(byte, from)| *byte = from);
+    bytes.iter_mut().zip(offset.to_le_bytes()).for_each(|(byte, offset_byte)| *byte = offset_byte);
     Nonce::assume_unique_for_key(bytes)
 }
 
@@ -162,7 +173,10 @@ impl Cursor<'_> {
             level.read_block(rest, &mut self.block)?;
             next = self.block.frame(0);
         }
-        Ok(next.map(|frame| self.frame = frame).is_some())
+
+        let Some(frame) = next else { return Ok(false) };
+        self.frame = frame;
+        Ok(true)
     }
 }
 
@@ -200,6 +214,7 @@ impl<'a> Merge<'a> {
                 heap.push(cursor);
             }
         }
+
         Ok(Self(heap))
     }
 
@@ -210,6 +225,7 @@ impl<'a> Merge<'a> {
     ) -> io::Result<Option<R>> {
         let Some(mut first) = self.0.peek_mut() else { return Ok(None) };
         let taken = take(&first.block, &first.frame)?;
+
         if !first.advance()? {
             PeekMut::pop(first);
         }

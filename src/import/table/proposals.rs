@@ -84,9 +84,12 @@ impl Column {
         if self.filled == 0 {
             names::displayable(text).clone_into(&mut self.example);
         }
+
         self.filled += 1;
         self.distinct.insert(hash(text));
-        let (is_time, ids) = (names::cell_time(text).is_some(), split(text));
+
+        let is_time = names::cell_time(text).is_some();
+        let ids = split(text);
         let is_drive = fields::kind_of_drive(text).is_some();
         let is_name = is_host_name(text) && !is_time && !is_drive || text.contains(",DC=");
         let is_account = text.contains(['@', '\\']) && !text.contains([':', '?', '$']);
@@ -125,10 +128,12 @@ impl Column {
     fn score(&self, field: &str, rows: usize) -> Option<usize> {
         let points = |applies: bool, points: usize| usize::from(applies) * points;
         let variety = 40 * self.distinct.len() / rows;
-        let is_text = ![Shape::Guid, Shape::Key, Shape::Time].into_iter().any(|it| self.is(it))
-            && !self.mentions(SECRET_WORDS)
-            && self.example.contains(char::is_alphabetic)
-            && names::flag(&self.example).is_none();
+        let is_text =
+            ![Shape::Guid, Shape::Key, Shape::Time].into_iter().any(|shape| self.is(shape))
+                && !self.mentions(SECRET_WORDS)
+                && self.example.contains(char::is_alphabetic)
+                && names::flag(&self.example).is_none();
+
         match field {
             "key" => self.is(Shape::Key).then_some(variety),
             "id" => {
@@ -138,8 +143,9 @@ impl Column {
                     .then(|| variety + points(self.last_name() != "id", 10))
             }
             "computer" => {
-                let is_other =
-                    [USER_WORDS, SERIAL_WORDS, OTHER_WORDS].iter().any(|it| self.mentions(it));
+                let is_other = [USER_WORDS, SERIAL_WORDS, OTHER_WORDS]
+                    .iter()
+                    .any(|words| self.mentions(words));
                 let is_named = self.mentions(COMPUTER_WORDS) && !self.last_name().ends_with("id");
                 let has_name = self.mentions(NAME_WORDS);
                 let varies = self.distinct.len() > 1 || rows == 1 || is_named;
@@ -178,11 +184,13 @@ impl TableImporter<'_> {
         if !self.sample.keys.insert(hash(key)) {
             return;
         }
+
         let is_id = |text| split(text).into_iter().chain([text]).any(|id| names::id(id).is_some());
         let is_name = |text| names::id_in_name(text).is_none();
         self.sample.with_id += usize::from(has_id || has("id").is_some_and(is_id));
         self.sample.with_computer +=
             usize::from(has_computer || has("computer").is_some_and(is_name));
+
         let parent = |path: &str| path.rsplit_once('.').unwrap_or_default().0.to_owned();
         let key_parent = parent(self.name_of("key"));
         for (position, (name, text)) in self.names.iter().zip(&row.cells).enumerate() {
@@ -192,6 +200,7 @@ impl TableImporter<'_> {
             if !fits || text.is_empty() || text == "NULL" || !is_name(text) {
                 continue;
             }
+
             let field = self.columns.iter().find(|(_, at)| **at == position);
             let column = columns.entry(name.clone()).or_insert_with(|| Column {
                 name: match names::displayable(name.trim()) {
@@ -213,13 +222,13 @@ impl TableImporter<'_> {
         let Sample { keys, with_id, with_computer, .. } = &self.sample;
         match (field, current) {
             _ if self.overrides.contains_key(field) => false,
-            ("key", Some(own)) => !own.is(Shape::Key),
+            ("key", Some(column)) => !column.is(Shape::Key),
             // Beside a computer, a column that is only called "id" needs a confirmation.
-            ("id", Some(own)) if has_new_computer && own.last_name() == "id" => true,
+            ("id", Some(column)) if has_new_computer && column.last_name() == "id" => true,
             ("id", _) => with_id * 2 <= keys.len(),
-            ("computer", Some(own)) => {
-                GENERIC_COMPUTER_NAMES.contains(&own.last_name().as_str())
-                    || own.score(field, keys.len()).is_none()
+            ("computer", Some(column)) => {
+                GENERIC_COMPUTER_NAMES.contains(&column.last_name().as_str())
+                    || column.score(field, keys.len()).is_none()
             }
             ("computer", None) => *with_computer == 0,
             _ => current.is_none(),
@@ -228,33 +237,40 @@ impl TableImporter<'_> {
 
     /// Adds the proposals for this table to the import result.
     pub(super) fn propose(&self, results: &mut ImportResult) {
-        let (rows, all) = (self.sample.keys.len(), || self.sample.columns.values());
+        let rows = self.sample.keys.len();
+        let columns = || self.sample.columns.values();
         let mut chosen = Vec::<(&str, &Column)>::new();
+
         for field in ["key", "computer", "id", "user", "serial", "time", "drive"] {
-            let current = all().find(|column| column.field == Some(field));
+            let current = columns().find(|column| column.field == Some(field));
             let has_new_computer = chosen.iter().any(|(field, _)| *field == "computer");
             if !self.is_open(field, current, has_new_computer) {
                 continue;
             }
-            let mut ranked: Vec<_> = all()
-                .filter(|one| {
-                    one.field.is_none_or(|own| own == field || (own, field) == ("user", "id"))
+
+            let mut ranked: Vec<_> = columns()
+                .filter(|column| {
+                    column.field.is_none_or(|assigned| {
+                        assigned == field || (assigned, field) == ("user", "id")
+                    })
                 })
-                .filter(|one| chosen.iter().all(|(_, other)| other.name != one.name))
-                .filter_map(|one| Some((one.score(field, rows)?, one)))
+                .filter(|column| chosen.iter().all(|(_, other)| other.name != column.name))
+                .filter_map(|column| Some((column.score(field, rows)?, column)))
                 .collect();
+
             // The column in use needs no confirmation unless another is clearly better.
-            ranked.sort_by_key(|(score, one)| {
-                let place = if field == "id" { one.distance } else { one.position };
-                (Reverse(score + 15 * usize::from(one.field.is_some())), place)
+            ranked.sort_by_key(|(score, column)| {
+                let place = if field == "id" { column.distance } else { column.position };
+                (Reverse(score + 15 * usize::from(column.field.is_some())), place)
             });
+
             // Keys without ids under one name, such as "Windows", cannot be told apart.
-            let is_shared = |own: &&Column| {
-                let is_generic = GENERIC_COMPUTER_NAMES.contains(&own.last_name().as_str());
+            let is_shared = |column: &&Column| {
+                let is_generic = GENERIC_COMPUTER_NAMES.contains(&column.last_name().as_str());
                 let limit = if is_generic { 2 } else { MAX_KEYS_PER_NAME };
                 field == "computer"
                     && self.sample.with_id == 0
-                    && own.filled > limit * own.distinct.len()
+                    && column.filled > limit * column.distinct.len()
             };
             let (best, is_doubtful) = match (ranked.first(), current.filter(is_shared)) {
                 (Some((_, best)), _)
@@ -263,9 +279,10 @@ impl TableImporter<'_> {
                     // Content cannot tell a key's GUID from any other GUID.
                     (*best, field == "id")
                 }
-                (None, Some(own)) => (own, true),
+                (None, Some(column)) => (column, true),
                 _ => continue,
             };
+
             chosen.push((field, best));
             results.propose(Proposal {
                 source: self.source.to_string(),
@@ -274,7 +291,12 @@ impl TableImporter<'_> {
                 example: if field == "key" { String::new() } else { best.example.clone() },
                 distinct: best.distinct.len(),
                 rows,
-                alternatives: ranked.iter().skip(1).take(3).map(|it| it.1.name.clone()).collect(),
+                alternatives: ranked
+                    .iter()
+                    .skip(1)
+                    .take(3)
+                    .map(|(_, column)| column.name.clone())
+                    .collect(),
                 is_doubtful,
                 is_required: matches!(field, "key" | "computer" | "id"),
             });

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{MASTER_KEY_REMEDY, TableImporter};
+use super::{IgnoredValues, MASTER_KEY_REMEDY, RowCount, TableImporter};
 use crate::dates::DateColumn;
 use crate::directory::REQUIRED_RIGHTS;
 use crate::names::displayable;
@@ -21,7 +21,7 @@ impl TableImporter<'_> {
     /// ignored, because they may belong to other statements.
     pub(crate) fn expect_rows(&mut self, count: u64) {
         if self.with_key > 0 {
-            self.counted.get_or_insert((self.rows, count));
+            self.counted.get_or_insert(RowCount { read: self.rows, printed: count });
         }
     }
 
@@ -34,33 +34,38 @@ impl TableImporter<'_> {
     }
 
     fn report_incomplete(&self, results: &mut ImportResult) {
-        let mut short = |what: String, remedy: &str| {
+        let mut report = |symptom: String, remedy: &str| {
             let source = Arc::clone(&self.source);
             results.incomplete.push(IncompleteSource {
                 source,
-                symptom: what,
+                symptom,
                 remedy: remedy.to_owned(),
             });
         };
+
         if self.rows == 0 {
-            short("it has no rows".to_owned(), "an account that may read keys");
+            report("it has no rows".to_owned(), "an account that may read keys");
         } else if self.columns.contains_key("key") && self.with_key == 0 {
             let right =
                 if self.columns.contains_key("dn") { REQUIRED_RIGHTS } else { MASTER_KEY_REMEDY };
-            short(format!("all {} rows lack the key", self.rows), right);
+            report(format!("all {} rows lack the key", self.rows), right);
         }
-        if let Some((rows, count)) = self.counted.filter(|(rows, count)| rows < count) {
-            short(
-                format!("the query returned {count} rows, but the file has only {rows}"),
+
+        if let Some(RowCount { read, printed }) = self.counted
+            && read < printed
+        {
+            report(
+                format!("the query returned {printed} rows, but the file has only {read}"),
                 "the whole output of the query",
             );
         }
+
         if TRUNCATION_LIMITS.contains(&self.rows) {
-            let what = format!(
+            let symptom = format!(
                 "it has exactly {} rows, a limit at which scripts and servers truncate a table",
                 self.rows
             );
-            short(what, "a query without a limit, such as TOP (1000)");
+            report(symptom, "a query without a limit, such as TOP (1000)");
         }
     }
 
@@ -72,13 +77,20 @@ impl TableImporter<'_> {
                 self.used.iter().map(|(field, name)| format!("{field}={:?}", displayable(name)));
             let used = used.collect::<Vec<_>>().join(", ");
             // Fleet and Entra are exported as one file for each key.
-            results.note_once(&used, &format!(
-                "{source}, and any later source like it: columns: {used}. Correct one with --column WHAT=NAME, or leave it out with --column WHAT=."
-            ));
+            results.note_once(
+                &used,
+                &format!(
+                    "{source}, and any later source like it: columns: {used}. Correct one with \
+                     --column WHAT=NAME, or leave it out with --column WHAT=."
+                ),
+            );
         }
+
         for (name, index) in &self.date_columns {
             let decision = results.date_columns.get(*index).and_then(DateColumn::describe);
-            results.notes.extend(decision.map(|what| format!("{source}: column {name:?}: {what}")));
+            if let Some(decision) = decision {
+                results.notes.push(format!("{source}: column {name:?}: {decision}"));
+            }
         }
     }
 
@@ -88,32 +100,40 @@ impl TableImporter<'_> {
             && !["key", "device", "kind"].iter().any(|field| self.columns.contains_key(field))
         {
             results.notes.push(format!(
-                "{}: no key column was recognised, so this is treated as a list of computers. If a column holds keys, name it \
-                 with --column key=NAME.",
+                "{}: no key column was recognised, so this is treated as a list of computers. If a \
+                 column holds keys, name it with --column key=NAME.",
                 self.source
             ));
         }
+
         let names = |fields: &[&str]| self.used.iter().any(|(field, _)| fields.contains(field));
         if self.with_key > 0 && self.group.is_none() && !names(&["computer", "dn", "device"]) {
             results.notes.push(format!(
-                "{}: no computer column was recognised. If there is one, name it with --column computer=NAME.",
+                "{}: no computer column was recognised. If there is one, name it with --column \
+                 computer=NAME.",
                 self.source
             ));
         }
+
         if self.with_key > 0 && !self.has_named_id && !names(&["id", "dn"]) {
             results.notes.push(format!(
-                "{}: no column has the key ids, by which users request their keys. If there is one, name it with --column id=NAME.",
+                "{}: no column has the key ids, by which users request their keys. If there is \
+                 one, name it with --column id=NAME.",
                 self.source
             ));
         }
+
         if !self.unused.is_empty() {
             let unused: Vec<_> = self.unused.iter().map(|name| format!("{name:?}")).collect();
-            let (source, unused) = (&self.source, unused.join(", "));
+            let source = &self.source;
+            let unused = unused.join(", ");
             results.notes.push(format!("{source}: columns that are not imported: {unused}."));
         }
-        for (column, (count, position)) in &self.ignored {
+
+        for (column, IgnoredValues { count, first: position }) in &self.ignored {
             results.notes.push(format!(
-                "{}: values in the column {column:?} that can't be interpreted and are ignored: {count}, the first in {position}.",
+                "{}: values in the column {column:?} that can't be interpreted and are ignored: \
+                 {count}, the first in {position}.",
                 self.source
             ));
         }

@@ -8,15 +8,18 @@ const LUKS: &str = "cbdefghi-jklnrtuv-cbdefghi-jklnrtuv-vutrnlkj-ihgfedbc-vutrnl
 /// Reads each file together with a valid one. Asserts how many of its keys are accepted, and that a
 /// refusal or an incomplete-source report (both give exit code 7) contains the given words.
 fn assert_reported(cases: &[(String, usize, &str)]) {
-    let sound = "Computer,KeyId,Key\nPC0,11111111-1111-4111-8111-111111111111,471207-278498-422125-177177-561902-537405-468006-693451\n";
+    let sound = "Computer,KeyId,Key\nPC0,11111111-1111-4111-8111-111111111111,\
+        471207-278498-422125-177177-561902-537405-468006-693451\n";
+
     let failed = cases.iter().filter_map(|(file, taken, words)| {
         let imported = imported(&[sound, file]);
         let mut reports = reasons(&imported);
-        reports.extend(imported.incomplete.iter().map(|short| short.symptom.as_str()));
+        reports.extend(imported.incomplete.iter().map(|source| source.symptom.as_str()));
         let is_right =
-            imported.keys.len() == taken + 1 && reports.iter().any(|what| what.contains(words));
+            imported.keys.len() == taken + 1 && reports.iter().any(|report| report.contains(words));
         (!is_right).then(|| format!("{file:?}: {} taken, {reports:?}", imported.keys.len() - 1))
     });
+
     let failed: Vec<_> = failed.collect();
     assert!(failed.is_empty(), "{} of {}:\n{}", failed.len(), cases.len(), failed.join("\n"));
 }
@@ -73,6 +76,7 @@ fn key_that_the_reader_skips_is_reported_with_its_line() {
         (format!("dn: CN=PC1,DC=corp\nobjectClass: computer\ninfo: {KEY}\n"), 0, "(line 3)"),
         (format!("{ID}\n{KEY}\n{OTHER_ID}\nPassword: {OTHER}\n"), 1, "(line 4)"),
     ]);
+
     let shifted = imported(&[&format!("Computer,Key\n{LUKS},{KEY}\n")]);
     assert!(!format!("{shifted:?}").contains("jklnrtuv"), "a key is never shown as a name");
 }
@@ -80,9 +84,11 @@ fn key_that_the_reader_skips_is_reported_with_its_line() {
 #[test]
 fn malformed_directory_entry_is_refused() {
     let password = |key| format!("msFVE-RecoveryPassword: {key}\n");
-    let (dn, both) = (recovery_object(), password(KEY) + &password(OTHER));
+    let dn = recovery_object();
+    let both = password(KEY) + &password(OTHER);
     let computer = "dn: CN=PC1,DC=corp\n";
     let guids = format!("msFVE-RecoveryGuid: {ID}\nmsFVE-RecoveryGuid: {OTHER_ID}\n");
+
     assert_reported(&[
         (format!("dn: {dn}\n{both}"), 0, "several"),
         (both, 0, "several"),
@@ -96,6 +102,7 @@ fn malformed_directory_entry_is_refused() {
         (format!("{computer}msFVE-RecoveryGuid: {ID}\n"), 0, "their secret: 1"),
         (format!("{computer}msFVE-RecoveryPassword:: !!\n"), 0, "line 2 is not valid base64"),
     ]);
+
     for file in [
         include_str!("../samples/ldapsearch-plain.ldif"),
         include_str!("../samples/ldapsearch-paged-LLL.ldif"),
@@ -114,6 +121,7 @@ fn damaged_or_missing_key_in_windows_output_is_reported() {
         |protector: &str| format!(r#"[{{"ComputerName":"PC1","KeyProtector":[{protector}]}}]"#);
     let locked =
         format!(r#"{{"KeyProtectorId":"{ID}","KeyProtectorType":3,"RecoveryPassword":""}}"#);
+
     assert_reported(&[
         (first.clone() + &protector(ID, &KEY.replace("078254", "078255")), 1, "group 3"),
         (first.clone() + &protector(ID, &KEY[..20]), 1, "18 digits"),
@@ -122,6 +130,7 @@ fn damaged_or_missing_key_in_windows_output_is_reported() {
         (volume(&locked), 0, "their secret: 1"),
         (volume(r#""Tpm","RecoveryPassword""#), 0, "names of the protectors"),
     ]);
+
     // The last word has 16 bytes.
     let saved = imported(&[&format!("Bezeichner:\n{ID}\nSchlüssel zur Verschlüsselung\n{KEY}\n")]);
     assert_eq!(keys(&saved), [format!(" {ID} {KEY}")]);
@@ -131,6 +140,7 @@ fn damaged_or_missing_key_in_windows_output_is_reported() {
 #[test]
 fn json_that_holds_an_error_or_a_link_to_more_is_reported() {
     let row = format!(r#"{{"id":"{ID}","key":"{KEY}"}}"#);
+
     assert_reported(&[
         (format!(r#"{row} {{"error":"invalid_grant"}}"#), 1, "invalid_grant"),
         (format!(r#"{row} {{"error":{{"code":403}}}}"#), 1, "403"),
@@ -143,6 +153,7 @@ fn invalid_values_are_noted_and_row_numbers_are_not_ids() {
     let file =
         format!("Id,Computer,Key,Date,VolumeType,Disclosed\n1,PC1,{KEY},3/4/26,Daten,Wahr\n");
     let imported = imported(&[&file]);
+
     assert_eq!(keys(&imported), [format!("PC1 - {KEY}")]);
     assert!(imported.refused.is_empty() && imported.incomplete.is_empty(), "{imported:?}");
     for column in ["\"Date\"", "\"VolumeType\"", "\"Disclosed\""] {

@@ -19,7 +19,8 @@ fn volume_ids_and_key_packages_are_read_from_every_source() {
     for file in [
         object("PC1", "msFVE-VolumeGuid:: fFEDo/EHAECa6YWGpFJ4Og==\nmsFVE-KeyPackage:: /wA=\n"),
         format!(
-            "DN,msFVE-RecoveryPassword,msFVE-VolumeGuid,msFVE-KeyPackage\n\"{csvde}\",{KEY},X'7c5103a3f10700409ae98586a452783a',X'ff00'\n"
+            "DN,msFVE-RecoveryPassword,msFVE-VolumeGuid,msFVE-KeyPackage\n\
+             \"{csvde}\",{KEY},X'7c5103a3f10700409ae98586a452783a',X'ff00'\n"
         ),
         format!(
             r#"{{"CanonicalName":"corp.example/PC1/2026-03-29T03:15:00+02:00{{{ID}}}","Key":"{KEY}","VolumeId":"\\\\?\\Volume{{{VOLUME}}}\\","KeyPackage":[255,0]}}"#
@@ -32,10 +33,12 @@ fn volume_ids_and_key_packages_are_read_from_every_source() {
         assert_eq!(key.package.as_ref().unwrap().as_slice(), [255, 0]);
         assert_eq!(key.created.unwrap().as_millis(), 1_774_746_900_000);
     }
+
     let rows = format!(
         "Name,VolumeId,KeyId,Key,Owner\nPC1,1187,{ID},{KEY},eve\nPC1,1188,{OTHER_ID},{OTHER},\n"
     );
     let imported = imported(&[&rows]);
+
     assert_eq!(imported.keys[0].volume, Some(VolumeName::Label("1188".to_owned())));
     let notes = imported.notes.join("\n");
     assert!(
@@ -64,11 +67,13 @@ fn key_has_the_time_in_its_name_unless_its_object_is_older() {
 fn deleted_shared_and_withheld_keys_are_named() {
     let deleted = object("OLD\\0ADEL:4c991f09,CN=Deleted Objects", "");
     assert!(imported(&[&deleted]).keys[0].deleted);
+
     let rejoined = imported(&[&deleted, &object("PC1", ""), &object("pc1", "")]);
     assert_eq!(keys(&rejoined), [format!("PC1 {ID} {KEY}")]);
     let [shared] = rejoined.shared.as_slice() else { panic!("{rejoined:?}") };
     assert_eq!([&*shared.kept.name, &*shared.other.name], ["PC1", "OLD"]);
     assert!(!rejoined.keys[0].deleted);
+
     let withheld = imported(&[&format!("dn: {}\n", dn("PC1"))]);
     assert_eq!(withheld.listed[&ID.parse().unwrap()].computer.name, "PC1");
 }
@@ -78,8 +83,10 @@ fn split_times_shortened_volume_ids_and_unnamed_mbam_columns_are_used() {
     let split =
         format!("Host;Date;Time;GMT;KeyId;Key\nPC1;2026-03-29;03:15:00;+02:00;{ID};{KEY}\n");
     assert_eq!(imported(&[&split]).keys[0].created.unwrap().as_millis(), 1_774_746_900_000);
+
     let list = format!("KeyId : {ID}\nKey : {KEY}\nmsFVE-VolumeGuid : {{124, 81, 3, 163...}}\n");
     assert_eq!(imported(&[&list]).keys[0].volume, Some(VolumeName::Label("7c5103a3".to_owned())));
+
     let mbam = imported(&[&format!("PC1,CORP,Fixed,{ID},{KEY},2025-11-02 07:14:09.000,1,77\n")]);
     assert_eq!(mbam.keys[0].volume, Some(VolumeName::Label("77".to_owned())));
     assert!(mbam.keys[0].disclosed);
@@ -89,9 +96,11 @@ fn split_times_shortened_volume_ids_and_unnamed_mbam_columns_are_used() {
 fn deleted_and_unknown_entra_devices_and_repeated_keys_are_reported() {
     let body = format!(r#"{{"id":"{ID}","deviceId":"{OTHER_ID}","key":"{KEY}"}}"#);
     let batch = format!(r#"{{"responses":[{{"id":"1","status":200,"body":{body}}}]}}"#);
+
     let twice = imported(&[&batch, &body]);
     let [_columns, repeated, unnamed] = twice.notes.as_slice() else { panic!("{twice:?}") };
     assert!(repeated.contains("repeat a key") && unnamed.contains("only by its device id: 1"));
+
     let device = format!(
         r#"{{"deviceId":"{OTHER_ID}","displayName":"PC1","deletedDateTime":"2026-01-01T00:00:00Z"}}"#
     );

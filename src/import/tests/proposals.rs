@@ -18,20 +18,23 @@ fn file(frame: &str, record: &str, between: &str) -> String {
 /// Checks the proposals for a file, and that both keys are complete once they are confirmed.
 fn confirm(file: &str, expected: &str) -> Imported {
     let first = imported(&[file]);
-    let columns: Vec<_> = first.proposals.iter().map(|one| (one.field, &*one.column)).collect();
+    let columns: Vec<_> =
+        first.proposals.iter().map(|proposal| (proposal.field, &*proposal.column)).collect();
     let shown: Vec<_> = columns.iter().map(|(field, name)| format!("{field}={name}")).collect();
     assert_eq!(shown.join(" "), expected, "{file}\n{first:?}");
+
     let mut ids = first.proposals.iter().filter(|proposal| proposal.field == "id");
     assert!(ids.all(|proposal| proposal.is_doubtful), "{file}");
-    let found = with_columns(file, &columns);
+
+    let confirmed = with_columns(file, &columns);
     assert_eq!(
-        keys(&found),
+        keys(&confirmed),
         [format!("PC-1 {ID} {KEY}"), format!("PC-2 {OTHER_ID} {OTHER}")],
         "{file}"
     );
-    let problems = found.proposals.len() + found.refused.len() + found.incomplete.len();
-    assert_eq!(problems, 0, "{file}\n{found:?}");
-    found
+    let problems = confirmed.proposals.len() + confirmed.refused.len() + confirmed.incomplete.len();
+    assert_eq!(problems, 0, "{file}\n{confirmed:?}");
+    confirmed
 }
 
 #[test]
@@ -64,12 +67,15 @@ fn name_of_a_volume_does_not_become_the_computer() {
     let record = r#"{"node":{"name":"PC-$N"},"sys":{"volumes":{"D":{"name":"Windows","identifier":"$I","recoveryPassword":"$K"}}}}"#;
     let export = file(r#"[{"other":1},$R]"#, record, ",");
     assert!(imported(&[&export]).keys.iter().all(|key| key.computer.name.is_empty()));
-    let found = confirm(&export, "computer=node.name id=sys.volumes.*.identifier");
-    assert_eq!(found.keys[0].volume_kind, VolumeKind::FixedData);
+
+    let confirmed = confirm(&export, "computer=node.name id=sys.volumes.*.identifier");
+    assert_eq!(confirmed.keys[0].volume_kind, VolumeKind::FixedData);
+
     for id in ["identifier", "sys.volumes.C.identifier", "$[*].sys.volumes.*.identifier"] {
         let named = with_columns(&export, &[("computer", "/node/name"), ("id", id)]);
-        assert_eq!(keys(&named), keys(&found));
+        assert_eq!(keys(&named), keys(&confirmed));
     }
+
     let third = "471207-278498-422125-177177-561902-537405-468006-693451";
     let flat = imported(&[&format!("Name,Key\nWindows,{KEY}\nWindows,{OTHER}\nWindows,{third}\n")]);
     assert!(flat.proposals[0].is_required && flat.proposals[0].is_doubtful);
@@ -103,6 +109,7 @@ fn list_below_any_name_may_be_longer_than_a_record() {
     let filler = "x".repeat(50_000);
     let json = format!(r#"{{"pc":"PC-$N","keyId":"$I","key":"$K","x":"{filler}"}}"#);
     let xml = format!(r#"<b pc="PC-$N" keyId="$I" key="$K" x="{filler}"/>"#);
+
     for (frame, record, between) in
         [(r#"{"a":{"b":[$R]}}"#, json, ","), ("<r><a>$R</a></r>", xml, "")]
     {
@@ -122,13 +129,14 @@ fn ids_in_a_text_are_paired_by_position() {
         ("$R", "{$I}=$K", "|"),
     ] {
         let text = file(frame, record, between).replace("$G", FOREIGN);
-        let found = imported(&[&format!("Computer,Notes\nPC,\"{text}\"\n")]);
+        let result = imported(&[&format!("Computer,Notes\nPC,\"{text}\"\n")]);
         assert_eq!(
-            keys(&found),
+            keys(&result),
             [format!("PC {OTHER_ID} {OTHER}"), format!("PC {ID} {KEY}")],
             "{text}"
         );
     }
+
     let unclear = format!("Computer,Notes\nPC,ids {FOREIGN} {ID} {OTHER_ID} keys {KEY} {OTHER}\n");
     assert!(imported(&[&unclear]).keys.iter().all(|key| key.protector.is_none()));
 }
@@ -136,7 +144,7 @@ fn ids_in_a_text_are_paired_by_position() {
 #[test]
 fn user_is_read_unless_it_is_a_placeholder_or_a_key() {
     for (user, expected) in [("CORP\\eve", Some("CORP\\eve")), ("N/A", None), (OTHER, None)] {
-        let found = imported(&[&format!("Computer,Key,User\nPC,{KEY},{user}\n")]);
-        assert_eq!(found.keys[0].user.as_deref(), expected);
+        let result = imported(&[&format!("Computer,Key,User\nPC,{KEY},{user}\n")]);
+        assert_eq!(result.keys[0].user.as_deref(), expected);
     }
 }

@@ -42,10 +42,9 @@ fn reinstall_key_belongs_to_another_volume() {
         api_response(&format!(r#""recovery-key":"{TEXT}","reinstall-key":"{REINSTALL}""#));
     for file in [shown, answered] {
         let imported = import_file("lab-7", file);
-        let found =
-            imported.keys.iter().map(|found| (found.key.expose_secret(), found.volume_kind));
+        let kinds = imported.keys.iter().map(|key| (key.key.expose_secret(), key.volume_kind));
         let both = [(TEXT, VolumeKind::OperatingSystem), (REINSTALL, VolumeKind::FixedData)];
-        assert_eq!(found.collect::<Vec<_>>(), both);
+        assert_eq!(kinds.collect::<Vec<_>>(), both);
     }
 }
 
@@ -62,6 +61,7 @@ fn keys_without_a_computer_name_are_not_imported() {
         let imported = import_file(name, BYTES);
         assert!(imported.keys.is_empty() && reasons(&imported)[0].contains("name the file after"));
     }
+
     for file in [
         format!("recovery:  {TEXT}\nrecovery:  {REINSTALL}\n"),
         format!("lab-7\nrecovery:  {TEXT}\nlab-8\nrecovery:  {REINSTALL}\n"),
@@ -78,6 +78,7 @@ fn table_may_mix_snapd_keys_with_other_keys() {
         REINSTALL.replace("13877", "73877"),
         TEXT.replace("00531", "531"),
     );
+
     let imported = import_file("all.csv", file);
     assert_eq!(keys(&imported), [format!("PC1 {ID} {KEY}"), format!("lab-7 - {TEXT}")]);
     let causes = ["group 3 is too large", "group 2 has too many or too few characters"];
@@ -85,6 +86,7 @@ fn table_may_mix_snapd_keys_with_other_keys() {
         reasons(&imported),
         causes.map(|cause| format!("looks like a snapd key, but {cause}"))
     );
+
     let unnamed = import_file("all.csv", format!("host,fde\nlab-7,{TEXT}\n"));
     assert_eq!(keys(&unnamed), [format!("lab-7 - {TEXT}")]);
 }

@@ -41,10 +41,12 @@ impl EntraFeed {
             let id = id.ok_or_else(|| response_error(KEYS_PATH, "an entry has no id"))?;
             self.keys.insert(id, entry);
         }
+
         self.withheld = self.keys.is_empty().then(|| {
             "the application sees no recovery key. If there are any, grant it BitlockerKey.Read.All"
                 .to_owned()
         });
+
         Ok(Listing { ids: self.keys.keys().copied().collect(), is_full: true, computers: None })
     }
 
@@ -54,12 +56,16 @@ impl EntraFeed {
         let device_id = |entry: &Value| Some(entry.get("deviceId")?.as_str()?.to_lowercase());
         if self.devices.is_none() {
             let devices = client.list(DEVICES_PATH).await?.into_iter();
-            self.devices = Some(devices.filter_map(|one| Some((device_id(&one)?, one))).collect());
+            self.devices =
+                Some(devices.filter_map(|device| Some((device_id(&device)?, device))).collect());
         }
+
         let entries: Vec<_> = ids.iter().filter_map(|id| self.keys.get(id)).collect();
         let devices = entries.iter().filter_map(|key| self.devices.as_ref()?.get(&device_id(key)?));
         let devices = json!({ "value": devices.collect::<Vec<_>>() });
-        let (mut keys, mut results) = (json!({ "value": entries }), ImportResult::default());
+        let mut keys = json!({ "value": entries });
+
+        let mut results = ImportResult::default();
         client.add_keys(&mut keys, &mut results, &mut 0).await?;
         for page in [devices, keys] {
             let page = Zeroizing::new(page.to_string());
@@ -71,19 +77,23 @@ impl EntraFeed {
             )
             .map_err(|error| response_error(KEYS_PATH, &with_causes(&error)))?;
         }
+
         let results = crate::merge(results)?;
         if let Some(listed) = results.listed.iter().next().transpose()? {
             self.withheld = Some(format!(
-                "Graph returned key {} without its secret: grant the application BitlockerKey.Read.All",
+                "Graph returned key {} without its secret: grant the application \
+                 BitlockerKey.Read.All",
                 listed.protector.prefix()
             ));
         }
+
         Ok(results)
     }
 
     /// Ends a pass, and frees its lists.
     pub fn finish(&mut self) {
-        (self.keys, self.devices) = (BTreeMap::new(), None);
+        self.keys = BTreeMap::new();
+        self.devices = None;
     }
 }
 
@@ -96,12 +106,14 @@ impl<'a> Client<'a> {
 
     /// Returns the entries of all pages of a list.
     async fn list(&self, path: &str) -> Result<Vec<Value>, GraphError> {
-        let (mut next, mut entries) = (Some(format!("{}{path}", self.entra.graph)), Vec::new());
+        let mut next = Some(format!("{}{path}", self.entra.graph));
+        let mut entries = Vec::new();
         while let Some(mut page) = self.next_page(&mut next).await? {
             if let Some(Value::Array(more)) = page.get_mut("value") {
                 entries.append(more);
             }
         }
+
         Ok(entries)
     }
 }

@@ -42,12 +42,16 @@ impl FakeTenant {
         let bearer =
             request.headers().get(AUTHORIZATION).map(|value| value.to_str().unwrap().to_owned());
         assert_eq!(request.headers()[USER_AGENT], "holdfast");
+
         if path == "/corp.example/oauth2/v2.0/devicecode" {
             return (
                 200,
-                json!({ "device_code": "d1", "message": "go to the page, type ABCD", "interval": 0 }),
+                json!(
+                    { "device_code": "d1", "message": "go to the page, type ABCD", "interval": 0 }
+                ),
             );
         }
+
         if path == "/corp.example/oauth2/v2.0/token" {
             self.token_requests.push(form.to_owned());
             self.polled += 1;
@@ -57,15 +61,20 @@ impl FakeTenant {
             if form.contains("client_secret=wrong") {
                 return (
                     401,
-                    json!({ "error": "invalid_client", "error_description": "AADSTS7000215: Invalid client secret" }),
+                    json!({
+                        "error": "invalid_client",
+                        "error_description": "AADSTS7000215: Invalid client secret"
+                    }),
                 );
             }
+
             self.tokens += 1;
             return (
                 200,
                 json!({ "access_token": format!("t{}", self.tokens), "refresh_token": "r1" }),
             );
         }
+
         let expired = self.tokens == 1 && self.seen.len() > 3;
         if expired || bearer != Some(format!("Bearer t{}", self.tokens)) {
             return (
@@ -73,6 +82,7 @@ impl FakeTenant {
                 json!({ "error": { "code": "InvalidAuthenticationToken", "message": "expired" } }),
             );
         }
+
         self.graph(&path)
     }
 
@@ -82,6 +92,7 @@ impl FakeTenant {
                 |number: &u32| json!({ "id": id(*number), "volumeType": "1", "deviceId": "x" });
             numbers.iter().filter(|number| **number > 0).map(entry).collect::<Vec<_>>()
         };
+
         if path == DEVICES_PATH {
             return (200, json!({ "value": [{ "deviceId": "x", "displayName": "PC-0042" }] }));
         }
@@ -93,12 +104,14 @@ impl FakeTenant {
         if path.ends_with("?$skiptoken=2") {
             return (200, json!({ "value": page([4, 5, 0]) }));
         }
+
         if self.seen.insert(path.to_owned()) {
             return (429, json!({ "error": { "code": "TooManyRequests" } }));
         }
         if path.contains(&id(DELETED_KEY)) {
             return (404, Value::Null);
         }
+
         (200, json!({ "key": format!("key of {path}") }))
     }
 }
@@ -111,20 +124,24 @@ async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<FakeTenant>>,
     let config = rustls::ServerConfig::builder().with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.clone()], key.into()).unwrap();
     let acceptor = TlsAcceptor::from(Arc::new(config));
+
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate).unwrap();
     let config =
         rustls::ClientConfig::builder().with_root_certificates(roots).with_no_client_auth();
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let origin = format!("https://localhost:{}", listener.local_addr().unwrap().port());
     let tenant = Arc::new(Mutex::new(FakeTenant { origin, ..FakeTenant::default() }));
     let served = Arc::clone(&tenant);
+
     tasks.spawn(async move {
         let mut connections = tokio::task::JoinSet::new();
         loop {
             let (stream, _) = listener.accept().await.unwrap();
             let stream = acceptor.accept(stream).await.unwrap();
             served.lock().unwrap().connections += 1;
+
             let served = Arc::clone(&served);
             let answer = service_fn(move |mut request: Request<Incoming>| {
                 let served = Arc::clone(&served);
@@ -138,11 +155,13 @@ async fn serve(tasks: &mut tokio::task::JoinSet<()>) -> (Arc<Mutex<FakeTenant>>,
                     )
                 }
             });
+
             connections.spawn(async move {
                 drop(server::Builder::new().serve_connection(TokioIo::new(stream), answer).await);
             });
         }
     });
+
     (tenant, Fetcher::with_tls(&config, FETCH_OPTIONS).unwrap())
 }
 
@@ -163,12 +182,15 @@ async fn all_keys_are_read_despite_throttling_and_token_expiry() {
     for secret in [Some("s1"), None] {
         let mut tasks = tokio::task::JoinSet::new();
         let (tenant, fetcher) = serve(&mut tasks).await;
-        let (mut results, mut pages, mut prompt) =
-            (ImportResult::default(), Vec::new(), String::new());
+        let mut results = ImportResult::default();
+        let mut pages = Vec::new();
+        let mut prompt = String::new();
         let entra = entra(&tenant, fetcher, secret);
+
         let read =
             read(&entra, &mut results, |text| prompt = text.to_owned(), |_, page| pages.push(page));
         read.await.unwrap();
+
         assert_eq!(pages[0]["value"][0]["displayName"], "PC-0042");
         let keys: Vec<_> =
             pages[1..].iter().flat_map(|page| page["value"].as_array().unwrap()).collect();
@@ -181,18 +203,21 @@ async fn all_keys_are_read_despite_throttling_and_token_expiry() {
             pages.iter().all(|page| page.get("@odata.nextLink").is_none()),
             "all pages are here"
         );
+
         let refused: Vec<_> = crate::tests::all(&results.refused)
             .iter()
             .map(|refused| refused.protector.unwrap().to_string())
             .collect();
         assert_eq!(refused, [id(DELETED_KEY)]);
+
         let tenant = tenant.lock().unwrap();
         assert_eq!(tenant.tokens, 2, "{:?}", tenant.token_requests);
         assert_eq!(tenant.connections_before_keys, 1, "sequential requests share a connection");
         // Concurrent requests can open spare connections while handshakes are still in progress.
         assert!(tenant.connections + 3 <= tenant.requests, "{} connections", tenant.connections);
-        let person = prompt == "go to the page, type ABCD" && results.notes.len() == 1;
-        assert_eq!(person, secret.is_none());
+
+        let is_interactive = prompt == "go to the page, type ABCD" && results.notes.len() == 1;
+        assert_eq!(is_interactive, secret.is_none());
     }
 }
 
@@ -201,9 +226,11 @@ async fn failed_login_reports_the_tenant_error_message() {
     let mut tasks = tokio::task::JoinSet::new();
     let (tenant, fetcher) = serve(&mut tasks).await;
     let entra = entra(&tenant, fetcher, Some("wrong"));
+
     let error = read(&entra, &mut ImportResult::default(), |_| {}, |_, _| panic!("a page"))
         .await
         .unwrap_err();
+
     let expected =
         "cannot log in to corp.example: 401 Unauthorized: AADSTS7000215: Invalid client secret";
     assert_eq!(error.to_string(), expected);
@@ -214,9 +241,11 @@ async fn feed_lists_all_ids_and_reads_only_the_requested_keys() {
     let mut tasks = tokio::task::JoinSet::new();
     let (tenant, fetcher) = serve(&mut tasks).await;
     let mut feed = EntraFeed::new(entra(&tenant, fetcher, Some("s1")));
+
     let listing = feed.list().await.unwrap();
     assert!(listing.ids.len() == 5 && listing.is_full && feed.withheld().is_none());
     assert!(tenant.lock().unwrap().seen.is_empty(), "listing reads no key");
+
     let results = feed.read(&listing.ids[..1]).await.unwrap();
     let read = format!("{KEYS_PATH}/{}?$select=key", id(1));
     assert_eq!(tenant.lock().unwrap().seen, BTreeSet::from([read]));

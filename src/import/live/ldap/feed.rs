@@ -36,12 +36,27 @@ const MAX_RECHECKED_KEYS: usize = 100;
 const REMEDY: &str =
     "grant it \"read all properties\" and \"control access\" on msFVE-RecoveryInformation objects";
 
+/// The identity of a controller's database. Update sequence numbers are valid only for one
+/// database, and a restore gives it a new invocation id.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct DatabaseId {
+    /// The controller's `dsServiceName`.
+    service: String,
+    /// The controller's `invocationId`.
+    invocation: Vec<u8>,
+}
+
+/// When a full comparison ended, and how long its searches took.
+#[derive(Clone, Copy)]
+struct FullComparison {
+    ended: Instant,
+    took: Duration,
+}
+
 /// A position in the changes of one domain controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Cursor {
-    /// The controller's `dsServiceName` and `invocationId`. Update sequence numbers are valid only
-    /// for one database, and a restore gives it a new invocation id.
-    database: (String, Vec<u8>),
+    database: DatabaseId,
     /// The `highestCommittedUSN` before the search.
     usn: u64,
 }
@@ -68,8 +83,7 @@ pub struct DirectoryFeed {
     objects: BTreeMap<ProtectorId, Vec<String>>,
     /// One readable key of each container, in the order of their next check.
     samples: VecDeque<String>,
-    /// When the last full comparison ended, and how long its searches took.
-    last_full: (Instant, Duration),
+    last_full: FullComparison,
     /// Whether a known key has disappeared or become unreadable since the last full comparison.
     is_in_doubt: bool,
     withheld: Option<String>,
@@ -81,6 +95,7 @@ impl DirectoryFeed {
         if !is_address(&config.address) {
             return Err(DirectoryError::Address(config.address));
         }
+
         Ok(Self {
             config,
             session: None,
@@ -88,7 +103,7 @@ impl DirectoryFeed {
             listed_at: None,
             objects: BTreeMap::new(),
             samples: VecDeque::new(),
-            last_full: (Instant::now(), Duration::ZERO),
+            last_full: FullComparison { ended: Instant::now(), took: Duration::ZERO },
             is_in_doubt: false,
             withheld: None,
         })
@@ -106,20 +121,24 @@ impl DirectoryFeed {
     pub async fn list(&mut self) -> Result<Listing, DirectoryError> {
         self.session = None;
         let mut session = Session::open(&self.config).await?;
-        let (base, now) = (session.base().await?, session.position().await?);
+        let base = session.base().await?;
+        let now = session.position().await?;
+
         for _ in 0..SAMPLES_PER_PASS.min(self.samples.len()) {
             self.samples.rotate_left(1);
             if let Some(dn) = self.samples.back() {
                 self.is_in_doubt |= session.entry(dn, READABLE_KEY, NO_ATTRIBUTES).await?.is_none();
             }
         }
-        let (ended, took) = self.last_full;
+
+        let FullComparison { ended, took } = self.last_full;
         let interval = match self.is_in_doubt || self.withheld.is_some() {
             true => (took * RECHECK_INTERVAL_FACTOR).min(MAX_FULL_INTERVAL),
             false => (took * FULL_INTERVAL_FACTOR).clamp(MIN_FULL_INTERVAL, MAX_FULL_INTERVAL),
         };
         let since = self.cursor.as_ref().filter(|cursor| cursor.precedes(&now));
         let since = since.map(|cursor| cursor.usn).filter(|_| ended.elapsed() < interval);
+
         let entries = match since {
             Some(usn) => {
                 let next = usn.saturating_add(1);
@@ -129,6 +148,7 @@ impl DirectoryFeed {
             }
             None => self.compare_all(&mut session, &base).await?,
         };
+
         self.objects.clear();
         for entry in entries {
             self.objects.entry(key_id(&entry)).or_default().push(entry.dn);
@@ -140,7 +160,8 @@ impl DirectoryFeed {
             false => None,
         };
 
-        (self.session, self.listed_at) = (Some(session), Some(now));
+        self.session = Some(session);
+        self.listed_at = Some(now);
         Ok(Listing { ids: self.objects.keys().copied().collect(), is_full, computers })
     }
 
@@ -155,7 +176,9 @@ impl DirectoryFeed {
         for (id, objects) in &self.objects {
             // Only one password is stored under an id, and any computer can copy another's id.
             if objects.len() == 1 || session.have_one_password(objects).await? {
-                objects.iter().for_each(|dn| keys.entry(parent(dn)).or_default().push(*id));
+                for dn in objects {
+                    keys.entry(parent(dn)).or_default().push(*id);
+                }
             }
         }
 
@@ -183,9 +206,11 @@ impl DirectoryFeed {
     ) -> Result<Vec<Entry>, DirectoryError> {
         // If this pass fails, the next one has to be a full comparison again.
         self.cursor = None;
+
         let began = Instant::now();
         let named = session.all(base, ANY_OBJECT, NO_ATTRIBUTES, is_recovery_key).await?;
         let readable = session.all(base, READABLE_KEY, &["msFVE-RecoveryGuid"], |_| true).await?;
+
         let known: BTreeSet<&str> = readable.iter().map(|entry| entry.dn.as_str()).collect();
         let mut hidden: Vec<&str> = named.iter().map(|entry| entry.dn.as_str()).collect();
         hidden.retain(|dn| !known.contains(dn));
@@ -196,6 +221,7 @@ impl DirectoryFeed {
                 }
             }
         }
+
         let user = &self.config.user;
         self.withheld = match hidden.first() {
             Some(dn) => Some(format!(
@@ -208,9 +234,12 @@ impl DirectoryFeed {
                 format!("{user} sees no recovery key in {base}. If there are any, {REMEDY}")
             }),
         };
+
         let containers: BTreeMap<_, _> = known.iter().map(|dn| (parent(parent(dn)), *dn)).collect();
         self.samples = containers.into_values().map(str::to_owned).collect();
-        (self.last_full, self.is_in_doubt) = ((Instant::now(), began.elapsed()), false);
+        self.last_full = FullComparison { ended: Instant::now(), took: began.elapsed() };
+        self.is_in_doubt = false;
+
         Ok(readable)
     }
 
@@ -220,7 +249,9 @@ impl DirectoryFeed {
         let session = self.session.as_mut();
         let session =
             session.ok_or_else(|| DirectoryError::Broken(Arc::clone(&server), "search"))?;
-        let (mut results, mut importer) = (ImportResult::default(), DirectoryImporter::new(server));
+
+        let mut results = ImportResult::default();
+        let mut importer = DirectoryImporter::new(server);
         let keys = ids.iter().filter_map(|id| self.objects.get(id)).flatten().map(String::as_str);
         let computers: BTreeSet<&str> = keys.clone().map(parent).collect();
         for dn in keys.chain(computers) {
@@ -230,19 +261,24 @@ impl DirectoryFeed {
                 None => self.is_in_doubt = true,
             }
         }
+
         let results = crate::merge(results)?;
         if let Some(listed) = results.listed.iter().next().transpose()? {
-            let (user, id, computer) = (&self.config.user, listed.protector, &listed.computer.name);
-            let what =
+            let user = &self.config.user;
+            let id = listed.protector;
+            let computer = &listed.computer.name;
+            let problem =
                 format!("{user} may not read the password of key {} of {computer}", id.prefix());
-            self.withheld.get_or_insert(format!("{what}: {REMEDY}"));
+            self.withheld.get_or_insert(format!("{problem}: {REMEDY}"));
         }
+
         Ok(results)
     }
 
     /// Ends a pass whose keys are all stored, and advances the cursor.
     pub fn finish(&mut self) {
-        (self.cursor, self.session) = (self.listed_at.take(), None);
+        self.cursor = self.listed_at.take();
+        self.session = None;
         self.objects.clear();
     }
 }
@@ -257,9 +293,11 @@ impl Session {
         let (service, usn) = root
             .and_then(read)
             .ok_or_else(|| DirectoryError::NotActiveDirectory(Arc::clone(&self.server)))?;
+
         let settings = self.entry(&service, ANY_OBJECT, &["invocationId"]).await?;
         let invocation = settings.and_then(|entry| Some(entry.value("invocationid")?.to_vec()));
-        Ok(Cursor { database: (service, invocation.unwrap_or_default()), usn })
+        let database = DatabaseId { service, invocation: invocation.unwrap_or_default() };
+        Ok(Cursor { database, usn })
     }
 
     /// Returns the entries of a search whose names are wanted. A truncated response is an error.
@@ -270,17 +308,19 @@ impl Session {
         attributes: &[&str],
         is_wanted: fn(&str) -> bool,
     ) -> Result<Vec<Entry>, DirectoryError> {
-        let (mut results, mut entries) = (ImportResult::default(), Vec::new());
-        let each = |_: &mut ImportResult, item| match item {
+        let mut results = ImportResult::default();
+        let mut entries = Vec::new();
+        let on_item = |_: &mut ImportResult, item| match item {
             SearchItem::Entry(entry) if is_wanted(&entry.dn) => entries.push(entry),
             SearchItem::Entry(_) | SearchItem::Referral(_) => {}
         };
-        self.search(base, filter, attributes, &mut results, each).await?;
+        self.search(base, filter, attributes, &mut results, on_item).await?;
+
         let cut = results.incomplete.iter().next().transpose()?;
         match cut {
             Some(cut) => {
-                let what = format!("{}. Needed: {}", cut.symptom, cut.remedy);
-                Err(DirectoryError::Refused(Arc::clone(&self.server), "search", what))
+                let problem = format!("{}. Needed: {}", cut.symptom, cut.remedy);
+                Err(DirectoryError::Refused(Arc::clone(&self.server), "search", problem))
             }
             None => Ok(entries),
         }
@@ -296,6 +336,7 @@ impl Session {
             }
             previous = Some(entry);
         }
+
         Ok(true)
     }
 
@@ -305,6 +346,7 @@ impl Session {
         let search = ldap.search(parent(dn), ldap3::Scope::OneLevel, ANY_OBJECT, NO_ATTRIBUTES);
         let failed = |error| super::directory_error(&self.server, "search", error);
         let ldap3::SearchResult(children, result) = search.await.map_err(failed)?;
+
         let location = || crate::SourceLocation::of_record(&self.server, 1);
         let mut children = children.into_iter().filter_map(|raw| SearchItem::read(raw, location()));
         // Only a complete response, or a parent that is gone, proves that the object is gone.
@@ -325,9 +367,9 @@ fn key_id(entry: &Entry) -> ProtectorId {
 fn parent(dn: &str) -> &str {
     let mut is_escaped = false;
     let is_separator = |c| {
-        let found = c == ',' && !is_escaped;
+        let is_comma = c == ',' && !is_escaped;
         is_escaped = c == '\\' && !is_escaped;
-        found
+        is_comma
     };
     dn.split_once(is_separator).map_or("", |(_, parent)| parent)
 }
@@ -338,8 +380,12 @@ mod tests {
 
     #[test]
     fn cursor_is_void_for_another_controller_and_after_a_restore() {
-        let cursor = |name: &str, id, usn| Cursor { database: (name.to_owned(), vec![id]), usn };
+        let cursor = |name: &str, id, usn| Cursor {
+            database: DatabaseId { service: name.to_owned(), invocation: vec![id] },
+            usn,
+        };
         let old = cursor("dc1", 1, 50);
+
         assert!(old.precedes(&old) && old.precedes(&cursor("dc1", 1, 51)));
         for other in [cursor("dc2", 1, 51), cursor("dc1", 2, 51), cursor("dc1", 1, 49)] {
             assert!(!old.precedes(&other), "{other:?}");

@@ -36,21 +36,25 @@ async fn serve(listener: TcpListener, acceptor: TlsAcceptor, login: &str, answer
     let (stream, _) = listener.accept().await.unwrap();
     // A client that does not trust this server closes the connection.
     let Ok(mut stream) = acceptor.accept(stream).await else { return };
+
     let mut request = [0; 4096];
     while let Ok(bytes @ 1..) = stream.read(&mut request).await {
         // A request is 30 <length>, 02 01 <id>, then the operation. All requests are short.
         let at = request.iter().position(|byte| *byte == 0x02).unwrap();
-        let (id, operation) = (&request[at..at + 3], request[at + 3]);
-        let root = request[..bytes].windows(20).any(|part| part == b"defaultNamingContext");
+        let id = &request[at..at + 3];
+        let operation = request[at + 3];
+        let is_root = request[..bytes].windows(20).any(|part| part == b"defaultNamingContext");
+
         let answers = match operation {
             0x60 if login.is_empty() => vec![done(0x61, 0, "")],
             0x60 => vec![done(0x61, 49, login)],
-            0x63 if root => {
+            0x63 if is_root => {
                 vec![entry("", "defaultNamingContext", "DC=corp,DC=example"), done(0x65, 0, "")]
             }
             0x63 => answer.clone(),
             _ => return,
         };
+
         for answer in answers {
             if answer == HANG {
                 tokio::time::pause();
@@ -61,26 +65,34 @@ async fn serve(listener: TcpListener, acceptor: TlsAcceptor, login: &str, answer
     }
 }
 
+/// The outcome of an import from a fake server.
+struct Imported {
+    outcome: Result<(), DirectoryError>,
+    results: ImportResult,
+    entries: Vec<Entry>,
+}
+
 /// Imports from a fake server. Its certificate has the right host name, so trusting its CA is
 /// enough.
-async fn import(
-    login: &str,
-    answer: Vec<Vec<u8>>,
-) -> (Result<(), DirectoryError>, ImportResult, Vec<Entry>) {
+async fn import(login: &str, answer: Vec<Vec<u8>>) -> Imported {
     let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let certificate = generated.cert.der().clone();
     let key = PrivatePkcs8KeyDer::from(generated.signing_key.serialize_der());
     let config = rustls::ServerConfig::builder().with_no_client_auth();
     let config = config.with_single_cert(vec![certificate.clone()], key.into()).unwrap();
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = format!("ldaps://localhost:{}", listener.local_addr().unwrap().port());
     let directory = LdapConfig { trust: Trust::Cas(vec![certificate]), ..directory(&address) };
-    let (mut results, mut entries) = (ImportResult::default(), Vec::new());
+    let mut results = ImportResult::default();
+    let mut entries = Vec::new();
+
     let mut server = JoinSet::new();
     let login = login.to_owned();
     server.spawn(async move { serve(listener, Arc::new(config).into(), &login, answer).await });
-    let read = read(&directory, &mut results, |_, entry| entries.push(entry)).await;
-    (read, results, entries)
+
+    let outcome = read(&directory, &mut results, |_, entry| entries.push(entry)).await;
+    Imported { outcome, results, entries }
 }
 
 fn directory(address: &str) -> LdapConfig {
@@ -101,12 +113,14 @@ async fn truncated_response_is_reported_as_incomplete() {
             entry("CN=PC-1,DC=corp,DC=example", "sAMAccountName", "PC-1$"),
             done(0x65, code, ""),
         ];
-        let (read, results, entries) = import("", answer).await;
-        read.unwrap();
+
+        let Imported { outcome, results, entries } = import("", answer).await;
+
+        outcome.unwrap();
         assert_eq!(entries.len(), 1);
-        let what = format!("the response was truncated after 1 entries (result {code})");
+        let symptom = format!("the response was truncated after 1 entries (result {code})");
         let incomplete = crate::tests::all(&results.incomplete);
-        assert!(incomplete.iter().all(|short| short.symptom == what), "{incomplete:?}");
+        assert!(incomplete.iter().all(|source| source.symptom == symptom), "{incomplete:?}");
         assert_eq!(results.incomplete.len(), 2, "of the names and of the entries");
     }
 }
@@ -120,8 +134,10 @@ async fn referrals_report_other_domains_but_not_own_partitions() {
     ];
     let mut answer: Vec<_> = references.iter().map(|url| ber(0x73, &[&text(url)])).collect();
     answer.push(done(0x65, 0, ""));
-    let (read, results, _) = import("", answer).await;
-    read.unwrap();
+
+    let Imported { outcome, results, .. } = import("", answer).await;
+
+    outcome.unwrap();
     let notes = crate::tests::all(&results.notes);
     let [note] = notes.as_slice() else { panic!("{notes:?}") };
     assert!(note.contains("has no keys of sales.corp.example:"), "{note}");
@@ -131,7 +147,8 @@ async fn referrals_report_other_domains_but_not_own_partitions() {
 async fn failed_login_reports_the_account_problem() {
     let message =
         "80090308: LdapErr: DSID-0C090447, comment: AcceptSecurityContext error, data 533, v3839\0";
-    let error = import(message, Vec::new()).await.0.unwrap_err().to_string();
+    let error = import(message, Vec::new()).await.outcome.unwrap_err().to_string();
+
     assert!(
         error.ends_with("refused the login of alice@corp.example: the account is disabled"),
         "{error}"
@@ -141,10 +158,11 @@ async fn failed_login_reports_the_account_problem() {
 #[tokio::test]
 async fn malformed_or_unfinished_response_is_an_error() {
     let open = vec![entry("CN=PC-1,DC=corp,DC=example", "sAMAccountName", "PC-1$"), HANG];
-    let error = import("", open).await.0.unwrap_err();
+    let error = import("", open).await.outcome.unwrap_err();
     tokio::time::resume();
     assert!(matches!(error, DirectoryError::Timeout(_, "search")), "{error}");
-    let error = import("", vec![ber(0x64, &[&text("no attributes")])]).await.0.unwrap_err();
+
+    let error = import("", vec![ber(0x64, &[&text("no attributes")])]).await.outcome.unwrap_err();
     assert!(matches!(error, DirectoryError::Broken(_, "search")), "{error}");
 }
 
@@ -161,9 +179,11 @@ async fn nothing_is_sent_to_a_bad_address_or_without_a_password() {
         let error = Session::open(&directory(bad)).await.err().unwrap();
         assert!(matches!(error, DirectoryError::Address(_)), "{bad}: {error}");
     }
+
     let empty = LdapConfig { password: Zeroizing::default(), ..directory("ldaps://127.0.0.1") };
     let error = Session::open(&empty).await.err().unwrap();
     assert!(matches!(error, DirectoryError::MissingCredentials(_)), "{error}");
+
     // A port that accepts connections but never responds.
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = format!("ldap://{}", listener.local_addr().unwrap());

@@ -30,7 +30,8 @@ fn mbam() -> Tables {
 fn mbam_query_uses_plain_left_joins() {
     assert_eq!(
         mbam().keys_query().unwrap(),
-        "SELECT m.Name, d.DomainName, t.TypeName, CONVERT(nvarchar(36), k.RecoveryKeyId), CONVERT(nvarchar(100), k.RecoveryKey), \
+        "SELECT m.Name, d.DomainName, t.TypeName, CONVERT(nvarchar(36), k.RecoveryKeyId), \
+         CONVERT(nvarchar(100), k.RecoveryKey), \
          CONVERT(nvarchar(33), k.LastUpdateTime, 126), CONVERT(nvarchar(5), k.Disclosed), \
          CONVERT(nvarchar(36), k.VolumeId) \
          FROM [RecoveryAndHardwareCore].[Keys] k \
@@ -52,15 +53,18 @@ fn configmgr_decrypts_its_keys_and_may_lack_columns() {
             ("RecoveryAndHardwareCore_Keys", "VolumeId RecoveryKeyId RecoveryKey"),
         ],
     );
+
     assert_eq!(
         tables.keys_query().unwrap(),
-        "SELECT m.Name, CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)), CONVERT(nvarchar(36), k.RecoveryKeyId), \
+        "SELECT m.Name, CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)), \
+         CONVERT(nvarchar(36), k.RecoveryKeyId), \
          CONVERT(nvarchar(100), RecoveryAndHardwareCore.DecryptString(k.RecoveryKey, DEFAULT)), \
          CAST(NULL AS nvarchar(1)), CAST(NULL AS nvarchar(1)), CONVERT(nvarchar(36), k.VolumeId) \
          FROM [dbo].[RecoveryAndHardwareCore_Keys] k \
          LEFT JOIN [dbo].[RecoveryAndHardwareCore_Machines_Volumes] mv ON mv.VolumeId = k.VolumeId \
          LEFT JOIN [dbo].[RecoveryAndHardwareCore_Machines] m ON m.Id = mv.MachineId"
     );
+
     tables.columns.remove("keys");
     assert_eq!(
         tables.keys_query().unwrap_err(),
@@ -74,6 +78,7 @@ fn a_connection_string_is_refused_without_repeating_its_password() {
         let error = config(bad).unwrap_err().to_string();
         assert!(error.contains("server=HOST") && !error.contains("Hidden-1"), "{error}");
     }
+
     let windows = config("server=a;Integrated Security=SSPI").unwrap_err().to_string();
     assert!(windows.contains("a Windows account can't log in"), "{windows}");
 }
@@ -87,10 +92,12 @@ async fn non_tds_server_gives_an_error_with_its_address() {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.unwrap();
     };
+
     let connection = format!("server=127.0.0.1,{port};user=a;password=b");
     let mut results = ImportResult::default();
     let ((), read) =
         tokio::join!(server, read(&connection, None, &mut results, |_, _| panic!("a row")));
+
     let error = read.unwrap_err().to_string();
     assert!(error.starts_with(&format!("127.0.0.1:{port}: ")), "{error}");
 }
