@@ -21,6 +21,17 @@ struct ExemptDevice {
     reported: Vec<(VolumeId, Vec<FindingRecord>)>,
 }
 
+/// The exemptions of a device and its volumes at one time.
+#[derive(Debug, Default)]
+pub(crate) struct ExemptionsInForce {
+    /// The exemption of the whole device.
+    pub(crate) device: Exemption,
+    /// The exemption of each volume in the device's last report.
+    pub(crate) volumes: Vec<Exemption>,
+    /// The covered findings of each of those volumes.
+    pub(crate) covered: Vec<ReasonCodes>,
+}
+
 impl ExemptDevices {
     /// Adds the exemption of a device or a volume, and ignores that of a user.
     pub(crate) fn add(&mut self, record: &ExemptionRecord) {
@@ -42,7 +53,8 @@ impl ExemptDevices {
     /// Records the reported volumes of a device, if it is in the table.
     pub(crate) fn update_volumes(&mut self, device: &Device) {
         if let Some(known) = self.0.get_mut(&device.id) {
-            known.reported = device.reported().map(|it| (it.id, it.present_findings())).collect();
+            known.reported =
+                device.reported().map(|volume| (volume.id, volume.present_findings())).collect();
         }
     }
 
@@ -53,16 +65,17 @@ impl ExemptDevices {
 
     /// Returns the exemption of a whole device, and for each volume in its last report the
     /// exemption and the covered findings. The lists are empty if the device is not in the table.
-    pub(crate) fn at(
-        &self,
-        device: DeviceId,
-        now: Timestamp,
-    ) -> (Exemption, Vec<Exemption>, Vec<ReasonCodes>) {
+    pub(crate) fn at(&self, device: DeviceId, now: Timestamp) -> ExemptionsInForce {
         let Some(ExemptDevice { exemptions, reported }) = self.0.get(&device) else {
-            return Default::default();
+            return ExemptionsInForce::default();
         };
+
         let volumes = exemptions.of_volumes(reported.iter().map(|(id, _)| *id), now);
         let covered = reported.iter().map(|(id, findings)| exemptions.covered(*id, findings, now));
-        (exemptions.of(&ExemptionSubject::Device, now), volumes, covered.collect())
+        ExemptionsInForce {
+            device: exemptions.of(&ExemptionSubject::Device, now),
+            volumes,
+            covered: covered.collect(),
+        }
     }
 }

@@ -38,15 +38,17 @@ impl Exemptions {
         if self.of_users.is_empty() {
             return Exemption::None;
         }
-        let of = |user: &str| {
+
+        let exemption_of = |user: &str| {
             let records = [None, Some(device)].map(|scope| {
                 let named = self.of_users.get(&(scope, account_name(user).to_ascii_lowercase()))?;
                 let user: User = user.parse().ok()?;
-                let own = named.iter().filter(|one| one.is_for(&user, &self.domains));
-                own.max_by_key(|one| one.at)
+                let matching = named.iter().filter(|record| record.is_for(&user, &self.domains));
+                matching.max_by_key(|record| record.at)
             });
             records.into_iter().flatten().map(|record| record.grants(now)).max().unwrap_or_default()
         };
-        users.into_iter().map(of).min().unwrap_or_default()
+
+        users.into_iter().map(exemption_of).min().unwrap_or_default()
     }
 }

@@ -17,7 +17,9 @@ use holdfast_state::query::{DeviceEvaluation, ExportedKey, ExportedRecord, parse
 use holdfast_state::{DayTotal, Device, ExemptionRecord, PolicyVersion, Store, StoreError, Volume};
 
 macro_rules! export_tables {
-    ($($(#[$doc:meta])* $table:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? })+) => {
+    ($(
+        $(#[$doc:meta])* $table:ident: $name:literal { $($column:ident: $type:ident),+ $(,)? }
+    )+) => {
         /// One of the tables in the export of report data, such as devices, volumes or the audit
         /// log.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,7 +36,9 @@ macro_rules! export_tables {
 
             /// Returns the column names, each with whether the column is numeric.
             pub const fn columns(self) -> &'static [(&'static str, bool)] {
-                match self { $(Self::$table => &[$((stringify!($column), export_tables!($type))),+]),+ }
+                match self {
+                    $(Self::$table => &[$((stringify!($column), export_tables!($type))),+]),+
+                }
             }
         }
     };
@@ -51,9 +55,8 @@ export_tables! {
     /// The export table of devices, with their attributes and compliance status.
     Devices: "devices" {
         device_id: text, computer: text, operating_system: text, manufacturer: text, model: text,
-        serial_number: text,
-        portable: number, tpm: number, status: text, exemption: text, groups: text, first_seen: text,
-        last_contact: text,
+        serial_number: text, portable: number, tpm: number, status: text, exemption: text,
+        groups: text, first_seen: text, last_contact: text,
     }
     /// The reasons for the compliance status of devices, as codes.
     Reasons: "reasons" { device_id: text, code: number, reason: text }
@@ -61,10 +64,10 @@ export_tables! {
     Users: "users" { device_id: text, user: text }
     /// The volumes of each device.
     Volumes: "volumes" {
-        device_id: text, volume_id: text, present: number, drive: text, kind: text, encryption: text, protection_on: number,
-        cipher: text, protectors: text, reported_at: text, key_id: text, key_version: number,
-        rotation_due: number, verified_at: text, key_status: text, failure_code: text,
-        failure: text,
+        device_id: text, volume_id: text, present: number, drive: text, kind: text,
+        encryption: text, protection_on: number, cipher: text, protectors: text, reported_at: text,
+        key_id: text, key_version: number, rotation_due: number, verified_at: text,
+        key_status: text, failure_code: text, failure: text,
     }
     /// Recovery passwords that devices report, whether or not their keys are escrowed.
     ReportedKeys: "reported_keys" { device_id: text, volume_id: text, key_id: text }
@@ -128,13 +131,16 @@ impl Exporter {
         match record {
             ExportedRecord::Groups(device, names) if !names.is_empty() => {
                 let before = self.set_of.get(&device).and_then(|number| self.sets.get(*number));
-                let all = before.into_iter().flat_map(|(names, _)| names.clone()).chain(names);
-                let all: BTreeSet<_> = all.collect();
-                let known = self.sets.iter().position(|(names, _)| *names == all);
-                let number = known.unwrap_or_else(|| {
-                    self.sets.push((all, DevicePolicy::default()));
-                    self.sets.len() - 1
-                });
+                let combined = before.into_iter().flat_map(|(names, _)| names.clone()).chain(names);
+                let combined: BTreeSet<_> = combined.collect();
+
+                let number = match self.sets.iter().position(|(names, _)| *names == combined) {
+                    Some(number) => number,
+                    None => {
+                        self.sets.push((combined, DevicePolicy::default()));
+                        self.sets.len() - 1
+                    }
+                };
                 self.set_of.insert(device, number);
                 None
             }
@@ -170,6 +176,7 @@ impl Exporter {
         for (names, effective) in &mut self.sets {
             *effective = policy.for_groups(names);
         }
+
         let line = vec![
             self.now.into(),
             cluster.to_string().into(),
@@ -192,7 +199,7 @@ impl Exporter {
         Ok(match record {
             ExportedRecord::Device(device) if device.id == DeviceId::SETUP_CHECK => Vec::new(),
             ExportedRecord::Device(device) => self.device(store, device)?,
-            ExportedRecord::Key(one) => vec![(ExportTable::Keys, key(one))],
+            ExportedRecord::Key(exported) => vec![(ExportTable::Keys, key(exported))],
             ExportedRecord::Audit(record) => vec![(ExportTable::Audit, audit(record))],
             ExportedRecord::Groups(..)
             | ExportedRecord::Policy(_)
@@ -204,12 +211,15 @@ impl Exporter {
     fn device(&self, store: &impl Store, device: &Device) -> Result<Vec<ExportLine>, StoreError> {
         let set = self.set_of.get(&device.id).and_then(|number| self.sets.get(*number));
         let Some((groups, policy)) = set.or(self.sets.first()) else { return Ok(Vec::new()) };
+
         let users: Vec<_> = device.users.iter().map(ToString::to_string).collect();
         let main_users = users.iter().take(device.main_users().len()).map(String::as_str);
         let exemption = self.exemptions.for_device(device.id, main_users, self.now);
         let none = Default::default();
-        let own = self.exempt_devices.get(device.id).unwrap_or(&none);
-        let judged = DeviceEvaluation::of(store, device, policy, (exemption, own), self.now)?;
+        let device_exemptions = self.exempt_devices.get(device.id).unwrap_or(&none);
+        let judged =
+            DeviceEvaluation::of(store, device, policy, (exemption, device_exemptions), self.now)?;
+
         let groups: Vec<_> = groups.iter().map(ToString::to_string).collect();
         let counted_apart = device.state().report_status();
         let id = || Cell::from(device.id.to_string());
@@ -231,27 +241,31 @@ impl Exporter {
                 device.last_contact.into(),
             ],
         )];
+
         let codes = judged.verdict.codes.iter().filter(|_| counted_apart.is_none());
         lines.extend(codes.map(|code| {
             let text = ReasonCodes::from_iter([code]).to_string();
             (ExportTable::Reasons, vec![id(), u64::from(code).into(), text.into()])
         }));
         lines.extend(users.into_iter().map(|user| (ExportTable::Users, vec![id(), user.into()])));
-        for one in &device.volumes {
-            lines.push((ExportTable::Volumes, volume(id(), one)));
-            let reported = one.compliance.iter().flat_map(|(report, _)| &report.recovery_keys);
+
+        for device_volume in &device.volumes {
+            lines.push((ExportTable::Volumes, volume(id(), device_volume)));
+            let reported =
+                device_volume.compliance.iter().flat_map(|(report, _)| &report.recovery_keys);
             lines.extend(reported.map(|key| {
-                let cells = vec![id(), one.id.to_string().into(), key.to_string().into()];
+                let cells = vec![id(), device_volume.id.to_string().into(), key.to_string().into()];
                 (ExportTable::ReportedKeys, cells)
             }));
         }
+
         Ok(lines)
     }
 }
 
 /// Returns an export cell for a boolean: 1 or 0, or empty if the value is unknown.
 fn flag(known: Option<bool>) -> Cell {
-    known.map_or_else(|| "".into(), |is| u64::from(is).into())
+    known.map_or_else(|| "".into(), |value| u64::from(value).into())
 }
 
 fn maybe(value: Option<impl ToString>) -> Cell {
@@ -268,6 +282,7 @@ fn volume(device: Cell, volume: &Volume) -> Vec<Cell> {
         flag(report.map(|report| report.protection_on)),
         report.map_or("", cipher).into(),
     ]);
+
     let methods = volume.unlock_methods().into_iter();
     let methods: Vec<_> = methods.map(|method| method.phrase()).collect();
     let verified = report.and_then(|report| report.verified_key);
@@ -358,8 +373,10 @@ mod tests {
         for table in ExportTable::ALL {
             let columns = table.columns().iter().map(|(name, _)| format!("`{name}`"));
             let columns = columns.collect::<Vec<_>>().join(", ");
+
             // A report may have the name of a table.
-            let (start, end) = (format!("| `{}` |", table.name()), format!("| {columns} |"));
+            let start = format!("| `{}` |", table.name());
+            let end = format!("| {columns} |");
             let is_row = |line: &str| line.starts_with(&start) && line.ends_with(&end);
             assert!(documentation.lines().any(is_row), "{columns}");
         }

@@ -32,18 +32,20 @@ impl Fleet {
         for entry in rows.filter(|entry| is_in(&within, entry)) {
             distinct.entry(entry.row.attributes).or_insert((entry, 0)).1 += 1;
         }
-        let values = |of: fn(&DeviceAttributes) -> &Text| {
-            let counted = distinct
-                .values()
-                .filter_map(|(entry, count)| Some((of(entry.attributes()?).as_str(), *count)));
+
+        let values = |attribute: fn(&DeviceAttributes) -> &Text| {
+            let counted = distinct.values().filter_map(|(entry, count)| {
+                Some((attribute(entry.attributes()?).as_str(), *count))
+            });
             most_common(counted, MAX_REPORTED_VALUES)
         };
-        let groups = self.group_counts().filter(|(name, ..)| scope.includes(name));
-        let groups = groups.map(|(name, devices, _)| (name.as_str(), devices));
+
+        let groups = self.group_counts().filter(|group| scope.includes(group.name));
+        let groups = groups.map(|group| (group.name.as_str(), group.devices));
         FilterValues {
             groups: most_common(groups, limits::MAX_CREATED_GROUPS),
-            operating_systems: values(|own| &own.operating_system),
-            agent_versions: values(|own| &own.agent_version),
+            operating_systems: values(|attributes| &attributes.operating_system),
+            agent_versions: values(|attributes| &attributes.agent_version),
         }
     }
 }
@@ -54,6 +56,7 @@ fn most_common<'a>(counted: impl Iterator<Item = (&'a str, u64)>, limit: usize) 
     for (value, count) in counted.filter(|(value, _)| !value.is_empty()) {
         *totals.entry(value).or_default() += count;
     }
+
     let mut totals = Vec::from_iter(totals);
     totals.sort_by_key(|(_, total)| Reverse(*total));
     totals.truncate(limit);

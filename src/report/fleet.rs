@@ -40,6 +40,13 @@ struct GroupSet {
     counts: Counts,
 }
 
+/// The numbers of devices in one set of groups, for one group of that set.
+pub(crate) struct GroupCount<'a> {
+    pub(crate) name: &'a GroupName,
+    pub(crate) devices: u64,
+    pub(crate) compliant: u64,
+}
+
 /// Changes the count that includes the device of `row`.
 fn adjust_count(counts: &mut Counts, row: &Row, by: i64) {
     let count = match row.state {
@@ -100,17 +107,20 @@ impl Fleet {
             unlock: UnlockEnvironment::load(store)?,
         };
         fleet.read_rules(store)?;
+
         let mut from = Vec::new();
         loop {
             let records = store.scan(Table::Devices, &[], &from, PAGE_DEVICES)?;
             for (key, value) in &records {
                 fleet.put(store, &query::decode_device(key, value)?)?;
             }
+
             match records.last() {
                 Some((key, _)) if records.len() == PAGE_DEVICES => from = [key, &[0][..]].concat(),
                 _ => break,
             }
         }
+
         fleet.rows.update_name_order();
         Ok(fleet)
     }
@@ -130,6 +140,7 @@ impl Fleet {
             self.read_rules(store)?;
         }
         self.unlock = UnlockEnvironment::load(store)?;
+
         let mut dependent = BTreeSet::new();
         for (table, key, value) in changes {
             match (table, value) {
@@ -144,16 +155,19 @@ impl Fleet {
                 dependent.extend(self.key_owners.reporters(id));
             }
         }
+
         for id in dependent {
             if let Some(device) = query::device(store, id)? {
                 self.put(store, &device)?;
             }
         }
+
         self.rows.compact();
         let age = now.as_millis().abs_diff(self.evaluated_at.as_millis());
         if new_rules || age > VERDICT_TTL_MS {
             self.evaluate_all(now);
         }
+
         Ok(())
     }
 
@@ -168,29 +182,37 @@ impl Fleet {
         self.domains = query::user_domains(store)?;
         self.exemptions = Exemptions::new(self.domains.clone());
         self.exempt_devices = ExemptDevices::default();
+
         let mut last = None;
         loop {
             let page = query::exemptions(store, last.as_ref(), PAGE_DEVICES)?;
             let Some(newest) = page.last() else { break };
             last = Some((newest.scope(), newest.subject.clone()));
-            page.iter().for_each(|one| self.exempt_devices.add(one));
-            page.into_iter().for_each(|one| self.exemptions.add(one));
+
+            for record in page {
+                self.exempt_devices.add(&record);
+                self.exemptions.add(record);
+            }
         }
+
         self.exempt_devices.read_volumes(store)?;
         for set in &mut self.sets {
             set.policy = self.policy.for_groups(&set.names);
         }
+
         Ok(())
     }
 
     /// Returns the number of this set of groups, adding the set if it is new.
     fn set_of(&mut self, names: BTreeSet<GroupName>) -> u32 {
-        let known = self.sets.iter().position(|set| set.names == names);
-        let number = known.unwrap_or_else(|| {
-            let policy = self.policy.for_groups(&names);
-            self.sets.push(GroupSet { names, policy, ..GroupSet::default() });
-            self.sets.len() - 1
-        });
+        let number = match self.sets.iter().position(|set| set.names == names) {
+            Some(number) => number,
+            None => {
+                let policy = self.policy.for_groups(&names);
+                self.sets.push(GroupSet { names, policy, ..GroupSet::default() });
+                self.sets.len() - 1
+            }
+        };
         u32::try_from(number).unwrap_or_default()
     }
 
@@ -198,6 +220,7 @@ impl Fleet {
         if device.id == DeviceId::SETUP_CHECK {
             return Ok(());
         }
+
         let groups = match self.entry(device.id, &DeviceScope::ALL) {
             Some(known) => known.groups,
             None => {
@@ -205,16 +228,19 @@ impl Fleet {
                 self.set_of(names)
             }
         };
+
         self.exempt_devices.update_volumes(device);
         let query::ReportedDrives { drives, notes, depends_on } =
             query::reported_drives(store, device)?;
         self.key_owners.set(device.id, &depends_on);
+
         let row = Row::of(device, groups, drives.iter().any(|drive| drive.lacks_key()));
         let (slot, old) =
             self.rows.put(row, &text_of(device), attributes_of(device, drives, notes));
         if let Some(old) = old {
             self.count(&old, -1);
         }
+
         self.evaluate(slot, self.evaluated_at);
         Ok(())
     }
@@ -224,6 +250,7 @@ impl Fleet {
     fn remove(&mut self, key: &[u8]) {
         let Ok(id) = DeviceId::from_slice(key) else { return };
         let Some(old) = self.entry(id, &DeviceScope::ALL).map(|entry| *entry.row) else { return };
+
         self.count(&old, -1);
         self.key_owners.set(id, &BTreeSet::new());
         let row = Row { groups: DELETED_SET, state: DeviceState::Retired, ..Row::empty(id) };
@@ -234,6 +261,7 @@ impl Fleet {
         let Ok(id) = DeviceId::from_slice(key) else { return Ok(()) };
         let known = self.entry(id, &DeviceScope::ALL).and(self.rows.slot(id));
         let Some(slot) = known else { return Ok(()) };
+
         let names = query::groups_of(store, id)?;
         let groups = self.set_of(names);
         if let Some(row) = self.rows.row_mut(slot) {
@@ -242,6 +270,7 @@ impl Fleet {
             self.count(&old, -1);
             self.evaluate(slot, self.evaluated_at);
         }
+
         Ok(())
     }
 
@@ -259,9 +288,11 @@ impl Fleet {
         now: Timestamp,
     ) -> (Verdict, Exemption) {
         let users = entry.users().take(entry.main_users.into());
-        let (own, volume_exemptions, covered) = self.exempt_devices.at(entry.id, now);
-        let exemption = own.max(self.exemptions.for_device(entry.id, users, now));
-        let (volume_exemptions, covered) = (&volume_exemptions, &covered);
+        let exempt = self.exempt_devices.at(entry.id, now);
+        let exemption = exempt.device.max(self.exemptions.for_device(entry.id, users, now));
+
+        let volume_exemptions = &exempt.volumes;
+        let covered = &exempt.covered;
         let posture =
             DevicePosture { exemption, volume_exemptions, covered, ..entry.compliance_inputs() };
         let verdict = posture.evaluate(policy, now);
@@ -273,8 +304,11 @@ impl Fleet {
         let Some(entry) = self.rows.entry(slot) else { return };
         let Some(set) = self.sets.get(entry.groups as usize) else { return };
         let (verdict, exemption) = self.verdict(entry, &set.policy, now);
+
         if let Some(row) = self.rows.row_mut(slot) {
-            (row.exemption, row.status, row.codes) = (exemption, verdict.status, verdict.codes);
+            row.exemption = exemption;
+            row.status = verdict.status;
+            row.codes = verdict.codes;
             let judged = *row;
             self.count(&judged, 1);
         }
@@ -289,6 +323,7 @@ impl Fleet {
         for slot in 0..self.rows.len() {
             self.evaluate(slot, now);
         }
+
         self.evaluated_at = now;
     }
 
@@ -309,7 +344,8 @@ impl Fleet {
         row.is_bound || set.is_some_and(|set| self.unlock.covers(&set.names))
     }
 
-    /// Returns the volumes of a device that should unlock at boot with network unlock, and will not.
+    /// Returns the volumes of a device that should unlock at boot with network unlock, and will
+    /// not.
     pub(crate) fn stranded_volumes(
         &self,
         row: &Row,
@@ -319,6 +355,7 @@ impl Fleet {
         if !self.uses_network_unlock(row) {
             return Ok(Vec::new());
         }
+
         match query::device(store, row.id)? {
             Some(device) => self.unlock.stranded_volumes(store, &device, now),
             None => Ok(Vec::new()),
@@ -352,12 +389,15 @@ impl Fleet {
     pub fn counts(&self, scope: &DeviceScope) -> Counts {
         let mut counts = Counts::default();
         for set in self.sets.iter().filter(|set| scope.covers(&set.names)) {
-            counts.active.iter_mut().zip(set.counts.active).for_each(|(all, some)| *all += some);
+            for (total, count) in counts.active.iter_mut().zip(set.counts.active) {
+                *total += count;
+            }
             counts.retired += set.counts.retired;
             counts.unmanaged += set.counts.unmanaged;
             counts.merged += set.counts.merged;
             counts.with_key += set.counts.with_key;
         }
+
         counts
     }
 
@@ -373,29 +413,32 @@ impl Fleet {
         if policy.is_none() && *filter == Filter::default() {
             return self.counts(scope);
         }
+
         let policies = policy.map(|policy| self.policies_under(policy));
         let within = self.within(filter, scope);
         let mut counts = Counts::default();
         at_idle_priority(|| {
-            let found = self.rows.find(filter, |row| is_in(&within, &row));
-            let found = found.into_iter().inspect(|slot| yield_periodically(*slot));
-            for entry in found.filter_map(|slot| self.rows.entry(slot as usize)) {
+            let slots = self.rows.find(filter, |row| is_in(&within, &row));
+            let slots = slots.into_iter().inspect(|slot| yield_periodically(*slot));
+            for entry in slots.filter_map(|slot| self.rows.entry(slot as usize)) {
                 if let Some(row) = self.matching_row(entry, filter, policies.as_deref(), now) {
                     adjust_count(&mut counts, &row, 1);
                 }
             }
         });
+
         counts
     }
 
     /// Returns each group of each set that has devices, with the set's numbers of all and of
     /// compliant devices.
-    pub(crate) fn group_counts(&self) -> impl Iterator<Item = (&GroupName, u64, u64)> {
-        let all = self.sets.iter().flat_map(|GroupSet { names, counts, .. }| {
+    pub(crate) fn group_counts(&self) -> impl Iterator<Item = GroupCount<'_>> {
+        let groups = self.sets.iter().flat_map(|GroupSet { names, counts, .. }| {
             let devices = counts.managed() + counts.retired + counts.unmanaged;
-            names.iter().map(move |name| (name, devices, counts.of(ComplianceStatus::Compliant)))
+            let compliant = counts.of(ComplianceStatus::Compliant);
+            names.iter().map(move |name| GroupCount { name, devices, compliant })
         });
-        all.filter(|(_, devices, _)| *devices > 0)
+        groups.filter(|group| group.devices > 0)
     }
 
     /// Returns the effective policy of each set of groups under a draft.
@@ -427,6 +470,7 @@ impl Fleet {
         let Some(draft) = draft else {
             return filter.matches(entry, &self.domains, now).then_some(*entry.row);
         };
+
         let (verdict, _) = self.verdict(entry, draft.get(entry.groups as usize)?, now);
         // The cached verdict is older than `now`, and time alone can change a verdict.
         if filter.affected_only
@@ -435,6 +479,7 @@ impl Fleet {
         {
             return None;
         }
+
         let row = Row { status: verdict.status, codes: verdict.codes, ..*entry.row };
         filter.matches(Entry { row: &row, ..entry }, &self.domains, now).then_some(row)
     }
@@ -467,16 +512,18 @@ impl Fleet {
         store: &impl Store,
         now: Timestamp,
     ) -> Result<Selected, StoreError> {
-        let (filter, within) = (&selection.filter, self.within(&selection.filter, scope));
+        let filter = &selection.filter;
+        let within = self.within(&selection.filter, scope);
         let draft = selection.draft.as_ref().map(|draft| self.policies_under(draft));
         let replacements = (report == Report::ReplacedDevices).then(|| self.replacements(scope));
-        let mut found = at_idle_priority(|| {
+
+        let mut slots = at_idle_priority(|| {
             self.rows.find(filter, |row| {
                 is_in(&within, &row)
                     && lists_state(report, row.state)
                     && covers(report, &row)
                     && (!filter.stranded_only || self.uses_network_unlock(&row))
-                    && replacements.as_ref().is_none_or(|all| all.contains_key(&row.id))
+                    && replacements.as_ref().is_none_or(|replaced| replaced.contains_key(&row.id))
                     && self.matching_row(row, filter, draft.as_deref(), now).is_some()
             })
         });
@@ -484,21 +531,21 @@ impl Fleet {
         // Stranded devices are always counted exactly, because an upper bound would include every
         // machine that boots correctly.
         let is_upper_bound =
-            needs_record(report) && !filter.stranded_only && found.len() > MAX_EXACT_COUNT_DEVICES;
+            needs_record(report) && !filter.stranded_only && slots.len() > MAX_EXACT_COUNT_DEVICES;
         if needs_record(report) && !is_upper_bound {
-            for slot in std::mem::take(&mut found) {
+            for slot in std::mem::take(&mut slots) {
                 let Some(entry) = self.rows.entry(slot as usize) else { continue };
                 let is_listed = if filter.stranded_only {
                     !self.stranded_volumes(&entry, store, now)?.is_empty()
                 } else {
                     self.has_line(report, (entry.id, scope), store, now)?
                 };
-                found.extend(is_listed.then_some(slot));
+                slots.extend(is_listed.then_some(slot));
             }
         }
 
-        let total = found.len();
-        let devices = at_idle_priority(|| self.rows.sorted(found, selection));
+        let total = slots.len();
+        let devices = at_idle_priority(|| self.rows.sorted(slots, selection));
         Ok(Selected { devices, total, is_upper_bound, replacements })
     }
 
@@ -513,6 +560,7 @@ impl Fleet {
         if !needs_record(report) {
             return Ok(true);
         }
+
         let mut cells = Cells::default();
         device_lines(report, self, device, store, now, &mut cells)?;
         Ok(!cells.lines.is_empty())

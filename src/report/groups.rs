@@ -36,24 +36,28 @@ impl Fleet {
         scope: &DeviceScope,
     ) -> Result<BTreeMap<GroupName, GroupSummary>, StoreError> {
         let created = query::created_groups(store)?.into_iter();
-        let mut all: BTreeMap<_, _> = created.map(|name| (name, GroupSummary::default())).collect();
-        for (name, devices, compliant) in self.group_counts() {
-            let group = all.entry(name.clone()).or_default();
-            group.devices += devices;
-            group.compliant_devices += compliant;
+        let mut groups: BTreeMap<_, _> =
+            created.map(|name| (name, GroupSummary::default())).collect();
+        for count in self.group_counts() {
+            let group = groups.entry(count.name.clone()).or_default();
+            group.devices += count.devices;
+            group.compliant_devices += count.compliant;
         }
+
         for name in query::compliance_policy(store)?.1.groups() {
-            all.entry(name.clone()).or_default().has_policy = true;
+            groups.entry(name.clone()).or_default().has_policy = true;
         }
-        for name in
-            query::disclosure_policy(store)?.iter().flat_map(|one| one.policy.parts().dual_control)
+        for name in query::disclosure_policy(store)?
+            .iter()
+            .flat_map(|version| version.policy.parts().dual_control)
         {
-            all.entry(name).or_default().dual_control = true;
+            groups.entry(name).or_default().dual_control = true;
         }
         for name in query::groups_of_rules(store)? {
-            all.entry(name).or_default().has_rule = true;
+            groups.entry(name).or_default().has_rule = true;
         }
-        all.retain(|name, _| scope.includes(name));
-        Ok(all)
+
+        groups.retain(|name, _| scope.includes(name));
+        Ok(groups)
     }
 }

@@ -26,10 +26,11 @@ const NORMAL_PRIORITY: u8 = 47;
 /// `RLIMIT_NICE` of 20 as set by the systemd unit.
 static CAN_RESTORE_PRIORITY: LazyLock<bool> = LazyLock::new(|| {
     let there_and_back = || {
-        let own = thread_native_id();
+        let thread = thread_native_id();
         rustix::process::getpriority_process(None) == Ok(0)
-            && set(own, Policy::Idle).and_then(|()| set(own, Policy::Other)).is_ok()
+            && set(thread, Policy::Idle).and_then(|()| set(thread, Policy::Other)).is_ok()
     };
+
     let tried = std::thread::Builder::new().spawn(there_and_back);
     tried.is_ok_and(|thread| thread.join().unwrap_or(false))
 });
@@ -66,12 +67,19 @@ fn at_idle_priority_for<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
     if holdfast_core::runtime::simulated() || !*CAN_RESTORE_PRIORITY {
         return work();
     }
-    let own = thread_native_id();
+
+    let thread = thread_native_id();
     let change = move |policy| {
-        if let Err(error) = set(own, policy) {
-            tracing::warn!(%error, ?policy, event = "report.priority_change_failed", "the priority of a report can't be changed");
+        if let Err(error) = set(thread, policy) {
+            tracing::warn!(
+                %error,
+                ?policy,
+                event = "report.priority_change_failed",
+                "the priority of a report can't be changed"
+            );
         }
     };
+
     std::thread::scope(|scope| {
         let (working, ended) = channel::<()>();
         // Another thread has to restore the priority, because this thread may get no CPU time to do
@@ -84,13 +92,15 @@ fn at_idle_priority_for<T>(timeout: Duration, work: impl FnOnce() -> T) -> T {
         if watching.is_err() {
             return work();
         }
+
         change(Policy::Idle);
         IDLE_UNTIL.set(Instant::now().checked_add(timeout));
-        let done = work();
+        let result = work();
         IDLE_UNTIL.set(None);
         change(Policy::Other);
+
         drop(working);
-        done
+        result
     })
 }
 

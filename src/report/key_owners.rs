@@ -23,6 +23,7 @@ impl KeyOwners {
             self.by_reporter.remove(&(reporter, old));
             self.by_owner.remove(&(old, reporter));
         }
+
         for owner in owners {
             self.by_reporter.insert((reporter, *owner));
             self.by_owner.insert((*owner, reporter));
@@ -35,6 +36,6 @@ impl KeyOwners {
     }
 }
 
-fn partners(pairs: &BTreeSet<(DeviceId, DeviceId)>, of: DeviceId) -> Vec<DeviceId> {
-    pairs.range((of, FIRST)..=(of, LAST)).map(|(_, partner)| *partner).collect()
+fn partners(pairs: &BTreeSet<(DeviceId, DeviceId)>, device: DeviceId) -> Vec<DeviceId> {
+    pairs.range((device, FIRST)..=(device, LAST)).map(|(_, partner)| *partner).collect()
 }

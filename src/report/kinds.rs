@@ -18,8 +18,8 @@ use holdfast_state::{DayTotal, Device, Store, StoreError, Volume};
 const MAX_TREND_DAYS: usize = 90;
 
 /// Returns true if the device can have a line in the report.
-pub(crate) const fn covers(which: Report, row: &Row) -> bool {
-    match which {
+pub(crate) const fn covers(report: Report, row: &Row) -> bool {
+    match report {
         Report::NoKeyHere => row.keyless,
         Report::NotRotated => row.rotation_due,
         Report::IdConflicts => row.id_conflict,
@@ -28,9 +28,9 @@ pub(crate) const fn covers(which: Report, row: &Row) -> bool {
 }
 
 /// Returns true if only a device's stored records decide whether it has a line in the report.
-pub(super) const fn needs_record(which: Report) -> bool {
+pub(super) const fn needs_record(report: Report) -> bool {
     matches!(
-        which,
+        report,
         Report::NotRotated
             | Report::KeyHealth
             | Report::ExpiredCertificates
@@ -51,7 +51,11 @@ pub fn summary_line(counts: Counts) -> Vec<Cell> {
 /// Returns the counts of a day's total, and the day's percentage of compliant devices.
 fn day_figures(total: &DayTotal) -> (Counts, DailyCompliance) {
     let mut counts = Counts::default();
-    counts.active.iter_mut().zip(&total.counts).for_each(|(count, kept)| *count = *kept);
+
+    for (count, kept) in counts.active.iter_mut().zip(&total.counts) {
+        *count = *kept;
+    }
+
     let day = Timestamp::from_millis(u64::from(total.day).saturating_mul(DAY_MS));
     (
         counts,
@@ -85,7 +89,7 @@ pub fn trend(totals: &[DayTotal]) -> Vec<DailyCompliance> {
 /// Appends a device's lines to a report, or none if the device is no longer in scope. Data that the
 /// in-memory table lacks is read from the store.
 pub fn device_lines(
-    which: Report,
+    report: Report,
     fleet: &Fleet,
     (id, scope): (DeviceId, &DeviceScope),
     store: &impl Store,
@@ -94,7 +98,8 @@ pub fn device_lines(
 ) -> Result<(), StoreError> {
     let Some(row) = fleet.entry(id, scope) else { return Ok(()) };
     let status = Cell::Compliance(row.status);
-    match which {
+
+    match report {
         // These reports have their own functions.
         Report::EnterpriseCompliance | Report::OverTime | Report::ReplacedDevices => {}
         Report::Devices => device(row, row.verdict(), out),
@@ -141,6 +146,7 @@ pub fn device_lines(
         Report::NoKeyHere => keyless_drives(row, store, out)?,
         Report::ComputerDrives => drives(fleet, row, store, now, out)?,
     }
+
     Ok(())
 }
 
@@ -163,14 +169,15 @@ pub fn draft_line(
 fn device(row: Entry<'_>, verdict: Verdict, out: &mut impl LineSink) {
     let counted_apart = row.state.report_status();
     let details = if counted_apart.is_some() { String::new() } else { verdict.details() };
+
     line(row, out, |out| {
         out.cell(counted_apart.map_or(Cell::Compliance(verdict.status), Cell::from));
         out.text(&details);
         out.text(if row.is_lost { "Yes" } else { "No" });
         out.text(&row.user_list());
         out.text(row.serial_number());
-        out.text(row.attributes().map_or("", |own| own.operating_system.as_str()));
-        out.text(row.attributes().map_or("", |own| own.agent_version.as_str()));
+        out.text(row.attributes().map_or("", |attributes| attributes.operating_system.as_str()));
+        out.text(row.attributes().map_or("", |attributes| attributes.agent_version.as_str()));
     });
 }
 
@@ -182,6 +189,7 @@ fn keyless_drives(
 ) -> Result<(), StoreError> {
     let Some(device) = query::device(store, row.id)? else { return Ok(()) };
     let drives = query::reported_drives(store, &device)?.drives;
+
     for (volume, _) in device.reported().zip(drives).filter(|(_, drive)| drive.lacks_key()) {
         let Some((report, _)) = &volume.compliance else { continue };
         let ids: Vec<_> = report.recovery_keys.iter().map(ToString::to_string).collect();
@@ -191,6 +199,7 @@ fn keyless_drives(
             out.text(&users(&device));
         });
     }
+
     Ok(())
 }
 
@@ -203,16 +212,19 @@ fn drives(
     out: &mut impl LineSink,
 ) -> Result<(), StoreError> {
     let Some(device) = query::device(store, row.id)? else { return Ok(()) };
+
     let policy = fleet.policy_of(&row).cloned().unwrap_or_default();
     let of_users = query::exemption_of(store, (device.id, device.main_users()), now)?;
-    let own = query::device_exemptions(store, device.id)?;
-    let judged = DeviceEvaluation::of(store, &device, &policy, (of_users, &own), now)?;
+    let exemptions = query::device_exemptions(store, device.id)?;
+    let judged = DeviceEvaluation::of(store, &device, &policy, (of_users, &exemptions), now)?;
+
     for volume in device.reported().filter(|volume| volume.kind != VolumeKind::RemovableData) {
         let (Some((report, _)), Some(verdict)) =
             (&volume.compliance, judged.volumes.get(&volume.id))
         else {
             continue;
         };
+
         let methods: Vec<_> =
             volume.unlock_methods().iter().map(|method| method.phrase()).collect();
         line(row, out, |out| {
@@ -226,6 +238,7 @@ fn drives(
             out.text(&details(*verdict, report));
         });
     }
+
     Ok(())
 }
 
@@ -247,16 +260,21 @@ fn key_health(
 ) -> Result<Option<Vec<Cell>>, StoreError> {
     let Some(at) = volume.key else { return Ok(None) };
     let Some(key) = query::key(store, at.protector, at.version)? else { return Ok(None) };
+
     let report = volume.compliance.as_ref().map(|(report, _)| report);
     let verified = report.and_then(|report| report.verified_key);
-    let verified = verified.filter(|it| it.protector == at.protector);
+    let verified = verified.filter(|verified| verified.protector == at.protector);
     // The time of a key verification comes from the device's clock.
     let reported = volume.compliance.as_ref().map_or(0, |(_, at)| at.as_millis());
-    let is_ahead = verified.is_some_and(|it| it.at.as_millis().saturating_sub(reported) > DAY_MS);
+    let is_ahead =
+        verified.is_some_and(|verified| verified.at.as_millis().saturating_sub(reported) > DAY_MS);
+
     let since =
         verified.map(|verified| verified.at).unwrap_or_default().max(key.summary.escrowed_at);
     let days = now.as_millis().saturating_sub(since.as_millis()) / DAY_MS;
-    let (epoch, newest) = (key.sealed.epoch, fleet.keys().epoch);
+    let epoch = key.sealed.epoch;
+    let newest = fleet.keys().epoch;
+
     let mut problems = Vec::new();
     if let Some(stranded) = stranded.iter().find(|stranded| stranded.volume == volume.id) {
         problems.push(format!("will not boot unattended: {}", stranded.cause));
@@ -267,7 +285,8 @@ fn key_health(
     }
     if volume.moved_to.is_some() {
         problems.push(format!(
-            "another device has reported this disk since: search for its current key by the volume id {}",
+            "another device has reported this disk since: search for its current key by the \
+             volume id {}",
             volume.id
         ));
     }
@@ -283,17 +302,20 @@ fn key_health(
     if days >= MAX_UNVERIFIED_DAYS && status.is_current() {
         problems.push(format!("not verified for {days} days"));
     }
+
+    if problems.is_empty() {
+        return Ok(None);
+    }
+
     let letter = report.map(|report| report.mount_point.to_string()).unwrap_or_default();
-    Ok((!problems.is_empty()).then(|| {
-        vec![
-            letter.into(),
-            at.protector.to_string().into(),
-            u64::from(epoch.get()).into(),
-            verified.map(|verified| verified.at).unwrap_or_default().into(),
-            problems.join("; ").into(),
-            Cell::Key(status),
-        ]
-    }))
+    Ok(Some(vec![
+        letter.into(),
+        at.protector.to_string().into(),
+        u64::from(epoch.get()).into(),
+        verified.map(|verified| verified.at).unwrap_or_default().into(),
+        problems.join("; ").into(),
+        Cell::Key(status),
+    ]))
 }
 
 /// Writes the line of a device whose newest certificate expired too long ago to be renewed.
@@ -305,10 +327,12 @@ fn expired_certificate(
 ) -> Result<(), StoreError> {
     let Some(enrolment) = query::enrolment(store, row.id)? else { return Ok(()) };
     let expired = enrolment.certificate.not_after;
+
     // A device that has checked in since then has a certificate of the configured CA.
     if now <= expired || row.last_contact > expired {
         return Ok(());
     }
+
     let until =
         enrolment.renewable_until(query::setting_days(store, "device.expired_renewal_days")?);
     if now > until {
@@ -318,6 +342,7 @@ fn expired_certificate(
             out.text(&row.user_list());
         });
     }
+
     Ok(())
 }
 
@@ -344,6 +369,7 @@ pub(crate) fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl F
     } else {
         out.text(row.host_name());
     }
+
     write_cells(out);
     out.cell(row.last_contact.into());
     out.text(row.id.uuid().hyphenated().encode_lower(&mut Uuid::encode_buffer()));
@@ -352,17 +378,23 @@ pub(crate) fn line<L: LineSink>(row: Entry<'_>, out: &mut L, write_cells: impl F
 
 fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
     let traits = row.attributes();
-    let attribute = |of: fn(&DeviceAttributes) -> &Text| traits.map_or("", |it| of(it).as_str());
+    let attribute =
+        |field: fn(&DeviceAttributes) -> &Text| traits.map_or("", |traits| field(traits).as_str());
     let kind = match traits.and_then(|traits| traits.is_portable) {
         Some(true) => "Portable",
         Some(false) => "Non-Portable",
         None => "Unknown",
     };
-    let (users, counted_apart) = (row.user_list(), row.state.report_status());
+    let users = row.user_list();
+    let counted_apart = row.state.report_status();
     let details = if counted_apart.is_some() { String::new() } else { row.verdict().details() };
+
     let texts = [row.domain(), kind, attribute(|traits| &traits.operating_system)];
-    texts.into_iter().for_each(|text| out.text(text));
+    for text in texts {
+        out.text(text);
+    }
     out.cell(counted_apart.map_or(Cell::Compliance(row.status), Cell::from));
+
     let texts = [
         rules.and_then(|rules| rules.cipher).map_or("Not configured", CipherStrength::as_str),
         demand(rules.and_then(|rules| rules.encrypt_operating_system)),
@@ -374,7 +406,9 @@ fn computer(row: Entry<'_>, rules: Option<&Rules>, out: &mut impl LineSink) {
         attribute(|traits| &traits.model),
         &details,
     ];
-    texts.into_iter().for_each(|text| out.text(text));
+    for text in texts {
+        out.text(text);
+    }
 }
 
 fn users(device: &Device) -> String {

@@ -45,45 +45,56 @@ impl Fleet {
                 && row.id.is_name_derived()
                 && !row.host_name().is_empty()
         };
+
         let mut by_name: BTreeMap<String, SameNameDevices<'_>> = BTreeMap::new();
         for row in rows().filter(is_imported_by_name) {
             by_name.entry(short(row)).or_default().imported.push(row);
         }
         for row in rows().filter(|row| row.last_contact != Timestamp::default()) {
-            by_name.get_mut(&short(row)).into_iter().for_each(|named| named.reporting.push(row));
+            if let Some(named) = by_name.get_mut(&short(row)) {
+                named.reporting.push(row);
+            }
         }
-        let mut all: Vec<_> = by_name.values().flat_map(SameNameDevices::pairs).collect();
-        all.retain(|both| after.is_none_or(|after| both.imported > after));
-        all.sort_unstable_by_key(|both| both.imported);
+
+        let mut matches: Vec<_> = by_name.values().flat_map(SameNameDevices::pairs).collect();
+        matches.retain(|pair| after.is_none_or(|after| pair.imported > after));
+        matches.sort_unstable_by_key(|pair| pair.imported);
+
         // Keep all matches of one device on the same page, because the next page starts after that
         // device.
-        if let Some(last) = all.get(limit.saturating_sub(1)).map(|both| both.imported) {
-            all.retain(|both| both.imported <= last);
+        if let Some(last) = matches.get(limit.saturating_sub(1)).map(|pair| pair.imported) {
+            matches.retain(|pair| pair.imported <= last);
         }
-        all
+
+        matches
     }
 }
 
 impl SameNameDevices<'_> {
     fn pairs(&self) -> Vec<HostNameMatch> {
-        let fits = |one: &Entry<'_>, other: &Entry<'_>| {
-            may_be_same_domain(host_domain(*one), host_domain(*other))
+        let fits = |entry: &Entry<'_>, other: &Entry<'_>| {
+            may_be_same_domain(host_domain(*entry), host_domain(*other))
         };
+
         // The domains of one machine are equivalent. Two machines in different domains may both
         // match a device that reports no domain.
         let is_one_machine = |row: &Entry<'_>| {
-            let of_it: Vec<_> = self.imported.iter().filter(|one| fits(one, row)).collect();
+            let candidates: Vec<_> =
+                self.imported.iter().filter(|entry| fits(entry, row)).collect();
             // Only their serial numbers keep apart imported devices that have the same name.
-            let is_same = |one: &Entry<'_>, other: &Entry<'_>| {
-                one.id == other.id
-                    || fits(one, other) && !one.host_name().eq_ignore_ascii_case(other.host_name())
+            let is_same = |entry: &Entry<'_>, other: &Entry<'_>| {
+                entry.id == other.id
+                    || fits(entry, other)
+                        && !entry.host_name().eq_ignore_ascii_case(other.host_name())
             };
-            of_it.iter().all(|one| of_it.iter().all(|other| is_same(one, other)))
+            candidates.iter().all(|entry| candidates.iter().all(|other| is_same(entry, other)))
         };
+
         let pairs = self.imported.iter().flat_map(|imported| {
-            let found: Vec<_> = self.reporting.iter().filter(|row| fits(imported, row)).collect();
-            let is_alone = found.len() == 1;
-            found.into_iter().map(move |row| (imported, row, is_alone))
+            let reporting: Vec<_> =
+                self.reporting.iter().filter(|row| fits(imported, row)).collect();
+            let is_alone = reporting.len() == 1;
+            reporting.into_iter().map(move |row| (imported, row, is_alone))
         });
         pairs
             .map(|(imported, row, is_alone)| HostNameMatch {
@@ -127,6 +138,7 @@ mod tests {
                 DeviceAttributes::default(),
             );
         };
+
         let imported =
             ["PC-1.corp.example", "PC-1.CORP", "pc-2.a.example", "pc-2.b.example", "pc-3", "pc-4"];
         for name in imported {
@@ -138,15 +150,17 @@ mod tests {
             add(DeviceId::from_bytes([n; 16]), name, 1);
         }
         fleet.rows.update_name_order();
-        let found = fleet.host_name_matches(None, 100);
-        let clear: Vec<_> = found.iter().filter(|both| !both.is_ambiguous).collect();
+
+        let matches = fleet.host_name_matches(None, 100);
+        let clear: Vec<_> = matches.iter().filter(|pair| !pair.is_ambiguous).collect();
         assert_eq!(clear.len(), 2);
-        assert!(clear.iter().all(|both| both.device == DeviceId::from_bytes([1; 16])));
-        assert_eq!(found.len(), 6, "{found:?}");
-        let paged = fleet.host_name_matches(Some(found[0].imported), 1);
+        assert!(clear.iter().all(|pair| pair.device == DeviceId::from_bytes([1; 16])));
+        assert_eq!(matches.len(), 6, "{matches:?}");
+
+        let paged = fleet.host_name_matches(Some(matches[0].imported), 1);
         assert_eq!(
             paged[0].imported,
-            found.iter().find(|both| both.imported > found[0].imported).unwrap().imported
+            matches.iter().find(|pair| pair.imported > matches[0].imported).unwrap().imported
         );
     }
 }

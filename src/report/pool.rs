@@ -18,13 +18,22 @@ const SLACK_BYTES: usize = 8 * 1024 * 1024;
 /// The slot value that marks a pooled text as no longer belonging to any device row.
 const NO_ROW: u32 = u32::MAX;
 
+/// The position and the owner of a text in the pool.
+#[derive(Debug)]
+struct PooledText {
+    /// The offset at which the text starts.
+    start: u32,
+    /// The slot of the row that the text was stored for, or [`NO_ROW`].
+    slot: u32,
+}
+
 /// An arena that holds the texts (names, serial number) and the deduplicated attributes of all
 /// device rows.
 #[derive(Debug, Default)]
 pub(crate) struct Pool {
     text: String,
-    /// For each text in order, its start offset and the slot of the row that it was stored for.
-    texts: Vec<(u32, u32)>,
+    /// The texts, in the order of their offsets.
+    texts: Vec<PooledText>,
     attributes: Vec<DeviceAttributes>,
     numbers: BTreeMap<DeviceAttributes, u32>,
     /// Approximate number of bytes in the pool that no device row needs any more. Dropped
@@ -66,7 +75,7 @@ pub(crate) fn number(count: usize) -> u32 {
 impl Pool {
     /// Adds the text of the device row in this slot to the pool, and returns the text's index.
     pub(crate) fn add_text(&mut self, slot: usize, text: &str) -> u32 {
-        self.texts.push((number(self.text.len()), number(slot)));
+        self.texts.push(PooledText { start: number(self.text.len()), slot: number(slot) });
         self.text.push_str(text);
         // The terminator prevents matches that span two texts.
         self.text.push(TERMINATOR);
@@ -75,14 +84,14 @@ impl Pool {
 
     /// Marks a pooled text as unused, so that searches skip it and compaction reclaims it.
     pub(crate) fn drop_text(&mut self, number: u32) {
-        self.unused += self.text(number).len() + size_of::<(u32, u32)>();
-        if let Some((_, slot)) = self.texts.get_mut(number as usize) {
-            *slot = NO_ROW;
+        self.unused += self.text(number).len() + size_of::<PooledText>();
+        if let Some(text) = self.texts.get_mut(number as usize) {
+            text.slot = NO_ROW;
         }
     }
 
     pub(crate) fn text(&self, number: u32) -> &str {
-        let begin = |at: usize| self.texts.get(at).map(|(begin, _)| *begin as usize);
+        let begin = |at: usize| self.texts.get(at).map(|text| text.start as usize);
         let at = number as usize;
         let end = begin(at + 1).unwrap_or(self.text.len());
         let text = begin(at).and_then(|begin| self.text.get(begin..end)).unwrap_or_default();
@@ -93,6 +102,7 @@ impl Pool {
         if let Some(known) = self.numbers.get(&attributes) {
             return *known;
         }
+
         let new = number(self.attributes.len());
         self.attributes.push(attributes.clone());
         self.numbers.insert(attributes, new);
@@ -119,30 +129,36 @@ impl Pool {
     pub(crate) fn search(&self, part: &str) -> Vec<u32> {
         let part = part.to_ascii_lowercase();
         let finder = memmem::Finder::new(&part);
-        let (mut found, mut piece) = (Vec::new(), String::new());
+        let mut slots = Vec::new();
+        let mut piece = String::new();
         let mut texts = self.texts.as_slice();
-        while let Some((begin, _)) = texts.first() {
+
+        while let Some(PooledText { start: begin, .. }) = texts.first() {
             let longest = begin.saturating_add(number(SEARCH_CHUNK_BYTES));
-            let count = texts.partition_point(|(at, _)| *at < longest).max(1);
-            let (now, later) = texts.split_at_checked(count).unwrap_or((texts, &[]));
-            let end = later.first().map_or(self.text.len(), |(end, _)| *end as usize);
+            let count = texts.partition_point(|text| text.start < longest).max(1);
+            let (chunk, later) = texts.split_at_checked(count).unwrap_or((texts, &[]));
+            let end = later.first().map_or(self.text.len(), |text| text.start as usize);
+
             yield_periodically(0);
             piece.clear();
             piece.push_str(self.text.get(*begin as usize..end).unwrap_or_default());
             piece.make_ascii_lowercase();
-            let mut owners = now.iter().peekable();
+
+            let mut owners = chunk.iter().peekable();
             for at in finder.find_iter(piece.as_bytes()) {
                 let at = begin.saturating_add(number(at));
                 // The match belongs to the last text that starts at or before it.
                 let mut owner = None;
-                while let Some((_, slot)) = owners.next_if(|(begin, _)| *begin <= at) {
-                    owner = Some(*slot);
+                while let Some(text) = owners.next_if(|text| text.start <= at) {
+                    owner = Some(text.slot);
                 }
-                found.extend(owner.filter(|slot| *slot != NO_ROW));
+                slots.extend(owner.filter(|slot| *slot != NO_ROW));
             }
+
             texts = later;
         }
-        found
+
+        slots
     }
 }
 
@@ -164,6 +180,7 @@ mod tests {
             let number = pool.add_text(slot, &format!("PC-{slot:05}.x"));
             assert_eq!(pool.text(number), format!("PC-{slot:05}.x"));
         }
+
         assert_eq!(pool.search("c-12345.X"), [12_345]);
         assert_eq!(
             pool.search("1999"),
@@ -174,8 +191,10 @@ mod tests {
         );
         assert_eq!(pool.search("pc-").len(), 20_000);
         assert_eq!(pool.search("xpc"), [0; 0], "no text has it");
+
         pool.add_text(20_000, "BÜRO-7.x");
         assert_eq!(pool.search("ro-7"), [20_000]);
+
         pool.drop_text(12_345);
         assert_eq!(pool.search("c-12345.x"), [0; 0]);
     }

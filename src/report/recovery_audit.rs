@@ -87,6 +87,7 @@ impl RecoveryAuditFilter {
         let key_type = KeyType::of(record)?;
         let computer = record.host_name.as_str();
         let successful = matches!(record.outcome, AuditOutcome::Ok | AuditOutcome::Repeated);
+
         let actor = record.actor.as_ref().map(ToString::to_string).unwrap_or_default();
         let helper = actor.strip_prefix("operator/").unwrap_or(&actor);
         let shown_helper = match &record.actor {
@@ -99,20 +100,23 @@ impl RecoveryAuditFilter {
             }
             Some(_) | None => helper.to_owned(),
         };
+
         let user = record.user.as_ref();
         let domain_user = user.map(ToString::to_string).unwrap_or_default();
         let is_end_user =
             |named: User| user.is_some_and(|user| self.user_domains.finds(&named, user));
-        let is =
-            |filter: &str, found: &str| filter.is_empty() || filter.eq_ignore_ascii_case(found);
+        let matches =
+            |filter: &str, value: &str| filter.is_empty() || filter.eq_ignore_ascii_case(value);
         let is_computer = |device: DeviceId| {
             self.merged.contains(&device)
                 || (record.subject.is_erased() && self.named.contains(&device))
                 || self.computer.parse::<DeviceId>().is_ok_and(|id| id == device)
         };
+
         let is_match = self.key_type.is_none_or(|filter| filter == key_type)
             && self.successful.is_none_or(|filter| filter == successful)
-            && (is(&self.helpdesk_user, helper) || record.has_actor_named(&self.helpdesk_user))
+            && (matches(&self.helpdesk_user, helper)
+                || record.has_actor_named(&self.helpdesk_user))
             && (self.end_user.is_empty() || self.end_user.parse().is_ok_and(is_end_user))
             && (self.computer.is_empty()
                 || host_name_matches(computer, &self.computer)
@@ -120,6 +124,7 @@ impl RecoveryAuditFilter {
         if !is_match {
             return None;
         }
+
         let status = match successful {
             true => "Successful".to_owned(),
             false if self.in_words => {
@@ -131,6 +136,7 @@ impl RecoveryAuditFilter {
             KeyType::Password => "Recovery Key Password",
             KeyType::Id => "Recovery Key ID",
         };
+
         let reason = record.reason.as_ref().map(|reason| match self.in_words {
             true => wording::reason(reason.code(), reason.text()),
             false => format!("{} {}", reason.code(), reason.text()),
@@ -140,6 +146,7 @@ impl RecoveryAuditFilter {
             true => Some(format!("(clock in doubt) {}", reason.unwrap_or_default())),
             false => reason,
         };
+
         Some(vec![
             record.time.into(),
             if record.is_self_service() { "Self-Service Portal" } else { "Helpdesk" }.into(),
@@ -204,9 +211,17 @@ mod tests {
         let by = |computer: String| RecoveryAuditFilter { computer, ..Default::default() };
         let renamed = RecoveryAuditFilter { named: [id].into(), ..by("pc-2".into()) };
         let filters = [by(id.to_string()), renamed, by("pc-3".into())];
-        assert_eq!(filters.each_ref().map(|f| f.line(&disclosed).is_some()), [true, false, false]);
+
+        assert_eq!(
+            filters.each_ref().map(|filter| filter.line(&disclosed).is_some()),
+            [true, false, false]
+        );
+
         disclosed.erase(PersonalPart::Subject, 8);
-        assert_eq!(filters.each_ref().map(|f| f.line(&disclosed).is_some()), [true, true, false]);
+        assert_eq!(
+            filters.each_ref().map(|filter| filter.line(&disclosed).is_some()),
+            [true, true, false]
+        );
     }
 
     #[test]
@@ -214,8 +229,9 @@ mod tests {
         let refused = || AuditOutcome::Refused(Cow::Borrowed("ROLE_MISSING"));
         let disclosed = record(AuditAction::Disclose, AuditOutcome::Ok, None);
         let denied = record(AuditAction::Refuse, refused(), Some("DiscloseKey"));
-        let found = record(AuditAction::Find, AuditOutcome::Ok, None);
+        let searched = record(AuditAction::Find, AuditOutcome::Ok, None);
         let other = record(AuditAction::Refuse, refused(), Some("GrantRole"));
+
         let line = |filter: &RecoveryAuditFilter, record| {
             let line = filter.line(record);
             line.map(|cells| {
@@ -226,19 +242,26 @@ mod tests {
         let all = RecoveryAuditFilter::default();
         let cells =
             |status: &str, kind: &str| Some([status, "alice", "CORP\\bob", kind].map(Cell::from));
+
         assert_eq!(line(&all, &disclosed), cells("Successful", "Recovery Key Password"));
         assert_eq!(line(&all, &denied), cells("Failed (ROLE_MISSING)", "Recovery Key Password"));
-        assert_eq!(line(&all, &found), cells("Successful", "Recovery Key ID"));
+        assert_eq!(line(&all, &searched), cells("Successful", "Recovery Key ID"));
         assert_eq!(line(&all, &other), None);
+
         let in_words = RecoveryAuditFilter { in_words: true, ..all.clone() };
         let failed = cells("Failed (No role permits this)", "Recovery Key Password");
         assert_eq!(line(&in_words, &denied), failed);
         assert_eq!(all.line(&denied).unwrap()[7], Cell::from("OTHER moved house"));
         assert_eq!(in_words.line(&denied).unwrap()[7], Cell::from("Other: moved house"));
+
         let mut erased = disclosed.clone();
         erased.erase(PersonalPart::Subject, 8);
         let shown = ["Successful", "alice", ERASED, "Recovery Key Password"].map(Cell::from);
-        assert_eq!(all.line(&erased).map(|c| [2, 3, 4, 6].map(|at| c[at].clone())), Some(shown));
+        assert_eq!(
+            all.line(&erased).map(|cells| [2, 3, 4, 6].map(|at| cells[at].clone())),
+            Some(shown)
+        );
+
         for (filter, takes) in [
             (RecoveryAuditFilter { computer: "pc-1".into(), ..all.clone() }, true),
             (RecoveryAuditFilter { computer: "pc".into(), ..all.clone() }, false),

@@ -26,9 +26,11 @@ fn identifiers(row: Entry<'_>) -> impl Iterator<Item = NonZeroU64> {
         [None, None] => [of_text(row.host_name()), None],
         hardware => hardware,
     };
+
     // Windows beside Linux is more probably dual boot than a reinstallation.
-    let is_windows =
-        row.attributes().is_some_and(|own| contains(own.operating_system.as_str(), "windows"));
+    let is_windows = row
+        .attributes()
+        .is_some_and(|attributes| contains(attributes.operating_system.as_str(), "windows"));
     hashes.into_iter().flatten().map(move |hash| hash_of(&(hash, is_windows)))
 }
 
@@ -39,6 +41,7 @@ impl Fleet {
     pub(crate) fn replacements(&self, scope: &DeviceScope) -> Replacements {
         let within = self.within(&Filter::default(), scope);
         let entry = |slot: u32| self.rows.entry(slot as usize);
+
         at_idle_priority(|| {
             let is_active =
                 |row: Entry<'_>| is_in(&within, &row) && row.state == DeviceState::Active;
@@ -48,16 +51,18 @@ impl Fleet {
                 index.extend(entry(slot).into_iter().flat_map(identifiers).map(|id| (id, slot)));
             }
             index.sort_unstable();
-            let mut found = Replacements::new();
-            for machine in index.chunk_by(|one, next| one.0 == next.0) {
+
+            let mut replacements = Replacements::new();
+            for machine in index.chunk_by(|first, next| first.0 == next.0) {
                 let rows = machine.iter().filter_map(|(_, slot)| entry(*slot));
                 let Some(newest) = rows.clone().max_by_key(|row| row.first_seen) else { continue };
                 let replaced = rows.filter(|row| {
                     !row.is_lost && row.last_contact.max(row.first_seen) < newest.first_seen
                 });
-                found.extend(replaced.map(|row| (row.id, newest.id)));
+                replacements.extend(replaced.map(|row| (row.id, newest.id)));
             }
-            found
+
+            replacements
         })
     }
 }

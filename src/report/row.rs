@@ -127,7 +127,7 @@ impl Row {
     }
 
     pub(crate) const fn sort_key(&self) -> SortKey {
-        (self.id, self.last_contact, self.status)
+        SortKey { id: self.id, last_contact: self.last_contact, status: self.status }
     }
 
     pub(crate) const fn verdict(&self) -> Verdict {
@@ -277,5 +277,6 @@ pub(crate) fn user_bloom_filter<'a>(users: impl IntoIterator<Item = &'a str>) ->
         let candidates = (0..12).map(|n| 1_u32 << (hash >> (5 * n) & 31));
         candidates.fold(0_u32, |bits, bit| if bits.count_ones() < 5 { bits | bit } else { bits })
     };
-    users.into_iter().fold(0, |all, user| all | bits(user))
+
+    users.into_iter().fold(0, |filter, user| filter | bits(user))
 }

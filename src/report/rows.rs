@@ -51,8 +51,8 @@ impl Rows {
 
     pub(crate) fn slot(&self, id: DeviceId) -> Option<usize> {
         let ordered = self.rows.get(..self.in_order).unwrap_or_default();
-        let found = ordered.binary_search_by_key(&id, |row| row.id).ok();
-        found.or_else(|| self.others.get(&id).map(|slot| *slot as usize))
+        let slot_in_order = ordered.binary_search_by_key(&id, |row| row.id).ok();
+        slot_in_order.or_else(|| self.others.get(&id).map(|slot| *slot as usize))
     }
 
     /// Stores a row with its text and attributes, replacing the device's old row. Returns the slot
@@ -67,6 +67,7 @@ impl Rows {
         let slot = self.slot(row.id);
         let old = slot.and_then(|slot| self.rows.get(slot).copied());
         let slot = slot.unwrap_or(self.rows.len());
+
         if let Some(old) = old.filter(|old| old.attributes != row.attributes) {
             self.pool.drop_attributes(old.attributes);
         }
@@ -80,9 +81,13 @@ impl Rows {
                 self.changed.push(number(slot));
             }
         }
+
         let users = user_bloom_filter(text.lines().skip(1));
         match (self.rows.get_mut(slot), self.users.get_mut(slot)) {
-            (Some(kept), Some(bits)) => (*kept, *bits) = (row, users),
+            (Some(kept), Some(bits)) => {
+                *kept = row;
+                *bits = users;
+            }
             _ => {
                 let is_last = self.rows.last().is_none_or(|last| last.id < row.id);
                 if is_last && self.in_order == self.rows.len() {
@@ -94,6 +99,7 @@ impl Rows {
                 self.users.push(users);
             }
         }
+
         (slot, old)
     }
 
@@ -115,48 +121,53 @@ impl Rows {
         if self.changed.is_empty() {
             return;
         }
+
         let mut changed = std::mem::take(&mut self.changed);
         changed.sort_unstable();
         changed.dedup();
+
         let mut by_name = std::mem::take(&mut self.by_name);
         // Slots are assigned sequentially, so a slot beyond the length of the name order belongs to
         // a new row.
         if changed.first().is_some_and(|slot| (*slot as usize) < by_name.len()) {
             by_name.retain(|slot| changed.binary_search(slot).is_err());
         }
+
         // Most names differ in their first bytes, which can be cached as a sort key instead of
         // looking up each name repeatedly.
         let beginning = |slot: u32| {
             let name = self.entry(slot as usize).map_or("", Entry::host_name);
             let mut bytes = [0; 16];
-            bytes
-                .iter_mut()
-                .zip(name.bytes())
-                .for_each(|(to, byte)| *to = byte.to_ascii_lowercase());
+            for (target, byte) in bytes.iter_mut().zip(name.bytes()) {
+                *target = byte.to_ascii_lowercase();
+            }
             u128::from_be_bytes(bytes)
         };
         changed.sort_by_cached_key(|slot| beginning(*slot));
-        for alike in changed.chunk_by_mut(|one, other| beginning(*one) == beginning(*other)) {
-            alike.sort_unstable_by(|one, other| self.compare(Order::Name, *one, *other));
+        for alike in changed.chunk_by_mut(|left, right| beginning(*left) == beginning(*right)) {
+            alike.sort_unstable_by(|left, right| self.compare(Order::Name, *left, *right));
         }
+
         let mut merged = Vec::with_capacity(by_name.len() + changed.len());
         let mut rest = by_name.as_slice();
         for slot in changed {
-            let before = rest.partition_point(|one| self.compare(Order::Name, *one, slot).is_lt());
-            let (now, later) = rest.split_at_checked(before).unwrap_or((rest, &[]));
-            merged.extend_from_slice(now);
+            let before =
+                rest.partition_point(|known| self.compare(Order::Name, *known, slot).is_lt());
+            let (earlier, later) = rest.split_at_checked(before).unwrap_or((rest, &[]));
+            merged.extend_from_slice(earlier);
             merged.push(slot);
             rest = later;
         }
+
         merged.extend_from_slice(rest);
         self.by_name = merged;
     }
 
-    fn compare(&self, order: Order, one: u32, other: u32) -> Ordering {
-        match (self.entry(one as usize), self.entry(other as usize)) {
-            (Some(one), Some(other)) => {
-                let names = || [one.host_name(), other.host_name()];
-                order.compare(one.sort_key(), other.sort_key(), names)
+    fn compare(&self, order: Order, left: u32, right: u32) -> Ordering {
+        match (self.entry(left as usize), self.entry(right as usize)) {
+            (Some(left), Some(right)) => {
+                let names = || [left.host_name(), right.host_name()];
+                order.compare(left.sort_key(), right.sort_key(), names)
             }
             _ => Ordering::Equal,
         }
@@ -169,8 +180,9 @@ impl Rows {
         let parts = filter.search.iter().chain([filter.computer.as_str()]);
         let parts = parts.flat_map(|part| part.split(|c: char| !c.is_ascii()));
         let part = parts.max_by_key(|part| part.len()).unwrap_or_default();
+
         if filter.user.is_empty() && part.is_empty() {
-            let mut found = Vec::new();
+            let mut slots = Vec::new();
             for (first, piece) in (0..)
                 .step_by(STEPS_PER_YIELD as usize)
                 .zip(self.rows.chunks(STEPS_PER_YIELD as usize))
@@ -179,10 +191,11 @@ impl Rows {
                 let matching = (first..)
                     .zip(piece)
                     .filter(|(_, row)| is_match(Entry { row, pool: &self.pool }));
-                found.extend(matching.map(|(slot, _)| slot));
+                slots.extend(matching.map(|(slot, _)| slot));
             }
-            return found;
+            return slots;
         }
+
         let is_match = |slot: &u32| self.entry(*slot as usize).is_some_and(&is_match);
         if !filter.user.is_empty() {
             let bits = user_bloom_filter([filter.user.as_str()]);
@@ -196,11 +209,12 @@ impl Rows {
                 .filter(|(_, users)| may(users));
             return may_use.map(|(slot, _)| slot).filter(is_match).collect();
         }
+
         self.pool.search(part).into_iter().filter(is_match).collect()
     }
 
     /// Sorts the devices in these slots, and returns the page that the selection asks for.
-    pub(super) fn sorted(&self, mut found: Vec<u32>, selection: &Selection) -> Vec<DeviceId> {
+    pub(super) fn sorted(&self, mut slots: Vec<u32>, selection: &Selection) -> Vec<DeviceId> {
         let Selection { order, descending, skip, limit, .. } = *selection;
         let after = selection.after.as_ref();
         let directed = |ordering: Ordering| if descending { ordering.reverse() } else { ordering };
@@ -211,42 +225,51 @@ impl Rows {
             let names = || [entry.host_name(), &mark.host_name];
             directed(order.compare(entry.sort_key(), mark.sort_key(), names)).is_gt()
         };
+
         // Many devices have the same status, so the name order helps. Almost none have the same
         // last contact.
-        if order != Order::LastContact && found.len() > MAX_DIRECT_SORT_ROWS {
+        if order != Order::LastContact && slots.len() > MAX_DIRECT_SORT_ROWS {
             let mut is_found = vec![false; self.rows.len()];
-            for slot in found {
-                is_found.iter_mut().skip(slot as usize).take(1).for_each(|it| *it = true);
+            for slot in slots {
+                if let Some(flag) = is_found.get_mut(slot as usize) {
+                    *flag = true;
+                }
             }
+
             let in_order = self.by_name.iter().copied();
-            found = in_order.filter(|slot| is_found.get(*slot as usize) == Some(&true)).collect();
+            slots = in_order.filter(|slot| is_found.get(*slot as usize) == Some(&true)).collect();
             if order == Order::Status {
-                found.sort_by_key(|slot| self.entry(*slot as usize).map(|entry| entry.status));
+                slots.sort_by_key(|slot| self.entry(*slot as usize).map(|entry| entry.status));
             }
             if descending {
-                found.reverse();
+                slots.reverse();
             }
-            let begin = found.partition_point(|slot| !is_after(slot)).saturating_add(skip);
-            found = found.into_iter().skip(begin).take(limit).collect();
+
+            let begin = slots.partition_point(|slot| !is_after(slot)).saturating_add(skip);
+            slots = slots.into_iter().skip(begin).take(limit).collect();
         } else {
-            found.retain(is_after);
+            slots.retain(is_after);
             let mut steps = 0_u32;
-            let mut compare = |one: &u32, other: &u32| {
+            let mut compare = |left: &u32, right: &u32| {
                 steps = steps.wrapping_add(1);
                 yield_periodically(steps);
-                directed(self.compare(order, *one, *other))
+                directed(self.compare(order, *left, *right))
             };
-            if (1..found.len()).contains(&skip) {
-                found.select_nth_unstable_by(skip, &mut compare);
+
+            if (1..slots.len()).contains(&skip) {
+                slots.select_nth_unstable_by(skip, &mut compare);
             }
-            found.drain(..skip.min(found.len()));
-            if limit < found.len() {
-                found.select_nth_unstable_by(limit, &mut compare);
-                found.truncate(limit);
+            slots.drain(..skip.min(slots.len()));
+
+            if limit < slots.len() {
+                slots.select_nth_unstable_by(limit, &mut compare);
+                slots.truncate(limit);
             }
-            found.sort_unstable_by(compare);
+
+            slots.sort_unstable_by(compare);
         }
-        found
+
+        slots
             .into_iter()
             .filter_map(|slot| self.entry(slot as usize).map(|entry| entry.id))
             .collect()
@@ -270,20 +293,24 @@ mod tests {
     /// Compares the table's results with those of a brute-force search of all texts.
     fn check(table: &Rows, texts: &BTreeMap<u32, String>) {
         let pages = |filter: &Filter, order: Order, descending: bool, limit: usize| {
-            let (mut all, mut after) = (Vec::<DeviceId>::new(), None);
+            let mut listed = Vec::<DeviceId>::new();
+            let mut after = None;
             loop {
-                let (domains, now) = (Default::default(), Timestamp::default());
-                let found = table.find(filter, |entry| filter.matches(entry, &domains, now));
+                let domains = Default::default();
+                let now = Timestamp::default();
+                let slots = table.find(filter, |entry| filter.matches(entry, &domains, now));
                 let by_cursor =
                     Selection { order, descending, after, limit, ..Selection::default() };
-                let page = table.sorted(found.clone(), &by_cursor);
-                let by_offset = Selection { after: None, skip: all.len(), ..by_cursor };
-                assert_eq!(table.sorted(found, &by_offset), page);
-                let Some(last) = page.last() else { return all };
+                let page = table.sorted(slots.clone(), &by_cursor);
+                let by_offset = Selection { after: None, skip: listed.len(), ..by_cursor };
+                assert_eq!(table.sorted(slots, &by_offset), page);
+
+                let Some(last) = page.last() else { return listed };
                 after = table.entry(table.slot(*last).unwrap()).map(Entry::cursor);
-                all.extend(page);
+                listed.extend(page);
             }
         };
+
         for (computer, user) in
             [("", ""), ("C-1", ""), ("", "eve7"), ("", "corp\\EVE7"), ("eve", "")]
         {
@@ -294,12 +321,14 @@ mod tests {
                 name.to_lowercase().contains(&computer.to_lowercase())
                     && (user.is_empty() || users == "CORP\\eve7")
             };
+
             let matching = texts.iter().filter(|(_, text)| is_match(text));
             let slot = |(id, text): (&u32, &String)| {
                 let Row { id, last_contact, status, .. } = row(*id);
                 (last_contact, status, text.split('\n').next().unwrap().to_lowercase(), id)
             };
             let mut matching: Vec<_> = matching.map(slot).collect();
+
             for order in Order::ALL {
                 matching.sort_by_key(|(last_contact, status, name, id)| {
                     let first = match order {
@@ -309,8 +338,10 @@ mod tests {
                     };
                     (first, name.clone(), *id)
                 });
+
                 let mut matching: Vec<_> = matching.iter().map(|(.., id)| *id).collect();
-                let (limit, case) = (2 * MAX_DIRECT_SORT_ROWS / 3, format!("{filter:?} {order:?}"));
+                let limit = 2 * MAX_DIRECT_SORT_ROWS / 3;
+                let case = format!("{filter:?} {order:?}");
                 assert_eq!(pages(&filter, order, false, limit), matching, "{case}");
                 matching.reverse();
                 assert_eq!(pages(&filter, order, true, 3 * limit), matching, "{case}");
@@ -321,7 +352,8 @@ mod tests {
 
     #[test]
     fn search_sort_and_paging_survive_many_inserts_and_updates() {
-        let (mut table, mut texts) = (Rows::default(), BTreeMap::new());
+        let mut table = Rows::default();
+        let mut texts = BTreeMap::new();
         for round in 0..4 {
             for id in (0..3000).map(|id| id * (round % 2 + 1)) {
                 let name = 7919 * (id + round) % 3001;
@@ -331,6 +363,7 @@ mod tests {
                 table.put(row(id), &text, DeviceAttributes::default());
                 texts.insert(id, text);
             }
+
             table.update_name_order();
             check(&table, &texts);
         }
@@ -338,9 +371,11 @@ mod tests {
 
     #[test]
     fn memory_stays_bounded_when_a_device_reports_new_data_each_time() {
-        let (mut table, mut peak_bytes) = (Rows::default(), 0);
+        let mut table = Rows::default();
+        let mut peak_bytes = 0;
         table.put(row(1), "pc-1", DeviceAttributes::default());
         let padding = "0".repeat(3995);
+
         for n in 0..20_000 {
             let model = Text::name("model", format!("{n:0250}")).unwrap();
             let text = format!("pc-2\n{padding}{n:05}");
@@ -350,6 +385,7 @@ mod tests {
             peak_bytes = peak_bytes.max(table.pool.bytes());
             assert_eq!(table.entry(1).unwrap().host_name(), "pc-2");
         }
+
         assert!(peak_bytes < 40 * 1024 * 1024, "{peak_bytes}");
         assert_eq!(table.entry(0).unwrap().host_name(), "pc-1");
         assert_eq!(table.pool.search("pc-2"), [1]);

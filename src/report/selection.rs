@@ -99,11 +99,16 @@ pub struct Selected {
 }
 
 /// The sort key of a device, excluding its name.
-pub(crate) type SortKey = (DeviceId, Timestamp, ComplianceStatus);
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SortKey {
+    pub(crate) id: DeviceId,
+    pub(crate) last_contact: Timestamp,
+    pub(crate) status: ComplianceStatus,
+}
 
 impl DeviceCursor {
     pub(crate) const fn sort_key(&self) -> SortKey {
-        (self.id, self.last_contact, self.status)
+        SortKey { id: self.id, last_contact: self.last_contact, status: self.status }
     }
 }
 
@@ -120,13 +125,13 @@ impl Filter {
             && (self.computer.is_empty() || contains(row.host_name(), &self.computer))
             && (self.user.is_empty() || row.has_user(&self.user, domains))
             && (self.operating_system.is_empty()
-                || row.attributes().is_some_and(|own| {
-                    contains(own.operating_system.as_str(), &self.operating_system)
+                || row.attributes().is_some_and(|attributes| {
+                    contains(attributes.operating_system.as_str(), &self.operating_system)
                 }))
             && (self.agent_version.is_empty()
-                || row
-                    .attributes()
-                    .is_some_and(|own| own.agent_version.as_str() == self.agent_version))
+                || row.attributes().is_some_and(|attributes| {
+                    attributes.agent_version.as_str() == self.agent_version
+                }))
             && self.search.iter().all(|word| contains(row.searchable_text(), word))
     }
 }
@@ -135,20 +140,21 @@ impl Order {
     /// Compares two devices. `names` is called only if the primary sort key does not decide.
     pub(crate) fn compare<'a>(
         self,
-        one: SortKey,
-        other: SortKey,
+        left: SortKey,
+        right: SortKey,
         names: impl FnOnce() -> [&'a str; 2],
     ) -> Ordering {
-        let first = match self {
+        let primary = match self {
             Self::Name => Ordering::Equal,
-            Self::LastContact => other.1.cmp(&one.1),
-            Self::Status => one.2.cmp(&other.2),
+            Self::LastContact => right.last_contact.cmp(&left.last_contact),
+            Self::Status => left.status.cmp(&right.status),
         };
         let by_name = || {
-            let [one, other] = names();
-            let one = one.bytes().map(|byte| byte.to_ascii_lowercase());
-            one.cmp(other.bytes().map(|byte| byte.to_ascii_lowercase()))
+            let [left, right] = names();
+            let left = left.bytes().map(|byte| byte.to_ascii_lowercase());
+            left.cmp(right.bytes().map(|byte| byte.to_ascii_lowercase()))
         };
-        first.then_with(by_name).then_with(|| one.0.cmp(&other.0))
+
+        primary.then_with(by_name).then_with(|| left.id.cmp(&right.id))
     }
 }

@@ -20,11 +20,13 @@ pub(crate) fn lines(
             keys.extend(query::key(store, at.protector, at.version)?.map(|key| key.summary));
         }
     }
+
     // The predecessor comes from the device's report, which can name any key.
     keys.retain(|key| key.device == device.id);
     if device.has_disclosed_import {
         keys.extend(query::imported_keys(store, device)?);
     }
+
     let is_exposed = |key: &KeySummary| key.rotation_due || key.disclosed_at.is_some();
     keys.retain(|key| key.replacement_due || (is_exposed(key) && key.status.is_current()));
     let may_wait = device.volumes.iter().any(|volume| volume.rotation_deferrable);
@@ -55,6 +57,7 @@ pub(crate) fn lines(
             until.unwrap_or_default().into(),
         ]
     };
+
     Ok(keys.into_iter().map(line).collect())
 }
 

@@ -25,21 +25,26 @@ fn only_active_devices_are_in_the_compliance_figures() {
     rig.accept(operator(MIA), CommandBody::Escrow(escrow_of(3, 3, 6, 0, 1)));
     rig.escrow(Escrow { device: DeviceId::SETUP_CHECK, ..escrow_of(4, 4, 8, 0, 1) });
     rig.accept(operator(ROOT), change_state(2, Transition::Retire));
-    let (now, all) = (at(rig.now), DeviceScope::ALL);
+
+    let now = at(rig.now);
+    let all = DeviceScope::ALL;
     let fleet = Fleet::read(rig.store(), now).unwrap();
     let counts = fleet.counts(&all);
     assert_eq!((counts.active.iter().sum::<u64>(), counts.retired, counts.unmanaged), (1, 1, 1));
+
     let selection = Selection { limit: 9, ..Selection::default() };
     let select = |report| fleet.select(report, &selection, &all, rig.store(), now).unwrap();
     assert_eq!(select(Report::SilentDevices).devices, [device(1)]);
     assert_eq!(select(Report::ExpiredCertificates).total, 0, "only devices with a line count");
     // The portal's search reads this report, and must find every device that has keys.
     assert_eq!(select(Report::ComputerCompliance).total, 3);
+
     assert_eq!(fleet.silent_devices(1, at(rig.now + DAY_MS), 9), [device(1)]);
     assert!(fleet.silent_devices(1, at(rig.now + DAY_MS - 1), 9).is_empty());
+
     let listed = |state| {
-        let found = query::devices_in(rig.store(), None, (9, 9), (None, state), |_| true);
-        found.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
+        let page = query::devices_in(rig.store(), None, (9, 9), (None, state), |_| true);
+        page.unwrap().0.into_iter().map(|(device, _)| device.id).collect::<Vec<_>>()
     };
     assert_eq!(listed(None), [device(1), device(2), device(3)]);
     assert_eq!(listed(Some(DeviceState::Retired)), [device(2)]);
@@ -69,6 +74,7 @@ fn days_retired_count_from_the_retirement_and_not_from_the_last_contact() {
 fn a_deleted_device_leaves_the_reports() {
     let mut rig = with_two_devices();
     let mut fleet = Fleet::read(rig.store(), at(rig.now)).unwrap();
+
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
     rig.accept(operator(ROOT), change_state(1, Transition::Retire));
     let delete = CommandBody::DeleteDevice { device: device(1), reason: name("scrapped") };
@@ -83,6 +89,7 @@ fn a_deleted_device_leaves_the_reports() {
     let changes = [removed(Table::Devices), removed(Table::DeviceGroups)];
     fleet.apply_changes(rig.store(), &changes, at(rig.now)).unwrap();
     let fresh = Fleet::read(rig.store(), at(rig.now)).unwrap();
+
     assert_eq!(fleet.counts(&DeviceScope::ALL), fresh.counts(&DeviceScope::ALL));
     assert!(fleet.mark(device(1)).is_none());
 }

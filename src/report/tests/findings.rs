@@ -24,7 +24,8 @@ impl Site {
 
     /// Returns the sound system volume of a device.
     fn system(&self, d: u8) -> VolumeCompliance {
-        let (kind, unlocks) = (VolumeKind::OperatingSystem, [UnlockMethod::Password].into());
+        let kind = VolumeKind::OperatingSystem;
+        let unlocks = [UnlockMethod::Password].into();
         VolumeCompliance {
             kind,
             unlocks,
@@ -54,11 +55,13 @@ impl Site {
 
     /// Returns the status of a device, on which the query and the reports must agree.
     fn status(&self, d: u8) -> ComplianceStatus {
-        let (store, now) = (self.0.store(), at(self.0.now));
+        let store = self.0.store();
+        let now = at(self.0.now);
         let known = query::device(store, device(d)).unwrap().unwrap();
         let (_, policy) = query::compliance_policy(store).unwrap();
         let groups = query::groups_of(store, device(d)).unwrap();
         let status = query::verdict(store, &known, (&policy, &groups), now).unwrap().verdict.status;
+
         assert_eq!(Fleet::read(store, now).unwrap().mark(device(d)).unwrap().status, status);
         status
     }
@@ -82,13 +85,16 @@ fn volume_key_is_shared_if_both_machines_keep_reporting_it_until_each_is_re_encr
     assert_eq!([1, 1, 2, 2].map(|d| site.report_key(d, 7)), [Compliant; 4], "the disk has moved");
     assert_eq!([site.report_key(1, 7), site.status(2)], [NonCompliant; 2]);
     assert!(site.evidence(2).codes.contains(ReasonCodes::SHARED_VOLUME_KEY));
+
     assert_eq!(site.report_key(3, 7), NonCompliant, "a further clone needs no second report");
     assert_eq!(site.report_key(1, 0), NonCompliant, "an unreadable header repairs nothing");
     assert_eq!([site.report_key(1, 8), site.report_key(2, 9)], [Compliant; 2]);
     assert_eq!(site.report_key(3, 7), NonCompliant, "the image still opens the last clone");
+
     site.0.escrow(escrow_of(3, 4, 4, 0, 4));
     let renamed = vec![VolumeCompliance { volume_key_hash: 7, ..site.system(4) }];
     assert_eq!(site.report(3, renamed.clone()), NonCompliant, "a new UUID is no new key");
+
     for actor in [agent(3), operator(HUGO)] {
         assert!(matches!(site.0.refuse(actor, dismissal(3)), Rejection::NotGranted { .. }));
     }
@@ -166,6 +172,7 @@ fn two_records_of_one_machine_do_not_share_a_volume_key() {
         };
         rig.accept(operator(ROOT), CommandBody::RegisterDevice(new));
     }
+
     let mut site = Site::of(rig);
     assert_eq!([1, 2, 1, 2].map(|d| site.report_key(d, 7)), [Compliant; 4]);
 }
@@ -189,8 +196,12 @@ fn volume_with_a_dead_key_counts_after_it_is_closed_until_it_is_replaced_or_dism
     let report = |site: &mut Site, home: Option<&VolumeCompliance>| {
         site.report(1, [site.system(1)].into_iter().chain(home.cloned()).collect())
     };
+
     for end in [Some(&sound), Some(&successor), None] {
-        assert_eq!([Some(&dead), None, None].map(|it| report(&mut site, it)), [NoRecoveryKey; 3]);
+        assert_eq!(
+            [Some(&dead), None, None].map(|home| report(&mut site, home)),
+            [NoRecoveryKey; 3]
+        );
         assert!(site.evidence(1).codes.has_dismissible());
         let status = if end.is_some() { report(&mut site, end) } else { site.dismiss(1) };
         assert_eq!([status, report(&mut site, None)], [Compliant; 2]);
@@ -199,12 +210,14 @@ fn volume_with_a_dead_key_counts_after_it_is_closed_until_it_is_replaced_or_dism
 
 #[test]
 fn only_a_finding_that_cannot_be_seen_stays_dismissed() {
-    let (mut site, seen) = (Site::new(), finding(1, UnlockMethod::ExposedKey, ""));
+    let mut site = Site::new();
+    let seen = finding(1, UnlockMethod::ExposedKey, "");
     let unseen = Finding { is_remembered: true, ..seen.clone() };
+
     assert_eq!([site.report_findings(&[&seen]), site.dismiss(1)], [NonCompliant; 2]);
     assert_eq!([site.report_findings(&[&unseen]), site.dismiss(1)], [NonCompliant, Compliant]);
     assert_eq!(site.report_findings(&[&unseen]), Compliant);
-    assert_eq!([&seen, &unseen].map(|it| site.report_findings(&[it])), [NonCompliant; 2]);
+    assert_eq!([&seen, &unseen].map(|finding| site.report_findings(&[finding])), [NonCompliant; 2]);
 }
 
 #[test]
@@ -215,15 +228,18 @@ fn exemption_covers_only_the_findings_that_preceded_it() {
         let mut site = Site::new();
         site.report_findings(&[&installer]);
         site.0.accept(operator(ROOT), decide_device_exemption(1, device_or_volume, true));
+
         for later in [&exposed, &empty] {
             assert_eq!(site.report_findings(&[&installer]), Exempt);
             assert_eq!(site.report_findings(&[&installer, later]), NonCompliant);
         }
+
         site.0.accept(operator(ROOT), decide_device_exemption(1, device_or_volume, true));
         assert_eq!(site.status(1), Exempt);
         for id in 10..50 {
             assert_eq!(site.report_findings(&[&Finding { id, ..empty.clone() }]), NonCompliant);
         }
+
         let known = query::device(site.0.store(), device(1)).unwrap().unwrap();
         assert!(known.volumes[0].findings.len() <= 16);
     }
@@ -232,20 +248,26 @@ fn exemption_covers_only_the_findings_that_preceded_it() {
 #[test]
 fn policy_accepts_named_methods_for_a_group_and_the_evidence_says_so() {
     let mut site = Site::new();
-    let text = "[all]\nencrypt_operating_system = 'required'\naccept_unexamined = ['keyscript:/a']\n\
+    let text = "[all]\nencrypt_operating_system = 'required'\n\
+        accept_unexamined = ['keyscript:/a']\n\
         [groups.suse]\ntpm = 'with-pin'\naccept_unexamined = ['token:systemd-tpm2']";
     let set = SetCompliancePolicy::new(0, PolicyText::new(text.to_owned()).unwrap()).unwrap();
     site.0.accept(operator(ROOT), CommandBody::SetCompliancePolicy(set));
+
     let pcrlock = finding(1, UnlockMethod::TpmPin, "token:systemd-tpm2");
     let script = finding(2, UnlockMethod::Other, "keyscript:/a");
     assert_eq!(site.report_findings(&[&pcrlock, &script]), Unknown);
+
     site.0.accept(operator(ROOT), add_to_group(1, "suse"));
     assert_eq!(site.status(1), Compliant);
     let accepted = "Compliant: an unlock method was accepted by the policy and not examined";
     assert_eq!(site.evidence(1).summary(), accepted);
-    let (unlocks, findings) = ([UnlockMethod::RecoveryKey].into(), vec![script]);
+
+    let unlocks = [UnlockMethod::RecoveryKey].into();
+    let findings = vec![script];
     let only_accepted = VolumeCompliance { unlocks, findings, ..site.system(2) };
     assert_eq!(site.report(2, vec![only_accepted]), Compliant);
+
     for (method, named, status) in [
         (UnlockMethod::Other, "", Unknown),
         (UnlockMethod::Other, "token:acme", Unknown),

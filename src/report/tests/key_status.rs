@@ -31,17 +31,21 @@ fn summary(rig: &Rig, p: u8) -> KeySummary {
 /// Returns true if device 1 is non-compliant because its key is not on its volume.
 fn has_lost_key(rig: &Rig) -> bool {
     let device = query::device(rig.store(), device(1)).unwrap().unwrap();
-    let (policy, groups) = (CompliancePolicy::built_in(), Default::default());
+    let policy = CompliancePolicy::built_in();
+    let groups = Default::default();
     let judged = query::verdict(rig.store(), &device, (&policy, &groups), at(rig.now)).unwrap();
     judged.verdict.status == ComplianceStatus::NoRecoveryKey && judged.verdict.codes.contains(17)
 }
 
-fn lines(rig: &Rig, which: Report) -> Vec<Vec<Cell>> {
-    let (now, all, mut out) = (at(rig.now), &DeviceScope::ALL, Cells::default());
+fn lines(rig: &Rig, report: Report) -> Vec<Vec<Cell>> {
+    let now = at(rig.now);
+    let all = &DeviceScope::ALL;
+    let mut out = Cells::default();
     let fleet = Fleet::read(rig.store(), now).unwrap();
     let selection = Selection { limit: 100, ..Selection::default() };
-    for id in fleet.select(which, &selection, all, rig.store(), now).unwrap().devices {
-        device_lines(which, &fleet, (id, all), rig.store(), now, &mut out).unwrap();
+
+    for id in fleet.select(report, &selection, all, rig.store(), now).unwrap().devices {
+        device_lines(report, &fleet, (id, all), rig.store(), now, &mut out).unwrap();
     }
     out.lines
 }
@@ -55,6 +59,7 @@ fn with_verified_key() -> Rig {
     let mut rig = Rig::ready();
     rig.escrow(escrow_of(1, 1, 1, 0, 1));
     assert_eq!(summary(&rig, 1).status, KeyStatus::NotVerified);
+
     report(&mut rig, vec![inspected(&[1], Some((1, 1)))]);
     assert_eq!(summary(&rig, 1).status, KeyStatus::Verified(at(5)));
     rig
@@ -63,17 +68,21 @@ fn with_verified_key() -> Rig {
 #[test]
 fn removed_key_makes_the_device_non_compliant_until_a_new_key_is_escrowed() {
     let mut rig = with_verified_key();
+
     let unchecked = VolumeCompliance { recovery_keys_complete: false, ..inspected(&[], None) };
     report(&mut rig, vec![unchecked.clone()]);
     assert_eq!((summary(&rig, 1).status, has_lost_key(&rig)), (KeyStatus::NotVerified, false));
+
     for volume in [inspected(&[], None), unchecked] {
         report(&mut rig, vec![volume]);
         assert_eq!((summary(&rig, 1).status, has_lost_key(&rig)), (KeyStatus::NotOnVolume, true));
         assert_eq!(lines(&rig, Report::NoKeyHere).len(), 1);
         assert_eq!(lines(&rig, Report::KeyHealth)[0][5], Cell::from("no longer on the volume"));
     }
+
     assert_eq!(rig.disclose(1, 0).status, KeyStatus::NotOnVolume);
     assert_eq!(unrotated(&rig), []);
+
     // The last report is older than the new key, and so shows nothing about it.
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
     assert_eq!((summary(&rig, 2).status, has_lost_key(&rig)), (KeyStatus::NotVerified, false));
@@ -83,13 +92,16 @@ fn removed_key_makes_the_device_non_compliant_until_a_new_key_is_escrowed() {
 #[test]
 fn key_of_a_moved_disk_is_flagged_until_its_device_reports_the_disk_again() {
     let mut rig = with_verified_key();
+
     rig.escrow(escrow_of(2, 1, 2, 0, 2));
     assert_eq!([1, 2].map(|p| summary(&rig, p).volume_moved), [true, false]);
     let problem = format!(
-        "another device has reported this disk since: search for its current key by the volume id {}",
+        "another device has reported this disk since: search for its current key by the volume id \
+         {}",
         volume(1)
     );
     assert_eq!(lines(&rig, Report::KeyHealth)[0][5], Cell::from(problem));
+
     report(&mut rig, vec![inspected(&[1], Some((1, 1)))]);
     assert!(!summary(&rig, 1).volume_moved);
 }
@@ -100,10 +112,12 @@ fn earlier_key_stays_verified_until_a_rotation_is_complete() {
     rig.disclose(1, 0);
     rig.escrow(escrow_of(1, 1, 2, 1, 2));
     report(&mut rig, vec![inspected(&[1], Some((1, 1)))]);
+
     let statuses = |rig: &Rig| [1, 2].map(|p| summary(rig, p).status);
     assert_eq!(statuses(&rig), [KeyStatus::Verified(at(5)), KeyStatus::NotOnVolume]);
     assert!(!has_lost_key(&rig));
     assert_eq!(unrotated(&rig), [Cell::from(protector(1).to_string())]);
+
     report(&mut rig, vec![inspected(&[2], Some((2, 2)))]);
     assert_eq!(statuses(&rig), [KeyStatus::Superseded, KeyStatus::Verified(at(5))]);
     assert_eq!(unrotated(&rig), []);
@@ -115,11 +129,13 @@ fn key_that_a_restore_has_lost_is_found_as_reported_within_the_scope_only() {
     rig.accept(operator(ROOT), add_to_group(1, "berlin"));
     report(&mut rig, vec![inspected(&[8], Some((8, 2)))]);
     assert_eq!((summary(&rig, 1).status, has_lost_key(&rig)), (KeyStatus::NotOnVolume, true));
+
     let reported = |query: &FindQuery, group: &str| {
         let scope = DeviceScope::of([group_name(group)]).unwrap();
-        let found = query::reported_keys(rig.store(), query, &scope).unwrap().into_iter();
-        found.map(|key| (key.protector, key.host_name)).collect::<Vec<_>>()
+        let keys = query::reported_keys(rig.store(), query, &scope).unwrap().into_iter();
+        keys.map(|key| (key.protector, key.host_name)).collect::<Vec<_>>()
     };
+
     for query in [FindQuery::Prefix(protector(8).prefix()), FindQuery::Protector(protector(8))] {
         assert_eq!(reported(&query, "berlin"), [(protector(8), name("pc-1"))]);
         assert_eq!(reported(&query, "paris"), []);
@@ -134,6 +150,7 @@ fn search_returns_at_most_20_missing_keys() {
         let report = report_of(d, vec![inspected(&[8], None)]);
         rig.accept(agent(d), CommandBody::ReportCompliance(report));
     }
+
     let query = FindQuery::Protector(protector(8));
     assert_eq!(query::reported_keys(rig.store(), &query, &DeviceScope::ALL).unwrap().len(), 20);
 }
@@ -151,7 +168,9 @@ fn key_whose_id_no_agent_can_see_is_never_reported_as_removed() {
     let mut rig = Rig::ready();
     let protector_kind = ProtectorKind::SnapdRecoveryKey;
     rig.escrow(Escrow { protector_kind, ..escrow_of(1, 1, 1, 0, 1) });
+
     report(&mut rig, vec![inspected(&[], None)]);
+
     assert_eq!(summary(&rig, 1).status, KeyStatus::NotVerified);
     assert!(lines(&rig, Report::NoKeyHere).is_empty());
 }
@@ -167,7 +186,8 @@ fn import(rig: &mut Rig, key: ImportedKey) {
 }
 
 fn merge_imported_computer(rig: &mut Rig) {
-    let (old, new) = (DeviceId::of_name("old"), device(1));
+    let old = DeviceId::of_name("old");
+    let new = device(1);
     rig.accept(operator(ROOT), CommandBody::MergeDevice { old, new, automatic: false });
 }
 
@@ -271,6 +291,7 @@ fn key_of_a_merged_record_is_superseded_by_the_key_that_the_new_record_reports()
         KeyStatus::NotVerified,
         "a claim is not a key verification"
     );
+
     rig.accept(
         operator(ROOT),
         CommandBody::MergeDevice { old: device(1), new: device(2), automatic: false },
@@ -283,20 +304,26 @@ fn machine_that_is_reimaged_500_times_keeps_every_key_and_a_bounded_record() {
     let mut rig = Rig::ready();
     // Older volumes have higher ids, so that the order of ids differs from the order of age.
     let id = |week: u128| uuid::Uuid::from_u128((1000 - week) << 96);
-    let (volume_of, key_of) = (|week| VolumeId::new(id(week)), |week| ProtectorId::new(id(week)));
+    let volume_of = |week| VolumeId::new(id(week));
+    let key_of = |week| ProtectorId::new(id(week));
     let state = |week| VolumeCompliance {
         volume: volume_of(week),
         recovery_keys: [key_of(week)].into(),
         ..inspected(&[], None)
     };
+
     for week in 1..=500 {
-        let (volume, protector) = (volume_of(week), key_of(week));
+        let volume = volume_of(week);
+        let protector = key_of(week);
         rig.escrow(Escrow { volume, protector, ..escrow_of(1, 0, 0, 0, 1) });
         report(&mut rig, vec![state(week)]);
     }
+
     assert_eq!(query::device(rig.store(), device(1)).unwrap().unwrap().volumes.len(), 65);
     assert_eq!(query::sealed_keys(rig.store(), None, 1000).unwrap().len(), 500);
-    let (mut listed, mut after) = (Vec::new(), None);
+
+    let mut listed = Vec::new();
+    let mut after = None;
     while let [.., last] =
         &query::key_history(rig.store(), device(1), None, after, 7, &DeviceScope::ALL)
             .inspect(|page| listed.extend(page.iter().map(|key| key.protector)))
@@ -305,6 +332,7 @@ fn machine_that_is_reimaged_500_times_keeps_every_key_and_a_bounded_record() {
         after = Some(KeyRef { protector: last.protector, version: last.version });
     }
     assert!(listed.into_iter().eq((1..=500).rev().map(key_of)));
+
     let (keys, truncated) = rig.find(FindQuery::Device(device(1)));
     assert!(truncated && keys.iter().any(|key| key.protector == key_of(500)));
     let (oldest, _) = rig.find(FindQuery::Volume(device(1), volume_of(1)));
@@ -313,16 +341,18 @@ fn machine_that_is_reimaged_500_times_keeps_every_key_and_a_bounded_record() {
     let CommandBody::Disclose(disclose) = disclose_of(0, 0, None) else { unreachable!() };
     let disclose = CommandBody::Disclose(Disclose { protector: key_of(1), ..disclose });
     assert!(matches!(rig.accept(operator(ADA), disclose), Accepted::Disclosed { .. }));
+
     // An archived volume keeps its version, and gets a new key when it returns.
     let again = |expected| Escrow { volume: volume_of(2), ..escrow_of(1, 0, 7, expected, 7) };
     assert!(matches!(rig.refuse_escrow(again(0)), Rejection::StaleVersion { .. }));
     assert_eq!(rig.escrow(again(1)).version, version(2));
+
     let Accepted::Reported { rotation_due, .. } = report(&mut rig, vec![state(1)]) else {
         unreachable!()
     };
     assert_eq!(rotation_due, [volume_of(1)]);
-    let all = query::key_history(rig.store(), device(1), None, None, 1000, &DeviceScope::ALL);
-    assert_eq!(all.unwrap().len(), 501);
+    let history = query::key_history(rig.store(), device(1), None, None, 1000, &DeviceScope::ALL);
+    assert_eq!(history.unwrap().len(), 501);
 }
 
 #[test]
@@ -334,6 +364,7 @@ fn disclosed_luks2_key_waits_from_the_next_report_unless_a_rotation_is_ordered()
     let shown = |rig: &Rig| lines(rig, Report::NotRotated)[0][6..8].to_vec();
     let waiting = |until: Timestamp| [Cell::from("after-new-passphrase"), until.into()];
     let immediate = [Cell::from("immediate"), Timestamp::default().into()];
+
     let mut rig = with_verified_key();
     rig.disclose(1, 0);
     assert_eq!(shown(&rig), immediate, "a BitLocker key");
@@ -343,10 +374,12 @@ fn disclosed_luks2_key_waits_from_the_next_report_unless_a_rotation_is_ordered()
     report(&mut rig, volumes());
     rig.disclose(2, 0);
     assert_eq!(shown(&rig), waiting(Timestamp::default()));
+
     report(&mut rig, volumes());
     let reported = query::device(rig.store(), device(1)).unwrap().unwrap().last_contact;
     let until = Timestamp::from_millis(reported.as_millis() + 72 * 3_600_000);
     assert_eq!(shown(&rig), waiting(until));
+
     rig.disclose(2, 0);
     report(&mut rig, volumes());
     assert_eq!(shown(&rig), waiting(until), "nothing extends the wait");
@@ -360,10 +393,13 @@ fn disclosed_luks2_key_waits_from_the_next_report_unless_a_rotation_is_ordered()
 #[test]
 fn disclosed_foreign_key_waits_as_the_policy_sets_and_stays_listed_while_it_is_on_the_volume() {
     let replacement = |rig: &Rig| {
-        let all = lines(rig, Report::NotRotated);
-        let line = all.into_iter().find(|line| line[2] == Cell::from(protector(9).to_string()));
+        let lines_of_report = lines(rig, Report::NotRotated);
+        let line = lines_of_report
+            .into_iter()
+            .find(|line| line[2] == Cell::from(protector(9).to_string()));
         line.map(|line| line[6].clone())
     };
+
     let mut rig = with_verified_key();
     let text = PolicyText::new("[all]\ndisclosed_key_hours = 720\n".to_owned()).unwrap();
     let policy = SetCompliancePolicy::new(0, text).unwrap();

@@ -7,7 +7,8 @@ use crate::Fleet;
 
 fn report(rig: &mut Rig, d: u8, serial_number: &str) {
     rig.now += 1;
-    let (host_name, serial_number) = (name("debian"), name(serial_number));
+    let host_name = name("debian");
+    let serial_number = name(serial_number);
     let report = ReportCompliance {
         host_name,
         serial_number,
@@ -19,8 +20,11 @@ fn report(rig: &mut Rig, d: u8, serial_number: &str) {
 
 #[track_caller]
 fn assert_replaced(rig: &Rig, groups: &[&str], expected: &[(u8, u8)]) {
-    let found = Fleet::read(rig.store(), at(rig.now)).unwrap().replacements(&reach(groups));
-    assert_eq!(found, expected.iter().map(|(old, new)| (device(*old), device(*new))).collect());
+    let replacements = Fleet::read(rig.store(), at(rig.now)).unwrap().replacements(&reach(groups));
+    assert_eq!(
+        replacements,
+        expected.iter().map(|(old, new)| (device(*old), device(*new))).collect()
+    );
 }
 
 #[test]
@@ -29,16 +33,21 @@ fn device_is_listed_while_it_is_silent_and_its_successor_is_in_scope() {
     for (d, serial_number) in [(1, "A"), (2, "A"), (3, "B"), (4, "a")] {
         report(&mut rig, d, serial_number);
     }
+
     rig.now += 1;
-    let (serial_number, operating_system) = (name("B"), name("Microsoft Windows 11"));
+    let serial_number = name("B");
+    let operating_system = name("Microsoft Windows 11");
     let windows = ReportCompliance { serial_number, operating_system, ..report_of(5, Vec::new()) };
     rig.accept(agent(5), CommandBody::ReportCompliance(windows));
     assert_replaced(&rig, &[], &[(1, 4), (2, 4)]);
+
     rig.accept(operator(ROOT), add_to_group(1, "lab"));
     assert_replaced(&rig, &["lab"], &[]);
+
     // The other system of a dual-boot machine reports again.
     report(&mut rig, 2, "A");
     assert_replaced(&rig, &[], &[(1, 4)]);
+
     for transition in [Transition::MarkLost, Transition::Retire] {
         let mut rig = rig.fork();
         rig.accept(operator(ROOT), change_state(1, transition));
@@ -55,5 +64,6 @@ fn firmware_uuid_identifies_a_machine_without_a_serial_number() {
         rig.now += 1;
         rig.accept(node(1), enrol_on(firmware(machine), 1, d, d));
     }
+
     assert_replaced(&rig, &[], &[(1, 3)]);
 }

@@ -21,7 +21,9 @@ fn binding_id(number: u8) -> BindingId {
 
 fn scope(groups: &str, networks: &str) -> CommandBody {
     let values = [(NetworkUnlockScope::GROUPS, groups), (NetworkUnlockScope::NETWORKS, networks)];
-    CommandBody::EditSettings(values.map(|(key, to)| SettingEdit::new(key, to).unwrap()).into())
+    CommandBody::EditSettings(
+        values.map(|(key, value)| SettingEdit::new(key, value).unwrap()).into(),
+    )
 }
 
 fn revoke_bindings() -> CommandBody {
